@@ -12,6 +12,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "core": core.core,
     "datagram": wire.datagram,
     "denials": wire.denials,
+    "detour": wire.detour,
     "dns_gossip": dns.dns_gossip,
     "dns_gossip6": dns.dns_gossip6,
     "dns_query": dns.dns_query,

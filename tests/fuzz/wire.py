@@ -43,6 +43,7 @@ from weftnet.mesh.connection.framing import FrameReader
 from weftnet.mesh.connection.intro import Intro, IntroDone
 from weftnet.mesh.connection.protocol import Tag, decode_envelope, encode_envelope
 from weftnet.mesh.endpoints import split_addr
+from weftnet.mesh.gossip.detours import decode_detour, encode_detour
 from weftnet.mesh.gossip.digests import HashedRecords
 from weftnet.mesh.gossip.peer_info import Message as InfoMessage
 from weftnet.mesh.gossip.peer_info import Record as InfoRecord
@@ -362,6 +363,13 @@ def peer_info(data: bytes) -> None:
             assert hashed.sums() == empty
     if message is not None and len(message.buckets) == len(hashed.sums()):
         assert not list(hashed.differing(message.buckets))
+
+
+def detour(data: bytes) -> None:
+    """Read gossip with a source route, which visits no peer twice."""
+    if (found := decode_detour(data)) is not None:
+        assert encode_detour(*found) == data
+        assert 0 < len(set(found[1])) == len(found[1])
 
 
 def path_offers(data: bytes) -> None:

@@ -58,9 +58,10 @@ void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms)
         d->peak_ms = at_most(longest_ms, PATIENT_ALLOWANCE_MS);
 }
 
+/* On a long link the repetitions begin before the response is due, or too few of them could return in time. */
 bool wn_detector_is_overdue(const wn_detector *d)
 {
-    return responds(d) && d->tries && (d->suspected || d->waited_ms >= d->rtt_ms + OVERDUE_MS);
+    return responds(d) && d->tries && (d->suspected || d->waited_ms >= d->rtt_ms / 2 + OVERDUE_MS);
 }
 
 bool wn_detector_misses(const wn_detector *d)

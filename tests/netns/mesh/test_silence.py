@@ -1,0 +1,96 @@
+"""Real nodes give up silent links within seconds. Ref: docs/protocol/echoes.md."""
+
+from __future__ import annotations
+
+import signal
+import time
+
+import anyio
+
+from tests.netns.mesh.routes import drop
+from tests.netns.support import http_get, netns
+from tests.waiting import until
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.lab.numbered import BROADCAST, NumberedTraffic
+
+pytestmark = netns()
+
+FAILOVER_S = 3.0
+
+
+def traffic_of(*hosts: Host) -> NumberedTraffic:
+    containers = [host.containers[0] for host in hosts]
+    destinations = [each.ipv4 for each in containers] + [BROADCAST]
+    return NumberedTraffic(containers, destinations, per_s=20)
+
+
+async def arrives(traffic: NumberedTraffic) -> None:
+    since = time.monotonic()
+    await until(lambda: traffic.is_arriving(since), "all flows arrive")
+
+
+async def start(lab: Lab) -> None:
+    await lab.start_weft(mesh=True)
+    await lab.converged(overlay="fastdp")
+    await anyio.sleep(1)  # a link is watched from its first response on
+
+
+async def test_frames_get_around_blocked_udp() -> None:
+    """Three links of one mesh lose both ports, only the sleeve's, and only that of VXLAN."""
+    async with Lab(4) as lab:
+        await start(lab)
+        _, two, three, four = lab.hosts
+        with traffic_of(two, three, four) as traffic:
+            await arrives(traffic)
+            await drop(two, f"ip saddr {three.address} meta l4proto udp")
+            await drop(three, f"ip saddr {four.address} udp dport 6783")
+            await drop(four, f"ip saddr {two.address} udp dport 6784")
+            await arrives(traffic)
+        assert max(each.gap_s for each in traffic.flows()) < FAILOVER_S
+
+        async def is_reported() -> bool:
+            status = await two.weft_status("connections")
+            return "silent: echo requests" in status and "VXLAN echoes have stopped" in status
+
+        await until(is_reported, "status names both faults")
+        metrics = await http_get(two, "/metrics")
+        assert f'weft_peer_silent{{nickname="h3",peer="{three.peer_name}"}} 1' in metrics
+        assert 'weft_warnings{code="link-silent",severity="warning"} 1' in metrics
+        for host in (two, three, four):
+            await host.run("nft", "delete table ip test")
+        assert await lab.converged(overlay="fastdp") < 15
+
+
+async def test_a_hung_relay_is_avoided_and_keeps_its_fast_path() -> None:
+    async with Lab(4, "ring") as lab:
+        await start(lab)
+        one, _, three, _ = lab.hosts
+        via = (await one.path_to(three))["Via"]
+        relay = next(host for host in lab.hosts if host.peer_name == via)
+        relay.kill_router(signal.SIGSTOP)
+        with traffic_of(one, three) as traffic:
+            await arrives(traffic)
+        assert max(each.gap_s for each in traffic.flows()) < FAILOVER_S
+        assert (await one.containers[0].ping(relay.containers[0])).ok
+        relay.kill_router(signal.SIGCONT)
+        await lab.converged(overlay="fastdp")
+
+
+async def test_the_only_link_is_used_while_it_is_silent() -> None:
+    async with Lab(2) as lab:
+        await start(lab)
+        one, two = lab.hosts
+
+        async def is_silent() -> bool:
+            return "silent: echo requests" in await one.weft_status("connections")
+
+        for host in lab.hosts:  # ARP needs both directions
+            (container,) = host.containers
+            container.sysctl({f"net/ipv4/neigh/{container.interface}/ucast_solicit": 100})
+        with traffic_of(one, two) as traffic:
+            await drop(one, f"ip saddr {two.address} meta l4proto udp")
+            await until(is_silent, "the link is given up")
+            await anyio.sleep(1)
+        sent = [each for each in traffic.flows() if each.sender == one.containers[0].name]
+        assert [each.lost for each in sent] == [0, 0]

@@ -1,0 +1,225 @@
+"""Two real data paths exchange echoes over a simulated wire. Ref: docs/protocol/echoes.md."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import random
+from collections.abc import Callable
+from functools import partial
+
+import pytest
+
+from tests.router.fakes import FakeSocket, apply
+from tests.router.tables import P1, US
+from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
+from weftnet.contract.overlays import LinkState
+from weftnet.crypto.sealed import SealedBox
+from weftnet.native import lib
+from weftnet.native.datapath import Batch, Datapath, Message
+from weftnet.router.liveness import Liveness
+from weftnet.router.peer_table import PeerTable
+
+UID = 77
+SEEDS = range(5)
+
+
+class End:
+    """A router with one neighbour. ``loss`` and ``delay_s`` apply to what it sends."""
+
+    other: End
+
+    def __init__(self, wire: Wire, name: bytes, peer: bytes) -> None:
+        self.wire, self.name = wire, name
+        self.loss = self.paused_until = 0.0
+        self.delay_s = 0.001
+        self.sent = 0
+        self.datapath, self.batch = Datapath(), Batch()
+        connection = Connection(peer, "127.0.0.1", 6783, uid=UID, conn=1)
+        floods = (BroadcastRoute(name, (peer,)),)
+        state = Snapshot(1, name, "", (Peer(peer, ""),), (connection,), (), floods)
+        apply(PeerTable(self.datapath), state, 0.0)
+        self.liveness = Liveness(self.datapath, FakeSocket(self.send), SealedBox(self.datapath))
+        self.liveness.watch(0, UID)
+        self._offset_s = wire.rng.uniform(1000, 9000)
+        wire.later(0, self, self.tick)
+
+    @property
+    def clock_s(self) -> float:
+        return self.wire.now + self._offset_s
+
+    @property
+    def silences(self) -> int:
+        return self.liveness.status(0).silences
+
+    def tick(self) -> None:
+        interval_s = self.liveness.tick()
+        self.wire.later(interval_s - self.clock_s % interval_s + 0.003, self, self.tick)
+
+    def send(self, message: Message) -> None:
+        for data in message.datagrams:
+            self.sent += 1
+            if self.wire.rng.random() >= self.loss:
+                self.wire.later(self.delay_s, self.other, partial(self.other.receive, data))
+
+    def receive(self, data: bytes) -> None:
+        self.batch.reset()
+        self.batch.put_datagram(data)
+        lib.wn_decap(self.datapath.c, self.batch.c, 0)
+        assert not self.batch.events(), "an echo must not need Python"
+        self._transmit()
+
+    def send_frames(self, per_s: float) -> None:
+        self.batch.reset()
+        self.batch.put_captured(b"\xff" * 6 + b"\2" + self.name[1:] + b"\x88\xb5" + bytes(50))
+        lib.wn_lookup(self.datapath.c, self.batch.c, 0)
+        self._transmit()
+        self.wire.later(1 / per_s, self, partial(self.send_frames, per_s))
+
+    def _transmit(self) -> None:
+        lib.wn_encap(self.datapath.c, self.batch.c, 0)
+        for message in self.batch.messages():
+            self.send(message)
+
+    def until(self, state: LinkState) -> float:
+        begun = self.wire.now
+        while self.liveness.state(0) is not state:
+            assert self.wire.now < begun + 100
+            self.wire.run(0.02)
+        return self.wire.now - begun
+
+
+class Wire:
+    """Both ends and the time. What arrives at a paused end waits for it."""
+
+    def __init__(self, seed: int = 0, *, transit: bool = True, delay_s: float = 0.001) -> None:
+        self.now, self.rng = 0.0, random.Random(seed)
+        self._queue: list[tuple[float, int, End, Callable[[], None]]] = []
+        self._count = itertools.count()
+        self.one, self.two = End(self, US, P1), End(self, P1, US)
+        self.one.other, self.two.other = self.two, self.one
+        for end in (self.one, self.two):
+            end.delay_s = delay_s
+            end.liveness.set_transit({0} if transit else set())
+        self.run(5 + self.rng.random())
+        assert self.one.liveness.state(0) is self.two.liveness.state(0) is LinkState.ALIVE
+
+    def later(self, delay_s: float, end: End, action: Callable[[], None]) -> None:
+        heapq.heappush(self._queue, (self.now + delay_s, next(self._count), end, action))
+
+    def run(self, seconds: float) -> None:
+        until = self.now + seconds
+        while self._queue[0][0] <= until:
+            self.now, number, end, action = heapq.heappop(self._queue)
+            if self.now < end.paused_until:
+                heapq.heappush(self._queue, (end.paused_until, number, end, action))
+                continue
+            lib.wn_echoes_set_clock(end.datapath.c, round(end.clock_s * 1e6))
+            action()
+        self.now = until
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("busy", [False, True])
+def test_both_ends_give_up_a_link_that_is_cut_one_way(seed: int, busy: bool) -> None:
+    wire = Wire(seed)
+    for end in (wire.one, wire.two) if busy else ():
+        end.send_frames(100)
+    wire.run(1)
+    wire.one.loss = 1
+    first_s = wire.two.until(LinkState.SILENT)
+    assert first_s < 1.7
+    assert first_s + wire.one.until(LinkState.SILENT) < 2.2
+
+
+def test_an_idle_link_is_probed_when_frames_are_sent() -> None:
+    wire = Wire(transit=False)
+    wire.one.sent = 0
+    wire.run(300)
+    assert wire.one.sent == 20
+    wire.one.loss = 1
+    wire.one.send_frames(0.01)
+    assert wire.one.until(LinkState.SILENT) < 1.4
+
+
+def test_a_suspected_link_is_given_up_sooner_but_only_if_it_is_silent() -> None:
+    wire = Wire(transit=False)
+    wire.one.liveness.suspect(0)
+    wire.run(3)
+    assert wire.one.silences == 0
+    wire.one.loss = 1
+    wire.one.liveness.suspect(0)
+    assert wire.one.until(LinkState.SILENT) < 1
+
+
+def test_a_link_that_has_never_responded_is_not_given_up() -> None:
+    wire = Wire()
+    wire.two.loss = 1
+    wire.one.liveness.reset(0)
+    wire.run(100)
+    assert wire.one.liveness.state(0) is LinkState.UNKNOWN
+
+
+@pytest.mark.parametrize(("uid", "state"), [(UID, LinkState.HELD), (UID + 1, LinkState.SILENT)])
+def test_a_response_needs_the_uid(uid: int, state: LinkState) -> None:
+    wire = Wire()
+    wire.two.loss = 1
+    wire.one.until(LinkState.SILENT)
+    wire.one.receive(P1 + P1 + US + b"\0\x20" + bytes(14) + uid.to_bytes(8) + b"\x11" + bytes(9))
+    wire.run(0.3)
+    assert wire.one.liveness.state(0) is state
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("delay_s", [0.001, 0.3])
+def test_loss_and_delay_are_no_silence(seed: int, delay_s: float) -> None:
+    wire = Wire(seed, delay_s=delay_s)
+    wire.one.loss = wire.two.loss = 0.05
+    wire.run(600)
+    assert (wire.one.silences, wire.two.silences) == (0, 0)
+    assert wire.one.liveness.status(0).rtt_us == pytest.approx(2e6 * delay_s, abs=2)
+    wire.one.loss = 1
+    assert wire.one.until(LinkState.SILENT) < 3.2
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_saturated_link_stays(seed: int) -> None:
+    wire = Wire(seed)
+    wire.one.loss = 0.9
+    wire.one.send_frames(400)
+    wire.run(30)
+    assert (wire.one.silences, wire.two.silences) == (0, 0)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_host_that_keeps_pausing_is_given_up_twice_and_blames_nobody(seed: int) -> None:
+    wire = Wire(seed)
+    for _ in range(60):
+        wire.two.paused_until = wire.now + wire.rng.uniform(3, 4)
+        wire.run(wire.rng.uniform(8, 15))
+    assert (wire.one.silences, wire.two.silences) == (2, 0)
+    wire.run(600)
+    wire.two.loss = 1
+    assert wire.one.until(LinkState.SILENT) < 1.7
+
+
+def test_the_hold_down_grows_with_each_flap_and_decays() -> None:
+    wire = Wire()
+
+    def flap() -> float:
+        wire.one.loss = 1
+        assert wire.one.until(LinkState.SILENT) < 1.7
+        wire.one.loss = 0
+        wire.one.until(LinkState.HELD)
+        return wire.one.until(LinkState.ALIVE)
+
+    assert [flap() for _ in range(6)] == pytest.approx([1, 3, 10, 30, 60, 60], abs=0.6)
+    wire.run(610)
+    assert flap() < 1.6
+
+
+def test_a_handover_is_no_silence_unless_it_fails() -> None:
+    wire = Wire()
+    wire.two.liveness.announce_pause()
+    wire.two.paused_until = wire.now + 100
+    assert 4 < wire.one.until(LinkState.SILENT) < 6
