@@ -184,7 +184,7 @@ def _with_echoes(report: ForwarderReport, liveness: Liveness, forwarder: int) ->
         silent=sleeve.state.is_given_up,
         silences=max(sleeve.silences, vxlan.silences),  # most faults hit both
         flaps=max(sleeve.flaps, vxlan.flaps),
-        degraded="; ".join(filter(None, (_GIVEN_UP.get(sleeve.state), report.degraded))),
+        degraded="; ".join(filter(None, (report.degraded, _GIVEN_UP.get(sleeve.state)))),
     )
 
 

@@ -296,6 +296,12 @@ async def the_kernel_encrypts(_: Hosts) -> None:
                     end.close()
 
 
+@_scenario
+async def esp_is_blocked(_: Hosts) -> None:
+    """Echoes watch the kernel's path under ESP too."""
+    await fast_path.blocked_esp()
+
+
 async def _only_esp_is_accepted(victim: Host, neighbour: Host) -> None:
     """Send unencrypted VXLAN from the neighbour's address to a host that marks all as ESP would."""
     marks = "filter add dev eth0 ingress pref 5 matchall action skbedit mark 0x20000"

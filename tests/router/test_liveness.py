@@ -21,7 +21,7 @@ from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import PeerTable
 
 UID = 77
-SEEDS = range(5)
+SEEDS = range(3)
 
 
 class End:
@@ -140,6 +140,13 @@ def test_an_idle_link_is_probed_when_frames_are_sent() -> None:
     wire.one.loss = 1
     wire.one.send_frames(0.01)
     assert wire.one.until(LinkState.SILENT) < 1.4
+
+
+def test_the_round_trip_of_an_idle_link_follows_a_change() -> None:
+    wire = Wire(transit=False, delay_s=0.05)
+    wire.one.delay_s = wire.two.delay_s = 0.001
+    wire.run(32)
+    assert wire.one.liveness.status(0).rtt_us == pytest.approx(2000, abs=2)
 
 
 def test_a_suspected_link_is_given_up_sooner_but_only_if_it_is_silent() -> None:

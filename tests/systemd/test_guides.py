@@ -390,7 +390,7 @@ def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     page.section("Trace packets with tcpdump").replay(run)
 
     drop(second, "udp dport 6784")
-    shows(first, "weft status connections", "not-fastdp")
+    shows(first, "weft status connections", "receives no VXLAN heartbeats")
     page.section("Traffic is slow").replay(run)
 
     drop(second, "meta length > 1400")

@@ -46,6 +46,7 @@ typedef struct wn_liveness {
     uint32_t last_us, longest_us; /* atomic; round trips since the last tick */
     uint32_t samples_us[WN_RTT_SAMPLES];
     uint32_t n_samples;
+    bool is_rtt_settled; /* the median agrees with the last sample */
     uint64_t paused_until_ms;
     uint64_t kernel_tx_frames, kernel_responses, kernel_heard; /* at the last tick */
 } wn_liveness;

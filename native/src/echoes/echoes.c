@@ -30,6 +30,8 @@
 #define RECEIVING_MS 300u
 #define MISSED_MS 2500u
 #define PAUSE_MS 4000u
+/* A round trip that differs from the median by a factor of two, and by more than this, is measured again. */
+#define JITTER_US 250u
 
 typedef struct ticker {
     wn_datapath *dp;
@@ -177,11 +179,27 @@ static uint8_t take_kernel_signs(const wn_fast *fast, wn_forwarder *f, uint64_t 
     return signs;
 }
 
+static uint32_t median_us(const wn_liveness *live)
+{
+    const uint32_t n = live->n_samples < WN_RTT_SAMPLES ? live->n_samples : WN_RTT_SAMPLES;
+    uint32_t sorted[WN_RTT_SAMPLES] = {0};
+    for (uint32_t i = 0; i < n; i++) {
+        uint32_t at = i;
+        for (; at > 0 && sorted[at - 1] > live->samples_us[i]; at--)
+            sorted[at] = sorted[at - 1];
+        sorted[at] = live->samples_us[i];
+    }
+    return n ? sorted[(n - 1) / 2] : 0;
+}
+
 static void measure(wn_liveness *live)
 {
     const uint32_t last_us = __atomic_load_n(&live->last_us, __ATOMIC_RELAXED);
     const uint32_t longest_us = __atomic_exchange_n(&live->longest_us, 0, __ATOMIC_RELAXED);
     live->samples_us[live->n_samples++ % WN_RTT_SAMPLES] = last_us;
+    const uint32_t usual_us = median_us(live);
+    live->is_rtt_settled =
+        live->n_samples >= WN_RTT_SAMPLES && last_us / 2 <= usual_us + JITTER_US && usual_us / 2 <= last_us + JITTER_US;
     for (int overlay = 0; overlay < WN_OVERLAYS; overlay++)
         wn_detector_measured(&live->links[overlay].detector, last_us / 1000, longest_us / 1000);
 }
@@ -204,7 +222,7 @@ static void gather(const ticker *t, wn_forwarder *f, uint8_t signs[WN_OVERLAYS])
     if (signs[WN_BY_SLEEVE] & WN_SIGN_PAUSE)
         live->paused_until_ms = t->now_ms + PAUSE_MS;
     /* Most faults hit both overlays, which must not time out one after the other. */
-    if (live->is_transit || live->n_samples < WN_RTT_SAMPLES || (signs[WN_BY_VXLAN] & WN_SIGN_SENT) ||
+    if (live->is_transit || !live->is_rtt_settled || (signs[WN_BY_VXLAN] & WN_SIGN_SENT) ||
         wn_detector_is_overdue(&vxlan->detector))
         signs[WN_BY_SLEEVE] |= WN_SIGN_SENT;
     if (wn_detector_is_overdue(&sleeve->detector))
@@ -338,19 +356,6 @@ int wn_link_suspect(wn_datapath *dp, uint16_t forwarder)
     for (int overlay = 0; overlay < WN_OVERLAYS; overlay++)
         wn_link_note(&dp->forwarders[forwarder].liveness.links[overlay], WN_SIGN_SUSPECT);
     return WN_OK;
-}
-
-static uint32_t median_us(const wn_liveness *live)
-{
-    const uint32_t n = live->n_samples < WN_RTT_SAMPLES ? live->n_samples : WN_RTT_SAMPLES;
-    uint32_t sorted[WN_RTT_SAMPLES] = {0};
-    for (uint32_t i = 0; i < n; i++) {
-        uint32_t at = i;
-        for (; at > 0 && sorted[at - 1] > live->samples_us[i]; at--)
-            sorted[at] = sorted[at - 1];
-        sorted[at] = live->samples_us[i];
-    }
-    return n ? sorted[(n - 1) / 2] : 0;
 }
 
 int wn_link_get_status(const wn_datapath *dp, uint16_t forwarder, int overlay, wn_link_status *out)

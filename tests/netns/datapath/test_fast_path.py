@@ -137,8 +137,12 @@ async def test_a_closed_port_leads_back_to_the_sleeve(lab: Lab) -> None:
     await host.run("nft", f"{table}; {rule}")
     await lab.converged(overlay="sleeve")
     assert (await one.ping(other, count=3)).ok
-    (peer,) = await host.connections()
-    assert peer["NotFast"] == "VXLAN heartbeats have stopped"
+
+    async def is_on_hold() -> bool:
+        (peer,) = await host.connections()
+        return bool(peer["NotFast"] == "VXLAN heartbeats have stopped")
+
+    await until(is_on_hold, "the heartbeats time out, after the echoes")
     await host.run("nft", "delete table ip closed")
     await lab.converged(overlay="fastdp")
 

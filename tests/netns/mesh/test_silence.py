@@ -30,8 +30,8 @@ async def arrives(traffic: NumberedTraffic) -> None:
     await until(lambda: traffic.is_arriving(since), "all flows arrive")
 
 
-async def start(lab: Lab) -> None:
-    await lab.start_weft(mesh=True)
+async def start(lab: Lab, *options: str) -> None:
+    await lab.start_weft(*options, mesh=True)
     await lab.converged(overlay="fastdp")
     await anyio.sleep(1)  # a link is watched from its first response on
 
@@ -79,7 +79,7 @@ async def test_a_hung_relay_is_avoided_and_keeps_its_fast_path() -> None:
 
 async def test_the_only_link_is_used_while_it_is_silent() -> None:
     async with Lab(2) as lab:
-        await start(lab)
+        await start(lab, "--no-tcp-fallback")
         one, two = lab.hosts
 
         async def is_silent() -> bool:
