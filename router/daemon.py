@@ -280,7 +280,11 @@ class Router:
     async def _await_successor(self, scope: anyio.CancelScope) -> None:
         """Cancel the scope as soon as another router asks to take this one's place."""
         converged = partial(self._state.wait_until_converged, self._link)
-        self._successor = await wait_for_successor(self._settings, converged)
+        successor = await wait_for_successor(self._settings, converged)
+        # Relayed frames need not wait for the handover. But old routers hold no routes to us.
+        if all(each.overlaps for each in self._table.applied.connections.values()):
+            await self.drain()
+        self._successor = successor
         scope.cancel()
 
     def _hands_over(self, running: Running) -> bool:

@@ -116,6 +116,8 @@ class Retention:
             known.setdefault(name, retained.peer)
             connection = connections.setdefault(name, retained.connection)
             if connection is not retained.connection and retained.replaced_at is None:
+                if connection.overlaps and now >= retained.preferred_until:
+                    retained.was_direct = False  # the detour works, the new connection not yet
                 retained.replaced_at = now
             if connection.overlaps and not retained.connection.overlaps:
                 # in an upgrade, the neighbour's new control drives its old router for a while

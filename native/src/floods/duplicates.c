@@ -4,7 +4,7 @@
  * sender may repeat a frame byte for byte. So the copies from each neighbour are counted, and a copy is new if its
  * neighbour has brought more than were delivered. A neighbour's own repetitions therefore always pass.
  *
- * An entry is never evicted before its time, or a frame in a loop could pass for new. A frame that finds no room is
+ * An entry is never evicted within WINDOW_MS, or a frame in a loop could pass for new. A frame that finds no room is
  * taken only from the parent.
  *
  * Ref: docs/protocol/sleeve.md#changes-of-routes.
@@ -18,6 +18,8 @@
 
 /* Below the second after which ARP and VRRP repeat their frames. */
 #define WINDOW_MS 900u
+/* The same for copies on a previous tree, which may have waited for a handover. The parent brings any repetition. */
+#define LATE_WINDOW_MS 4000u
 /* A neighbour's first copy is taken for the first of the latest burst of equal frames. */
 #define BURST_MS 20u
 /* Enough for all headers, whose checksums stand for the rest. */
@@ -51,18 +53,26 @@ uint64_t wn_frame_hash(const uint8_t *frame, uint32_t len, uint32_t salt)
 }
 
 /* Return the entry of a frame, which may be a new one; NULL if there is no room. */
-static wn_copies *find_copies(wn_duplicates *table, const wn_frame *frame, uint32_t now_ms, wn_frame_key **key)
+static wn_copies *find_copies(wn_duplicates *table, const wn_frame *frame, uint32_t now_ms, uint32_t window_ms,
+                              wn_frame_key **key)
 {
     const uint64_t hash = wn_frame_hash(frame->data, frame->len, frame->src_peer);
     const uint32_t bucket = (uint32_t)hash % WN_DUPLICATE_BUCKETS, tag = (uint32_t)(hash >> 32) | 1u;
     const uint32_t ways = frame->here ? UNICAST_WAYS : WN_DUPLICATE_WAYS;
-    uint32_t vacant = ways;
-    for (uint32_t way = ways; way-- > 0;) {
+    uint32_t vacant = ways, vacant_age_ms = WINDOW_MS;
+    for (uint32_t way = 0; way < ways; way++) {
         *key = &table->keys[bucket][way];
-        if (!(*key)->tag || now_ms - (*key)->burst_ms > WINDOW_MS)
+        const uint32_t age_ms = (*key)->tag ? now_ms - (*key)->burst_ms : UINT32_MAX;
+        if ((*key)->tag == tag) {
+            if (age_ms <= window_ms)
+                return &table->copies[way][bucket];
             vacant = way;
-        else if ((*key)->tag == tag)
-            return &table->copies[way][bucket];
+            break;
+        }
+        if (age_ms > vacant_age_ms && vacant_age_ms <= LATE_WINDOW_MS) {
+            vacant = way;
+            vacant_age_ms = age_ms;
+        }
     }
     if (vacant == ways)
         return NULL;
@@ -72,12 +82,12 @@ static wn_copies *find_copies(wn_duplicates *table, const wn_frame *frame, uint3
 }
 
 /* Return the count of a neighbour's copies; NULL if too many other neighbours bring this frame. */
-static wn_copy_count *find_count(wn_copies *copies, uint16_t forwarder, uint16_t now_ms)
+static wn_copy_count *find_count(wn_copies *copies, uint16_t forwarder, uint16_t now_ms, uint32_t window_ms)
 {
     const uint16_t ingress = (uint16_t)(forwarder + 1);
     wn_copy_count *vacant = NULL;
     for (wn_copy_count *each = copies->from; each < copies->from + WN_DUPLICATE_SENDERS; each++) {
-        if (!each->ingress || (uint16_t)(now_ms - each->seen_ms) > WINDOW_MS) {
+        if (!each->ingress || (uint16_t)(now_ms - each->seen_ms) > window_ms) {
             each->ingress = 0;
             vacant = each;
         } else if (each->ingress == ingress) {
@@ -110,17 +120,19 @@ void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms)
     const wn_peer *source = &dp->tables->peers[frame->src_peer];
     const uint16_t sender = dp->forwarders[frame->from].peer;
     const bool overlaps = sender < dp->tables->n_peers && dp->tables->peers[sender].overlaps;
+    const bool off_tree = overlaps && source->parent != WN_FORWARDER_NONE && source->parent != frame->from;
+    const uint32_t window_ms = off_tree && !frame->here ? LATE_WINDOW_MS : WINDOW_MS;
     wn_frame_key *key = NULL;
-    wn_copies *copies = find_copies(&dp->floods.duplicates, frame, (uint32_t)now_ms, &key);
+    wn_copies *copies = find_copies(&dp->floods.duplicates, frame, (uint32_t)now_ms, window_ms, &key);
     if (copies) {
-        wn_copy_count *from = find_count(copies, frame->from, (uint16_t)now_ms);
+        wn_copy_count *from = find_count(copies, frame->from, (uint16_t)now_ms, window_ms);
         frame->deliver = from && is_new(copies, key, from, (uint32_t)now_ms);
         /* An old router may pass two copies on, which would count as a repetition and could go round for ever. */
         const bool may_flood = frame->flood || (overlaps && !frame->here && source->n_hops > 0);
         frame->flood = may_flood && copies->unforwarded > 0;
         copies->unforwarded = (uint16_t)(copies->unforwarded - frame->flood);
-    } else if (overlaps && (frame->data[0] & 1)) {
-        frame->deliver = source->parent == WN_FORWARDER_NONE || source->parent == frame->from;
+    } else if (off_tree && (frame->data[0] & 1)) {
+        frame->deliver = 0;
     }
     wn_count(dp, WN_C_DUPLICATE_FRAMES, !frame->deliver);
 }

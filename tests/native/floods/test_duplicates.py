@@ -58,8 +58,14 @@ def test_repetitions_of_the_sender_all_arrive() -> None:
     assert relay.flood(PARENT, *[FRAME] * 3) == (3, 3)
     assert relay.flood(OTHER, *[FRAME] * 5) == (2, 2)
     assert relay.flood(PARENT, *[FRAME] * 3) == (1, 1)
+
+
+def test_after_a_second_only_the_parent_brings_a_repetition() -> None:
+    relay, repeated = Relay(), frame_of(51, BROADCAST)
+    assert relay.flood(PARENT, FRAME) == relay.flood(OTHER, repeated) == (1, 1)
     time.sleep(1)
-    assert relay.flood(OTHER, FRAME) == (1, 1), "as when an ARP request is repeated on a new tree"
+    assert relay.flood(OTHER, FRAME) == (0, 0), "it has waited for a handover"
+    assert relay.flood(PARENT, repeated) == (1, 1)
 
 
 def test_a_new_tree_need_not_catch_up_with_a_stream_of_equal_frames() -> None:
