@@ -87,6 +87,7 @@ class PeerTable:
         self._retention = retention or Retention()
         self._desired = self._applied = RoutingState(b"", {}, {})
         self._planned_at = 0.0
+        self._built_from: object = None
         #: The time until which a neighbour may still send by its previous connection or path.
         self._former_until: dict[bytes, float] = {}
         self.nick = ""
@@ -253,11 +254,12 @@ class PeerTable:
             self._peers.assign(name)
         for name in changed:
             self._forwarders.assign(name)
-        tables = self._build(state)
+        tables = self._build_if_changed(state)
         with self._datapath.held() if changed else nullcontext():
             for name in changed:
                 self._set_forwarder(name, state.connections[name], used)
-            self._datapath.swap(tables)
+            if tables is not None:
+                self._datapath.swap(tables)
         for name, until in list(self._former_until.items()):
             if self._planned_at >= until or name not in state.connections:
                 del self._former_until[name]
@@ -326,6 +328,19 @@ class PeerTable:
         self._datapath.set_forwarder(
             self._forwarders.of[name], self._peers.of[name], name, addr, port
         )
+
+    def _build_if_changed(self, state: RoutingState) -> Tables | None:
+        """Return new tables; None if they would be the same, as at most steps of a connection."""
+        inputs = (
+            msgspec.structs.replace(state, connections={}),
+            {name: (each.conn, each.overlaps) for name, each in state.connections.items()},
+            (set(self.pinned), set(self.deduplicating), self._desired.unicast),
+        )
+        if inputs == self._built_from:
+            return None
+        tables = self._build(state)
+        self._built_from = inputs
+        return tables
 
     def _build(self, state: RoutingState) -> Tables:
         peers, forwarders = self._peers.of, self._forwarders.of

@@ -31,7 +31,7 @@ ROUNDS: Final = 3
 #: Nodes that start together while the mesh grows. More would overload two cores.
 _BATCH: Final = 4
 #: A change is over when the average node has used less than this share of a core for so long.
-_QUIET_SHARE: Final = 0.02
+_QUIET_SHARE: Final = 0.025
 _QUIET_S: Final = 4.0
 _TIMEOUT_S: Final = 180.0
 

@@ -27,6 +27,8 @@ from weftnet.mesh.topology.routes import DEFERRAL_S
 #: Interval between lookups of a name that has no usable address yet.
 LOOK_UP_AGAIN_S: Final = 5.0
 _FEW_CONNECTIONS: Final = 8
+#: Delay of the evaluation after gossip while all peers are neighbours.
+_NOTHING_TO_DIAL_S: Final = 2.0
 
 
 class OutgoingConnections:
@@ -129,7 +131,9 @@ class OutgoingConnections:
     def peers_changed(self, now: float) -> None:
         """Schedule :meth:`evaluate` after gossip; in a large mesh once for many messages."""
         is_large = self._thin.is_thin or len(self._local) > _FEW_CONNECTIONS
-        self._timers.set_by(Due.DIAL, now + DEFERRAL_S if is_large else now)
+        has_all = not self._thin.is_thin and len(self._peers) == len(self._local) + 1
+        delay_s = _NOTHING_TO_DIAL_S if has_all else DEFERRAL_S
+        self._timers.set_by(Due.DIAL, now + delay_s if is_large else now)
 
     def evaluate(self, now: float) -> None:
         """Dial all targets that are due, and look up the names whose addresses may have changed."""

@@ -27,6 +27,8 @@ UPDATE_DEFERRAL_S: Final = 1.0
 #: connection is established, but no longer than PENDING_DEFERRAL_S.
 MANY_NEIGHBOURS: Final = 12
 PENDING_DEFERRAL_S: Final = 3.0
+#: With so many neighbours, the least interval between routes that only add links of other peers.
+ADDITIONS_INTERVAL_S: Final = 0.4
 #: The wait after a first loss. Connections that end together still make one update.
 URGENT_S: Final = 0.01
 #: Least interval between updates about this peer's own losses.
@@ -69,6 +71,8 @@ class TopologyChanges:
         self._out = out
         self._changed: set[PeerName] = set()
         self._added_at = math.inf
+        self._calculated_at = -math.inf
+        self._calculated_for: object = None
         self._has_calculated = False
         self._paused_until = -math.inf
         self._established = peers.ourself.neighbours_established
@@ -129,15 +133,26 @@ class TopologyChanges:
             # A new connection has joined two parts of the mesh. Without our record, neighbours
             # would collect the peers of the other part as unreachable.
             self._gossip.topology.add_updates((*self._changed, self._peers.ourself.name))
-        is_due = now >= self._paused_until
+        due, essentials = self._paused_until, self._essentials()
+        if len(self._established) > MANY_NEIGHBOURS and essentials == self._calculated_for:
+            due = max(due, self._calculated_at + ADDITIONS_INTERVAL_S)
+        is_due = now >= due
         if is_due:
+            self._calculated_at, self._calculated_for = now, essentials
             self._routes.recalculate()
             self._has_calculated = True
             self._out.append(events.RoutesChanged())
         else:
-            self._timers.set(Due.ROUTES, self._paused_until)
+            self._timers.set(Due.ROUTES, due)
         self._gossip.send_waiting()
         return is_due
+
+    def _essentials(self) -> tuple[int, ...]:
+        """Return numbers that change with any loss, the peers, and either end of our own links."""
+        peers, ourself = self._peers, self._peers.ourself
+        near = filter(None, map(peers.get, ourself.neighbours))
+        linked = sum(ourself.name in peer.neighbours_established for peer in near)
+        return peers.losses, len(peers), ourself.version, linked
 
     def timeout_took(self, cpu_s: float, now: float) -> None:
         """Begin a pause if the work that took ``cpu_s`` included new routes."""
