@@ -133,6 +133,8 @@ class Router:
             settings.port,
             settings.host,
         )
+        for receiver in self._udp.receivers.values():
+            self._connections.liveness.add_socket(receiver.fileno())
         self._esp_manager = EspManager(settings.port + VXLAN_PORT_STEP)
         starting = NoFastPath("the router is starting", self._table, self._esp_manager)
         self._paths = DirectPaths(

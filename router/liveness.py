@@ -10,6 +10,7 @@ Source of truth: docs/protocol/echoes.md.
 from __future__ import annotations
 
 import asyncio
+import select
 import time
 from collections.abc import Set
 from typing import Final, NamedTuple
@@ -17,6 +18,7 @@ from typing import Final, NamedTuple
 import anyio
 
 from weftnet.base.signals import Signal
+from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.contract.overlays import FAST, SLEEVE, LinkState
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
@@ -26,6 +28,7 @@ TICK_S: Final = lib.WN_ECHO_TICK_MS / 1000
 RETRY_S: Final = lib.WN_ECHO_RETRY_MS / 1000
 #: The loop's timers may fire a little early, and a tick must not fall into the previous interval.
 _MARGIN_S: Final = 0.003
+_RECEIVED: Final = COUNTER_NAMES.index(Counter.RECEIVED_DATAGRAMS)
 _OVERLAYS: Final = {SLEEVE: lib.WN_BY_SLEEVE, FAST: lib.WN_BY_VXLAN}
 
 
@@ -55,6 +58,13 @@ class Liveness:
         self._uids: dict[tuple[int, str], int] = {}
         self._transit: Set[int] = frozenset()
         self._timer: asyncio.TimerHandle | None = None
+        self._sockets = select.poll()
+        self._is_retrying = False
+        self._received = -1
+
+    def add_socket(self, fd: int) -> None:
+        """Name a socket at which responses arrive."""
+        self._sockets.register(fd, select.POLLIN)
 
     def watch(self, forwarder: int, uid: int | None, overlay: str = SLEEVE) -> None:
         """Watch a link whose echoes have this UID, or with None stop that. It may be repeated."""
@@ -105,11 +115,14 @@ class Liveness:
 
     def tick(self) -> float:
         """Send the requests that are due, and report new states; return the next interval."""
+        if self._is_retrying and self._is_reader_starved():
+            return RETRY_S
         got = lib.wn_echoes_tick(self._datapath.c, self._batch.c, self.vxlan_fd, self._changed)
         self._send()
         for index in range(got & ~lib.WN_MORE):
             self.changed.emit(self._changed[index])
-        return RETRY_S if got & lib.WN_MORE else TICK_S
+        self._is_retrying = bool(got & lib.WN_MORE)
+        return RETRY_S if self._is_retrying else TICK_S
 
     async def run(self) -> None:
         """Tick until cancelled, by a callback of the loop, which costs less than waking a task."""
@@ -124,6 +137,11 @@ class Liveness:
         interval_s = self.tick()
         wait_s = interval_s - time.monotonic() % interval_s + _MARGIN_S
         self._timer = loop.call_later(wait_s, self._on_timer, loop)
+
+    def _is_reader_starved(self) -> bool:
+        """Return whether datagrams wait, and the thread that reads them has made no progress."""
+        before, self._received = self._received, self._datapath.counters()[_RECEIVED]
+        return before == self._received and bool(self._sockets.poll(0))
 
     def _send(self) -> None:
         """Send the batch. A request that the kernel refuses counts as lost."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import heapq
 import itertools
 import random
+import socket
 from collections.abc import Callable
 from functools import partial
 
@@ -208,6 +209,19 @@ def test_a_host_that_keeps_pausing_is_given_up_twice_and_blames_nobody(seed: int
     wire.run(600)
     wire.two.loss = 1
     assert wire.one.until(LinkState.SILENT) < 1.7
+
+
+def test_no_verdict_while_datagrams_wait_for_a_starved_reader() -> None:
+    wire = Wire()
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        wire.one.liveness.add_socket(ours.fileno())
+        theirs.send(b"unread")
+        wire.two.loss = 1
+        wire.run(10)
+        assert wire.one.silences == 0
+        ours.recv(16)
+        assert wire.one.until(LinkState.SILENT) < 1
 
 
 def test_the_hold_down_grows_with_each_flap_and_decays() -> None:
