@@ -75,6 +75,7 @@ class End:
             outbound=side == 1,
             heard_us=True,
             fast=True,
+            echoes=True,
             cipher="secretbox",
             key=b"an example of a session key: 32b",
         )
@@ -168,6 +169,7 @@ async def main(side: int, own: str, other: str) -> None:
     end.fast.start()
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(end.fast.run)
+        tasks.start_soon(end.connections.liveness.run)
         tasks.start_soon(_listen, end, stream)
         tasks.start_soon(_poll, end, port, stream)
 

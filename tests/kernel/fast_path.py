@@ -115,24 +115,6 @@ async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:
         talk()
 
 
-async def blocked_esp() -> None:
-    """Check that echoes pass by ESP, and that the routers take over while ESP is lost one way."""
-    async with Lab(2, underlay_offloads=False) as lab:
-        await _start(lab, password="correct horse battery", cipher="secretbox")
-        for host in lab.hosts:
-            await _shows(host, " fastdp ")
-        one, other = lab.containers
-        await anyio.sleep(2)  # a link is watched from its first response on
-        chain = "chain in { type filter hook prerouting priority 0; ip protocol 50 drop; }"
-        await one.host.run("nft", f"table ip test {{ {chain}; }}", timeout_s=60.0)
-        await one.run("ping", "-c1", "-i.2", "-w20", other.ipv4, timeout_s=60.0)
-        for host in lab.hosts:
-            await _shows(host, "VXLAN echoes have stopped")
-        await one.host.run("nft", "delete table ip test", timeout_s=60.0)
-        for host in lab.hosts:
-            await _shows(host, " fastdp ")
-
-
 async def renewed_keys() -> str:
     """Send numbered datagrams both ways while the keys are renewed five times."""
     async with Lab(2, underlay_offloads=False) as lab:

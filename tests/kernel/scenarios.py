@@ -299,7 +299,21 @@ async def the_kernel_encrypts(_: Hosts) -> None:
 @_scenario
 async def esp_is_blocked(_: Hosts) -> None:
     """Echoes watch the kernel's path under ESP too."""
-    await fast_path.blocked_esp()
+    async with Lab(2) as lab:
+        one, other = lab.hosts
+        ends = (begin(1, one, other), begin(2, other, one))
+        for end in ends:
+            await says(end, "carried")
+        with Talk(one, other) as talk:
+            talk.until_received("10.9.0.2", 20)
+            await anyio.sleep(3)  # a link is watched from its first response on
+            rule = ("INPUT", "-p", "50", "-j", "DROP")
+            await one.run("iptables-legacy", "-A", *rule, timeout_s=60.0)
+            talk.send("10.9.0.2", 20)
+            await says(ends[0], "VXLAN echoes have stopped")
+            await one.run("iptables-legacy", "-D", *rule, timeout_s=60.0)
+            talk.forget()
+            talk.until_received("10.9.0.2", 20)
 
 
 async def _only_esp_is_accepted(victim: Host, neighbour: Host) -> None:
