@@ -89,11 +89,13 @@ class HeldRoutes:
         retained: AbstractSet[bytes],
         preferred: AbstractSet[bytes],
         now: float,
+        relayed: AbstractSet[bytes] = frozenset(),
     ) -> RoutingState:
         """Return ``state`` with the held routes and their peers.
 
         ``retained`` are the neighbours whose connection was aborted lately. The ``preferred`` ones
-        are reached directly even if control has a detour.
+        are reached directly even if control has a detour. The ``relayed`` ones were not reached
+        directly before, as when UDP is blocked, and keep their last route.
         """
         self._now, self.deadline = now, math.inf
         usable = {name for name, each in state.connections.items() if each.overlaps} | retained
@@ -102,7 +104,8 @@ class HeldRoutes:
         self._note_routes({route.dst: route.via for route in state.unicast})
         self._lost = self._unexpired_losses(usable)
         via = {dst: held.neighbour for dst, held in self._lost.items()}
-        via |= {name: name for name in retained} | self._wanted | {name: name for name in preferred}
+        via |= {name: name for name in retained if name not in relayed or name not in via}
+        via |= self._wanted | {name: name for name in preferred}
         u_turns = self._move_to(via, usable)
         absent = {name: self._known[name] for name in self._lost if name not in state.known}
         self._known = known = state.known | absent if absent else state.known

@@ -40,6 +40,8 @@ class _Retained(msgspec.Struct):
     peer: Peer
     connection: Connection
     was_direct: bool
+    #: Frames for the neighbour took another connection.
+    was_relayed: bool
     replaced_at: float | None = None
 
     @property
@@ -83,7 +85,9 @@ class Retention:
             connection = applied.connections[name]
             if not self.is_retained(name, connection):
                 was_direct = UnicastRoute(name, name) in applied.unicast
-                self._retained[name] = _Retained(now, applied.known[name], connection, was_direct)
+                self._retained[name] = _Retained(
+                    now, applied.known[name], connection, was_direct, not was_direct
+                )
 
     def drop(self, name: bytes) -> None:
         """Stop retaining a neighbour's connection, because its new connection was closed."""
@@ -107,7 +111,8 @@ class Retention:
         }
         state = self._with_connections(desired, now) if retained else desired
         preferred = {name for name, each in retained.items() if now < each.preferred_until}
-        state = self._routes.apply(state, retained.keys(), preferred, now)
+        relayed = {name for name, each in retained.items() if each.was_relayed}
+        state = self._routes.apply(state, retained.keys(), preferred, now, relayed)
         return _with_direct_routes(state) if now < self._restarted_at + RETENTION_S else state
 
     def _with_connections(self, desired: RoutingState, now: float) -> RoutingState:

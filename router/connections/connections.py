@@ -185,7 +185,7 @@ class SleeveConnections:
                 sleeve = self._begin(name, neighbour, now)
             elif whole:
                 self._repeat_state(name, sleeve, neighbour.connection)
-            sleeve.forwarder.standby = neighbour.connection.standby
+            sleeve.forwarder.set_standby(now, on=neighbour.connection.standby)
             renewal = None if sleeve.keys is None else sleeve.keys.renewal
             # not only at the beginning: an older router hands a connection over without this field
             if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:

@@ -304,6 +304,11 @@ class Forwarder:
             self.path.probe(now)
             self._sync_path(False, now)
 
+    def set_standby(self, now: float, *, on: bool) -> None:
+        """Begin or end the standby. The time-out begins anew, since a stream may be needed next."""
+        if on != self.standby:
+            self.standby, self._expires_at = on, now + TIMEOUT_S
+
     def use_stream(self, now: float, *, on: bool) -> None:
         """Note that datagrams take a stream from now on, or UDP again."""
         self.on_stream, self.stack_frag = on, False

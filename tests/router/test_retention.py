@@ -381,3 +381,18 @@ def test_a_restarted_router_keeps_the_parents() -> None:
     route = BroadcastRoute(P3, (P2,), P1)
     state = Retention(restarted_at=100).apply(RoutingState(US, {}, connections, (), (route,)), 101)
     assert state.broadcast == (route, BroadcastRoute(US, (P1, P2)))
+
+
+def test_a_relayed_neighbour_keeps_its_relay_while_its_control_restarts() -> None:
+    """Its own connection is retained too, but has never forwarded a frame."""
+    us, relay, blocked = (bytes([number]) * 6 for number in range(3))
+    known = {name: Peer(name, "") for name in (us, relay, blocked)}
+    links = {
+        name: Connection(name, "192.0.2.1", 6783, conn=1, overlaps=True)
+        for name in (relay, blocked)
+    }
+    routes = (UnicastRoute(relay, relay), UnicastRoute(blocked, relay))
+    retention = Retention()
+    retention.retain([blocked], retention.apply(RoutingState(us, known, links, routes), 0.0), 20.0)
+    without = RoutingState(us, known, {relay: links[relay]}, routes[:1])
+    assert set(retention.apply(without, 20.0).unicast) == set(routes)

@@ -139,7 +139,7 @@ def test_a_connection_that_forbids_a_stream_neither_keeps_nor_takes_one(node: No
 
 def test_a_connection_on_standby_waits_for_udp_with_slow_heartbeats() -> None:
     forwarder = Forwarder(77, 62, 0.0, addr="192.0.2.2", port=6783)
-    forwarder.standby = True
+    forwarder.set_standby(0.0, on=True)
     while (now := forwarder.deadline) is not None and now < 100 * SLOW_HEARTBEAT_S:
         forwarder.timeout(now)
     assert forwarder.state is State.PENDING

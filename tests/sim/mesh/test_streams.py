@@ -125,7 +125,7 @@ def numbers(link: Link) -> set[int]:
 def test_a_host_without_udp_gets_one_stream_and_then_rests(blocked: int, limit: int) -> None:
     net = StreamNet(12, lambda pair: blocked in pair, full_mesh_limit=limit)
     assert 10 < net.until_routed() < 15
-    net.run(200)
+    net.run(100)
     dials = [host.dials for host in net.alive()]
     net.run(100)
     assert [host.dials for host in net.alive()] == dials
