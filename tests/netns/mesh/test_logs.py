@@ -31,7 +31,9 @@ async def test_a_join_logs_few_lines_with_nicknames_and_an_idle_node_none(
         first, second = lab.hosts
         # nothing listens on the port, so the dials fail again and again, as to a peer behind NAT
         await first.start_weft(peers=[f"{first.address}:9"], password=password)
-        await second.start_weft(peers=[first.address], password=password)
+        await second.start_weft(peers=[], password=password)
+        # only now, since a start may outlast the shortened time after which UDP counts as blocked
+        await second.connect(first.address)
         await lab.converged(overlay="sleeve" if password else "fastdp")
         await lab.wait_connected()
 

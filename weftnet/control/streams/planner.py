@@ -36,6 +36,7 @@ from weftnet.mesh.gossip.peer_info import STREAMS_MAX
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.stream_handshake import TICKET_LEN
 from weftnet.mesh.targets import SILENT_S
+from weftnet.mesh.topology.changes import UPDATE_DEFERRAL_S
 
 #: UDP has this long on a new connection, although it has failed on the previous one.
 GRACE_S: Final = SILENT_S / 5
@@ -119,6 +120,11 @@ class StreamPlanner:
                 self._forget_gone(now)
                 self._gone_at.pop(peer, None)
                 self._blocked_since.setdefault(peer, now)
+            case events.ConnectionEstablished(conn=conn) if conn in self._links:
+                link = self._links[conn]
+                if not link.has_stream and link.attempt_until is None:
+                    # UDP works, but the route waits for the neighbour's record
+                    link.retry_at = max(link.retry_at, now + 2 * UPDATE_DEFERRAL_S)
             case events.ConnectionGone(conn=conn, peer=peer) if conn in self._links:
                 del self._links[conn]
                 self._gone_at[peer] = now
