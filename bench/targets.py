@@ -376,6 +376,12 @@ GOALS = (
         unit="%",
     ),
     Goal(
+        "idle_1000_router_cpu_percent",
+        "CPU of an idle router among 1,000 peers, of one core",
+        at_least=False,
+        unit="%",
+    ),
+    Goal(
         "idle_1000_kb_per_s",
         "received by an idle node among 1,000 peers",
         reach=80,

@@ -3,9 +3,9 @@
     python -m bench.mesh.crowd NODE_NAME NODE_IP PEERS PASSWORD_FILE {part|complete|thin}
 
 The program runs in the node's network namespace. Each neighbour has its own address there, on the
-loopback device. It connects to the node over TCP with the password, answers and sends heartbeats
-and MTU probes when our routers would, and gossips as often as in a real mesh in which nothing
-changes. The neighbours do not know each other. PEERS includes the node.
+loopback device. It connects to the node over TCP with the password, answers and sends heartbeats,
+echoes and MTU probes when our routers would, and gossips as often as in a real mesh in which
+nothing changes. The neighbours do not know each other. PEERS includes the node.
 
 In a full mesh they send ``part`` of the topology, as our routers do, or the ``complete`` one, as
 Weave Net's do. In a ``thin`` mesh most peers exist only in the gossip, which has IPAM's ring too.
@@ -16,7 +16,7 @@ bytes sent so far on standard output twice a second. It runs until it is killed.
 
 Source of truth: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
 docs/protocol/mesh.md#sending-gossip; docs/protocol/sleeve.md#datagrams,
-docs/protocol/sleeve.md#special-frames.
+docs/protocol/sleeve.md#special-frames; docs/protocol/echoes.md.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ from anyio.abc import SocketStream, UDPSocket
 from bench.mesh.prepared import PORT, PreparedMesh
 from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
+from weftnet.contract.overlays import ECHO
 from weftnet.crypto.session import SleeveSession
 from weftnet.ipam.options import CHANNEL as RING
-from weftnet.mesh.connection.features import Features
+from weftnet.mesh.connection.features import OVERLAP, Features
 from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.connection.intro import Intro, IntroDone
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
@@ -58,6 +59,10 @@ _FRAG_TEST_LEN: Final = 60001
 _HEARTBEAT_ACK, _FRAGMENTS_ACK, _MTU_ACK = 1, 2, 3
 _ETH_LEN: Final = 14
 _RECORD_HEAD: Final = 14
+_ECHO_LEN: Final = 32
+_ECHO_REQUEST, _ECHO_RESPONSE = 16, 17
+#: The intervals of echo requests on an idle link of a thin mesh, and of a full one.
+_ECHO_THIN_S, _ECHO_FULL_S = 0.5, 30.0
 
 
 class Neighbour:
@@ -66,7 +71,7 @@ class Neighbour:
     It acknowledges a probe every 10 s, so like our nodes it needs no heartbeats over TCP.
     """
 
-    def __init__(self, number: int, mesh: PreparedMesh, password: bytes) -> None:
+    def __init__(self, number: int, mesh: PreparedMesh, password: bytes, echo_s: float) -> None:
         self.number = number
         #: The payload of TCP and UDP that the node has been sent.
         self.bytes_sent = 0
@@ -74,18 +79,23 @@ class Neighbour:
         self._address = mesh.addresses[number]
         self._node, self._node_ip = mesh.names[0], mesh.addresses[0]
         self._password = password
+        self._echo_s = echo_s
         self._done: IntroDone | None = None
         self._uid = 0
         self._reported = False
         self._session: SleeveSession | None = None
         self._out: SocketStream | None = None
         self._sending = anyio.Lock()
+        self._sending_datagram = anyio.Lock()
         self.established = anyio.Event()
 
     async def run(self) -> None:
         """Connect to the node and serve the connection until the node closes it."""
         own, peer = self._address, self._record
-        features = Features(peer.name, peer.nick, peer.uid, 7, peer.short_id, False, ("sleeve",))
+        extra = dict.fromkeys((ECHO, OVERLAP), "true")
+        features = Features(
+            peer.name, peer.nick, peer.uid, 7, peer.short_id, False, ("sleeve",), extra
+        )
         intro = Intro(features, outbound=True, password=self._password)
         stream = await anyio.connect_tcp(self._node_ip, PORT, local_host=own)
         udp = await anyio.create_udp_socket(
@@ -104,6 +114,7 @@ class Neighbour:
             self._session = SleeveSession(self._done.key, outbound=True)
             tasks.start_soon(self._receive_datagrams, udp)
             tasks.start_soon(self._heartbeats, udp)
+            tasks.start_soon(self._request_echoes, udp)
             await self._receive_messages(stream)
             tasks.cancel_scope.cancel()
 
@@ -149,13 +160,26 @@ class Neighbour:
             else:
                 await anyio.sleep(FAST_HEARTBEAT_S)
 
+    async def _request_echoes(self, udp: UDPSocket) -> None:
+        request = bytes(_ETH_LEN) + self._uid.to_bytes(8, "big") + bytes((_ECHO_REQUEST,))
+        await self.established.wait()
+        while True:
+            await self._send_special(udp, request.ljust(_ECHO_LEN, b"\0"))
+            await anyio.sleep(self._echo_s)
+
+    async def _answer_echo(self, udp: UDPSocket, echo: bytes) -> None:
+        head, kind, rest = echo[:_HEARTBEAT_LEN], echo[_HEARTBEAT_LEN], echo[_HEARTBEAT_LEN + 1 :]
+        if kind == _ECHO_REQUEST:
+            await self._send_special(udp, head + bytes((_ECHO_RESPONSE,)) + rest)
+
     async def _send_special(self, udp: UDPSocket, body: bytes) -> None:
         if self._session is not None:
             own = self._record.name.octets
             record = own + self._node.octets + len(body).to_bytes(2, "big") + body
             datagram = self._session.seal(own, record, df=True)
             self.bytes_sent += len(datagram)
-            await udp.sendto(datagram, self._node_ip, PORT)
+            async with self._sending_datagram:
+                await udp.sendto(datagram, self._node_ip, PORT)
 
     async def _receive_datagrams(self, udp: UDPSocket) -> None:
         async for datagram, _ in udp:
@@ -169,6 +193,8 @@ class Neighbour:
                 if not self._reported:
                     self._reported = True
                     await self._control(_HEARTBEAT_ACK)
+            elif length == _ECHO_LEN:
+                await self._answer_echo(udp, opened[_RECORD_HEAD:])
             elif length == _FRAG_TEST_LEN:
                 await self._control(_FRAGMENTS_ACK)
             else:
@@ -236,7 +262,8 @@ async def _change_on_signal(crowd: list[Neighbour], mesh: PreparedMesh) -> None:
 
 async def main(mesh: PreparedMesh, password: bytes, how: str) -> None:
     """Connect all neighbours, report ``ready``, and gossip until cancelled."""
-    crowd = [Neighbour(number, mesh, password) for number in mesh.neighbours(0)]
+    echo_s = _ECHO_THIN_S if how == "thin" else _ECHO_FULL_S
+    crowd = [Neighbour(number, mesh, password, echo_s) for number in mesh.neighbours(0)]
     records = [mesh.record(number) for number in range(1, len(mesh.names))]
     topology = encode_update(records)
     async with anyio.create_task_group() as tasks:
