@@ -134,9 +134,12 @@ class Liveness:
                 self._timer.cancel()
 
     def _on_timer(self, loop: asyncio.AbstractEventLoop) -> None:
-        interval_s = self.tick()
-        wait_s = interval_s - time.monotonic() % interval_s + _MARGIN_S
-        self._timer = loop.call_later(wait_s, self._on_timer, loop)
+        interval_s = TICK_S
+        try:
+            interval_s = self.tick()
+        finally:  # the loop only logs a callback's exception, and links would keep their states
+            wait_s = interval_s - time.monotonic() % interval_s + _MARGIN_S
+            self._timer = loop.call_later(wait_s, self._on_timer, loop)
 
     def _is_reader_starved(self) -> bool:
         """Return whether datagrams wait, and the thread that reads them has made no progress."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 import itertools
 import random
@@ -9,8 +10,10 @@ import socket
 from collections.abc import Callable
 from functools import partial
 
+import anyio
 import pytest
 
+from tests.native.world import World, datagram, frame_of, record
 from tests.router.fakes import FakeSocket, apply
 from tests.router.tables import P1, US
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
@@ -244,3 +247,41 @@ def test_a_handover_is_no_silence_unless_it_fails() -> None:
     wire.two.liveness.announce_pause()
     wire.two.paused_until = wire.now + 100
     assert 4 < wire.one.until(LinkState.SILENT) < 6
+
+
+def test_a_neighbour_without_an_address_gets_no_requests() -> None:
+    wire = Wire()
+    wire.one.datapath.set_forwarder(0, 0, P1, "", 0)
+    wire.one.sent = 0
+    wire.one.until(LinkState.SILENT)
+    assert wire.one.sent == 0
+
+
+def test_a_flood_of_small_frames_leaves_room_for_the_responses_to_others() -> None:
+    world = World(3, neighbours=(1, 2))
+    request = bytes(14) + UID.to_bytes(8) + b"\x10" + bytes(9)
+    flood = datagram(2, *[record(2, 0, frame_of(50, 7))] * 500)
+    outcome = world.receive(datagram(1, record(1, 0, request)), *[flood] * 5)
+    assert len(outcome.frames) == 2500
+    assert [(each.to, each.frame[22]) for each in outcome.sent] == [(1, 0x11)]
+
+
+@pytest.mark.anyio
+async def test_ticks_go_on_after_an_error() -> None:
+    wire, errors, sent = Wire(), list[object](), anyio.Event()
+
+    def send(_: Message) -> None:
+        if not errors:
+            liveness.reset(0)
+            raise OSError
+        sent.set()
+
+    liveness = Liveness(wire.one.datapath, FakeSocket(send), SealedBox(wire.one.datapath))
+    asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append(error))
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(liveness.run)
+        await anyio.wait_all_tasks_blocked()
+        liveness.watch(0, UID)
+        with anyio.fail_after(5):
+            await sent.wait()
+        tasks.cancel_scope.cancel()

@@ -186,6 +186,12 @@ static inline void wn_address_msg(wn_msg *msg, const wn_forwarder *to)
     msg->stream = to->stream_use == WN_STREAM_SENDS ? to->stream_number : 0;
 }
 
+/* Return true if a forwarder has an address, or a stream in its place. */
+static inline bool wn_can_send(const wn_forwarder *to)
+{
+    return to->in_use && (wn_addr_is_set(&to->addr) || to->stream_use == WN_STREAM_SENDS);
+}
+
 static inline void wn_add64(uint64_t *to, uint64_t n) { __atomic_fetch_add(to, n, __ATOMIC_RELAXED); }
 
 #endif

@@ -108,6 +108,8 @@ static void request_by_sleeve(wn_datapath *dp, wn_batch *batch, uint16_t forward
 {
     const wn_forwarder *f = &dp->forwarders[forwarder];
     uint8_t record[WN_RECORD_LEN + WN_ECHO_LEN];
+    if (!wn_can_send(f))
+        return;
     wn_sleeve_put_record(record, dp->tables->peers[dp->tables->ourself].name, f->name, WN_ECHO_LEN);
     put_request(record + WN_RECORD_LEN, f->liveness.uid, flags);
     wn_put32(record + WN_RECORD_LEN + STAMP_AT, (uint32_t)clock_us(dp));

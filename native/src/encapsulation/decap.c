@@ -90,10 +90,13 @@ static void take_echo(decoder *d, uint8_t *frame)
         d->responses[d->n_responses++] = (response){frame, d->forwarder};
 }
 
-/* Add the responses last, so that they do not count as received frames. */
+/* Responses keep their room in the frame table, or one peer's flood would make us silent for all others. */
+static bool has_room(const decoder *d) { return d->batch->n_frames + d->n_responses < WN_FRAMES; }
+
+/* Add the responses after the received frames, so that they do not count as such. */
 static void add_responses(const decoder *d)
 {
-    for (uint32_t i = 0; i < d->n_responses && d->batch->n_frames < WN_FRAMES; i++) {
+    for (uint32_t i = 0; i < d->n_responses; i++) {
         wn_frame *frame = wn_batch_add_frame(d->batch);
         frame->data = d->responses[i].data;
         frame->len = WN_ECHO_LEN;
@@ -310,7 +313,7 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data
     uint64_t bytes = *off ? 0 : len;
     int got = 0;
     bool room = true;
-    while ((room = d->batch->n_frames < WN_FRAMES) && (got = wn_sleeve_next(data + at, len - at, &record)) == 1) {
+    while ((room = has_room(d)) && (got = wn_sleeve_next(data + at, len - at, &record)) == 1) {
         take_record(d, dgram, &record);
         at += record.next;
     }
@@ -395,12 +398,12 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             break;
         }
     }
+    add_responses(&d);
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
     d.now_ms = wn_coarse_ms();
     resolve_all(&d);
     pthread_mutex_unlock(&dp->fdb_lock);
-    add_responses(&d);
     pthread_rwlock_unlock(&dp->lock);
     wn_count(dp, WN_C_RECEIVED_FRAMES, d.frames);
     return (int)batch->n_frames | more;

@@ -277,7 +277,7 @@ static int send_unit(unit *u)
     if (u->forwarder == WN_FORWARDER_NONE)
         return drop(u, WN_C_DROP_NO_ROUTE);
     u->to = &u->dp->forwarders[u->forwarder];
-    if (!u->to->in_use || (!wn_addr_is_set(&u->to->addr) && u->to->stream_use != WN_STREAM_SENDS))
+    if (!wn_can_send(u->to))
         return drop(u, WN_C_DROP_NO_ADDRESS);
     if (u->frame->echo)
         return send_whole(u, 1);
