@@ -168,14 +168,18 @@ class HeldRoutes:
                 settled = self._settled_hop(dst)
                 self._moved[dst] = _Held(before if settled == hop else settled, self._now)
         self._via = via
+        # A closed next hop stays noted, or the passing detour around it would count as settled.
         self._moved = {
-            dst: held
+            dst: held for dst, held in self._moved.items() if self._now < _hold_end(held.since)
+        }
+        previous = {
+            dst: held.neighbour
             for dst, held in self._moved.items()
             if dst in via and held.neighbour in usable and self._lasts(_hold_end(held.since))
         }
         # no update would end a loop of two routers that hold routes through each other
         dropped = dict.fromkeys(self._lost, b"")
-        return dropped | {dst: held.neighbour for dst, held in self._moved.items()} | waiting
+        return dropped | previous | waiting
 
     # --- floods ----------------------------------------------------------------------------------
 

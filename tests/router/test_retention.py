@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -374,6 +375,18 @@ def test_nothing_is_held_over_a_connection_that_was_closed() -> None:
     router.delta(peers_gone=(P1, P3), **WITHOUT_P1)
     assert router.table.peers.keys() == {US, P2}
     assert flooded(router) == [(P2, P2)]
+
+
+@pytest.mark.parametrize("gap", [False, True])
+def test_a_passing_detour_to_a_peer_that_all_have_closed_is_not_held(gap: bool) -> None:
+    router = overlapping()
+    if gap:
+        router.delta(**WITHOUT_P1)
+    router.delta(connections_gone=(P1,), **AROUND_P1)
+    router.now += 0.1
+    router.delta(peers_gone=(P1, P3), **WITHOUT_P1)
+    assert router.table.applied.unicast == WITHOUT_P1["unicast"], "P2 may hold a route through us"
+    assert router.table.peers.keys() == {US, P2}
 
 
 def test_a_restarted_router_keeps_the_parents() -> None:
