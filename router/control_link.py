@@ -194,6 +194,7 @@ class ControlLink:
                 floods=True,
                 verdicts=True,
                 streams=True,
+                echoes=True,
             )
             await stream.send(encode(hello))
             async with anyio.create_task_group() as tasks:

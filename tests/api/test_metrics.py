@@ -137,6 +137,6 @@ def test_containers() -> None:
     assert _of(node(), "weft_attachments") == {}
 
 
-def test_the_acknowledgement_of_an_old_router_is_no_round_trip() -> None:
+def test_an_old_router_keeps_its_series_of_round_trips() -> None:
     view = node(forwarders=(forwarder(rtt_us=7400, echoes=False),))
-    assert not _of(view, "weft_peer_rtt_seconds")
+    assert list(_of(view, "weft_peer_rtt_seconds").values()) == [0.0074]

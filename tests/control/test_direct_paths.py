@@ -139,6 +139,18 @@ def test_a_late_copy_of_an_offer_does_not_replace_its_path():
     assert len(line.to_router[3]) == 1
 
 
+@pytest.mark.parametrize("has_crossed", [False, True])
+def test_a_late_copy_of_an_earlier_offer_does_not_replace_a_later_path(has_crossed):
+    line, offer = Line(), direct_paths.encode(direct_paths.Offer(bytes(8), 1))
+    if has_crossed:
+        line.want(1, 3)
+    line.offers[1].on_unicast(name_of(3), offer, line.net.now)
+    line.want(3, 1)
+    line.net.run(5.0)
+    line.offers[1].on_unicast(name_of(3), offer, line.net.now)
+    assert line.to_router[1][-1].uid == line.to_router[3][-1].uid
+
+
 def test_one_peer_cannot_keep_control_busy():
     line = Line()
     for uid in range(100):

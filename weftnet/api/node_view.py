@@ -93,6 +93,8 @@ class ConnectionView(msgspec.Struct, frozen=True):
     #: The age of the key in use, None without one, and whether both ends renew keys.
     key_age_s: float | None = None
     renews_keys: bool = False
+    #: It was established, and is "pending" only while its datagrams have stopped.
+    is_silent: bool = False
 
 
 class Membership(msgspec.Struct, frozen=True):

@@ -323,6 +323,8 @@ class RouterHello(msgspec.Struct, frozen=True, tag="hello"):
     #: The router knows :class:`PathVerdicts`.
     verdicts: bool = False
     streams: bool = False
+    #: The router reports which connections are silent, and when they respond again.
+    echoes: bool = False
 
 
 class NeedSnapshot(msgspec.Struct, frozen=True, tag="snapshot?"):

@@ -25,8 +25,9 @@ def cni_problem(
     if not router_ready:
         return Problem(Code.UNAVAILABLE, "the router is not ready", is_grave=True)
     peers = len(membership.peers)
-    established = sum(one.state == "established" for one in membership.connections)
-    if peers > 1 and not established:
+    # the pause or death of its only neighbour must not make a healthy node unready
+    connected = any(one.state == "established" or one.is_silent for one in membership.connections)
+    if peers > 1 and not connected:
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
     if ipam is not None:
         if ipam.store_error is not None:

@@ -62,6 +62,8 @@ OFFERS_MAX: Final = 3
 _CROSSING_S: Final = 0.5
 _PEERS_MAX: Final = 16_384
 _PROOF_LEN: Final = 8
+#: Offers of one peer that are remembered: all that it makes while a relay hangs.
+_RECEIVED_MAX: Final = 32
 
 OLD_ROUTER: Final = "it runs Weave Net or a release without direct paths"
 TURNED_OFF: Final = "direct paths are turned off there"
@@ -224,7 +226,7 @@ class PathOffers:
         self._sent: dict[PeerName, _Sent] = {}
         self._agreed_at: dict[PeerName, float] = {}
         #: A stalled relay delivers an offer late, after its copy has taken a detour.
-        self._answered: dict[PeerName, bytes] = {}
+        self._received: dict[PeerName, list[bytes]] = {}
         self._limits = RateLimits(burst=5, interval_s=1.0, sources_max=_PEERS_MAX)
 
     def wanted(self, request: PathWanted) -> None:
@@ -256,7 +258,7 @@ class PathOffers:
         for peer in peers:
             self._sent.pop(peer, None)
             self._agreed_at.pop(peer, None)
-            self._answered.pop(peer, None)
+            self._received.pop(peer, None)
 
     # --- the channel -----------------------------------------------------------------------------
 
@@ -313,13 +315,15 @@ class PathOffers:
             self._sent.pop(peer, None)
 
     def _handle_offer(self, peer: PeerName, offer: Offer, data: bytes, now: float) -> None:
+        if offer.uid in (received := self._received.get(peer, [])):
+            return
+        self._received[peer] = [*received, offer.uid][-_RECEIVED_MAX:]
         sent = self._sent.get(peer)
         is_ours_first = self._mesh.options.name < peer
         if sent is not None and is_ours_first and now < sent.at + ANSWER_WAIT_S:
             return
-        if self._answered.get(peer) == offer.uid or not self._limits.allow(str(peer), now):
+        if not self._limits.allow(str(peer), now):
             return
-        self._answered[peer] = offer.uid
         self._sent.pop(peer, None)
         keys = KeyPair.generate()
         try:

@@ -283,6 +283,8 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
     has_old_password: bool
     key_age_s: float | None = None
     renews_keys: bool = False
+    #: It was established, and is "pending" only while its datagrams have stopped.
+    is_silent: bool = False
 
 
 class TargetStatus(msgspec.Struct, frozen=True):
@@ -325,6 +327,7 @@ def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
             connection.has_old_password,
             None if connection.renewal is None else now - connection.renewal.current.made_at,
             connection.renews_keys,
+            connection.is_silent,
         )
         for connection in core.local
         if connection.peer is not None

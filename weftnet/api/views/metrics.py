@@ -202,7 +202,7 @@ def _connections(view: NodeView) -> Iterator[Metric]:
     mtu = _of_peer("weft_peer_mtu_bytes", "Overlay MTU: largest packet in a frame to this peer.")
     pmtu = _of_peer("weft_peer_path_mtu_bytes", "Path MTU of the underlay to this peer.")
     rtt = _of_peer(
-        "weft_peer_rtt_seconds", "Round trip of frames to this peer; absent for old routers."
+        "weft_peer_rtt_seconds", "Round trip of frames to this peer; of a probe to an old router."
     )
     degraded = _of_peer("weft_peer_degraded", "1 when the connection is worse than it could be.")
     key_age = _of_peer("weft_peer_key_age_seconds", "Age of the oldest key in use with this peer.")
@@ -221,8 +221,8 @@ def _connections(view: NodeView) -> Iterator[Metric]:
             mtu.add_metric(labels, each.mtu)
         if each.pmtu_bytes:
             pmtu.add_metric(labels, each.pmtu_bytes)
-        if each.rtt_us:
-            rtt.add_metric(labels, each.rtt_us / 1e6)
+        if rtt_us := each.rtt_us or each.ack_us:
+            rtt.add_metric(labels, rtt_us / 1e6)
         if each.view.key_age_s is not None:
             key_age.add_metric(labels, int(each.view.key_age_s))
     yield from (mtu, pmtu, rtt, degraded, cipher, key_age)

@@ -298,6 +298,11 @@ class MeshLinks:
             held = state is LinkState.HELD
             self._mesh.overlay_silent(link.conn, silent=state.is_given_up, held=held)
 
+    def restore_silent(self) -> None:
+        """Restore the silent connections after a rollback, since an old router never would."""
+        for link in list(self._links.values()):
+            self._set_state(link, LinkState.UNKNOWN)
+
     def router_restarted(self) -> None:
         """Close the connections that a restarted router cannot continue with."""
         for link in list(self._links.values()):

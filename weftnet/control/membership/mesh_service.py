@@ -507,6 +507,8 @@ class MeshService:
                 self._links.router_restarted()
                 if self.paths is not None:
                     self.paths.router_restarted()
+            if not message.echoes:
+                self._links.restore_silent()
             self._router_seen = True
             return
         event = message.event

@@ -108,6 +108,7 @@ def _connections(mesh: Mesh) -> Iterable[ConnectionView]:
             fast=FAST in own.offered and FEATURE not in own.features,
             key_age_s=own.key_age_s,
             renews_keys=own.renews_keys,
+            is_silent=own.is_silent,
         )
     for target in mesh.targets():
         yield ConnectionView(

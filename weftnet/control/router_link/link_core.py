@@ -87,6 +87,7 @@ class RouterJoined(msgspec.Struct, frozen=True):
 
     pid: int
     fresh: bool
+    echoes: bool = False
 
 
 class RouterEvent(msgspec.Struct, frozen=True):
@@ -274,7 +275,8 @@ class LinkCore:
             self.snapshot = without_keys(self.snapshot)
         self._instance = hello.instance
         self._held = False
-        return [*actions, self._send_snapshot(session), RouterJoined(hello.pid, fresh)]
+        joined = RouterJoined(hello.pid, fresh, hello.echoes)
+        return [*actions, self._send_snapshot(session), joined]
 
     # Commands ------------------------------------------------------------------------------------
 

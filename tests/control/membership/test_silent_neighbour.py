@@ -1,0 +1,39 @@
+"""Control of a node whose router has found its only neighbour silent."""
+
+from __future__ import annotations
+
+from tests.sim.mesh.net import Host, Net, name_of
+from weftnet.contract.ipc import OverlayMessage
+from weftnet.contract.overlays import ECHO, LinkState
+from weftnet.control.cni_readiness import cni_problem
+from weftnet.control.membership.mesh_links import MeshLinks
+from weftnet.control.membership.mesh_view import PeerViews, membership
+from weftnet.mesh import events
+
+
+def with_silent_neighbour() -> tuple[Host, MeshLinks]:
+    net = Net()
+    net.add(2)
+    host = net.add(1)
+    host.connect(2)
+    net.run(5)
+    links, added = MeshLinks(host.mesh, ""), host.seen(events.ConnectionAdded)[-1]
+    links.added(added)
+    links.handle_router_message(
+        OverlayMessage(added.peer.octets, added.conn, LinkState.SILENT, overlay=ECHO)
+    )
+    net.run(2)
+    assert host.mesh.routes.frame_hop(added.peer) is None
+    return host, links
+
+
+def test_the_node_stays_ready() -> None:
+    host, _ = with_silent_neighbour()
+    assert cni_problem(True, None, membership(host.mesh, (), PeerViews())) is None
+
+
+def test_the_connection_is_restored_for_a_router_without_echoes() -> None:
+    host, links = with_silent_neighbour()
+    links.restore_silent()
+    host.net.run(2)
+    assert host.mesh.routes.frame_hop(name_of(2)) == name_of(2)
