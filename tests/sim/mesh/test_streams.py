@@ -212,3 +212,13 @@ def test_udp_of_the_other_family_comes_before_tcp(after_s: int, blocked: set[Fam
     assert net.until_routed() < 13
     net.run(60)
     assert net.opened == len(blocked) - 1
+
+
+def test_no_family_is_blamed_while_our_own_router_is_down() -> None:
+    net = StreamNet(2, lambda _: False, families=list(Family))
+    net.run(20)
+    dialer = net.hosts[2]
+    before = set(dialer.links)
+    net.planners[dialer].has_router, net.blocks = False, lambda _: True
+    net.run(20)
+    assert set(dialer.links) == before

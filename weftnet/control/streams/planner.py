@@ -252,7 +252,8 @@ class StreamPlanner:
     def _try_other_family(self, link: Link) -> None:
         if link.outbound and self._mesh.routes.frame_hop(link.peer) is None:
             link.had_udp = False
-            self._mesh.try_other_family(link.conn)
+            if self.has_router:  # otherwise the fault is ours, and not the family's
+                self._mesh.try_other_family(link.conn)
 
     def _request(self, link: Link, now: float) -> None:
         if not self.has_router or link.attempt_until is not None or now < link.retry_at:
