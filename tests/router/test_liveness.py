@@ -214,6 +214,20 @@ def test_a_host_that_keeps_pausing_is_given_up_twice_and_blames_nobody(seed: int
     assert wire.one.until(LinkState.SILENT) < 1.7
 
 
+@pytest.mark.parametrize("seed", SEEDS)
+def test_hosts_that_share_an_overload_do_not_give_each_other_up(seed: int) -> None:
+    wire = Wire(seed)
+    for step in range(1, 100):
+        wire.one.paused_until = wire.now + 0.4
+        if step % 15 == 0:
+            wire.two.paused_until = wire.now + 4
+        wire.run(1)
+    assert wire.one.silences == 0
+    wire.run(20)
+    wire.two.loss = 1
+    assert wire.one.until(LinkState.SILENT) < 2.5
+
+
 def test_no_verdict_while_datagrams_wait_for_a_starved_reader() -> None:
     wire = Wire()
     ours, theirs = socket.socketpair()

@@ -30,6 +30,12 @@ typedef struct wn_detector {
     uint64_t ticked_ms, asked_ms, held_until_ms, calm_since_ms;
 } wn_detector;
 
+/* How overloaded this host is, judged by its late ticks. */
+typedef struct wn_overload {
+    uint32_t score_ms;
+    uint64_t ticked_ms;
+} wn_overload;
+
 typedef struct wn_link {
     uint8_t signs; /* atomic; WN_SIGN_ */
     bool watched;
@@ -55,6 +61,7 @@ typedef struct wn_liveness {
 typedef struct wn_echoes {
     uint64_t watched[WN_FORWARDERS_MAX / 64]; /* a bit for each forwarder that may have a watched link */
     uint64_t clock_us;                        /* 0: the monotonic clock */
+    wn_overload overload;
 } wn_echoes;
 
 /* Note signs, from any thread. This is cheap enough for each frame. */

@@ -33,6 +33,12 @@
 #define PEAK_DECAY_MS 30000u
 #define FLAP_DECAY_MS 120000u
 
+/* Each late tick adds to a score, which loses a fifth of the elapsed time. Single pauses stay below OVERLOAD_FROM_MS.
+ */
+#define LATE_TICK_SCORE_MS 500u
+#define OVERLOAD_FROM_MS 1000u
+#define OVERLOAD_MAX_MS 4000u
+
 static const uint32_t hold_down_ms[] = {1000, 3000, 10000, 30000, 60000};
 #define FLAPS_MAX (sizeof hold_down_ms / sizeof *hold_down_ms)
 
@@ -49,6 +55,19 @@ static bool responds(const wn_detector *d) { return d->state == WN_LINK_ALIVE ||
 static uint32_t allowance_ms(const wn_detector *d)
 {
     return at_most(d->peak_ms + d->peak_ms / 4, d->flaps < PATIENT_FLAPS ? ALLOWANCE_MS : PATIENT_ALLOWANCE_MS);
+}
+
+/* Neighbours often share the cause of an overload, and each verdict makes more work for all of them. So an overloaded
+ * host is slower to blame others, as with the local health of Lifeguard in memberlist. */
+uint32_t wn_overload_tick(wn_overload *overload, uint64_t now_ms)
+{
+    const uint64_t elapsed_ms = now_ms - overload->ticked_ms;
+    overload->ticked_ms = now_ms;
+    if (elapsed_ms > STEP_MAX_MS)
+        overload->score_ms = at_most(overload->score_ms + LATE_TICK_SCORE_MS, OVERLOAD_FROM_MS + OVERLOAD_MAX_MS);
+    else
+        overload->score_ms -= at_most(elapsed_ms / 5, overload->score_ms);
+    return overload->score_ms - at_most(OVERLOAD_FROM_MS, overload->score_ms);
 }
 
 void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms)
@@ -82,9 +101,9 @@ static void take_response(wn_detector *d, uint64_t now_ms)
     }
 }
 
-static void judge(wn_detector *d)
+static void judge(wn_detector *d, uint32_t overload_ms)
 {
-    const uint32_t timeout_ms = (d->suspected ? SUSPECT_TIMEOUT_MS : TIMEOUT_MS) + allowance_ms(d);
+    const uint32_t timeout_ms = (d->suspected ? SUSPECT_TIMEOUT_MS : TIMEOUT_MS) + allowance_ms(d) + overload_ms;
     if (!responds(d) || d->tries < TRIES_MIN || d->waited_ms < timeout_ms)
         return;
     if (d->state == WN_LINK_ALIVE) {
@@ -118,7 +137,7 @@ static uint32_t interval_ms(const wn_detector *d)
     return d->in_demand || d->tries || d->state != WN_LINK_ALIVE ? INTERVAL_MS : IDLE_MS;
 }
 
-bool wn_detector_tick(wn_detector *d, uint8_t signs, uint64_t now_ms)
+bool wn_detector_tick(wn_detector *d, uint8_t signs, uint32_t overload_ms, uint64_t now_ms)
 {
     if (signs & WN_SIGN_RESPONSE) {
         take_response(d, now_ms);
@@ -130,7 +149,7 @@ bool wn_detector_tick(wn_detector *d, uint8_t signs, uint64_t now_ms)
     }
     d->in_demand |= (signs & WN_SIGN_SENT) != 0;
     d->suspected |= (signs & WN_SIGN_SUSPECT) && d->state == WN_LINK_ALIVE;
-    judge(d);
+    judge(d, overload_ms);
     decay(d, now_ms);
     d->ticked_ms = now_ms;
     if (!is_new_interval(d->asked_ms, now_ms, interval_ms(d)))

@@ -39,6 +39,7 @@ typedef struct ticker {
     const wn_fast *fast;
     int vxlan_fd;
     uint64_t now_ms;
+    uint32_t overload_ms;
     bool retries;
 } ticker;
 
@@ -247,7 +248,7 @@ static bool tick_forwarder(ticker *t, uint16_t forwarder)
     for (int overlay = WN_OVERLAYS; overlay-- > 0;) {
         wn_link *link = &f->liveness.links[overlay];
         const uint8_t before = link->detector.state;
-        if (link->watched && wn_detector_tick(&link->detector, signs[overlay], t->now_ms))
+        if (link->watched && wn_detector_tick(&link->detector, signs[overlay], t->overload_ms, t->now_ms))
             request(t, forwarder, overlay);
         t->retries |= wn_detector_is_overdue(&link->detector);
         if (link->detector.state != before) {
@@ -279,7 +280,9 @@ static uint16_t next_watched(wn_datapath *dp, uint32_t from)
 /* This thread alone changes tables and forwarders, so it reads them without the lock. */
 int wn_echoes_tick(wn_datapath *dp, wn_batch *batch, int vxlan_fd, uint16_t *changed)
 {
-    ticker t = {dp, batch, wn_fdb_fast(dp->fdb), vxlan_fd, clock_us(dp) / 1000, false};
+    const uint64_t now_ms = clock_us(dp) / 1000;
+    ticker t = {dp,   batch, wn_fdb_fast(dp->fdb), vxlan_fd, now_ms, wn_overload_tick(&dp->echoes.overload, now_ms),
+                false};
     int n = 0;
     wn_batch_reset(batch);
     for (uint16_t each = next_watched(dp, 0); each < WN_FORWARDERS_MAX; each = next_watched(dp, each + 1u))

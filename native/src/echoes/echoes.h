@@ -6,8 +6,10 @@
 
 /* detector.c. Note the last and the longest round trip since the previous tick, before wn_detector_tick. */
 void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms);
+/* Note the time of a tick. Return what an overload of this host adds to each time-out. */
+uint32_t wn_overload_tick(wn_overload *overload, uint64_t now_ms);
 /* Advance a detector by the WN_SIGN_ of a tick. Return true if a request is to be sent. */
-bool wn_detector_tick(wn_detector *d, uint8_t signs, uint64_t now_ms);
+bool wn_detector_tick(wn_detector *d, uint8_t signs, uint32_t overload_ms, uint64_t now_ms);
 /* Return true if a response is late, and the verdict still open. */
 bool wn_detector_is_overdue(const wn_detector *d);
 /* Return true if the link is silent, or more than half way there. */
