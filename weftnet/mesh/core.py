@@ -293,6 +293,8 @@ class MeshCore:
         """Withdraw or restore an established connection; see :meth:`SilentLinks.set`."""
         if (connection := self._connections.get(ident)) is not None:
             self._silent.set(connection, now, silent=silent, held=held)
+            if silent:
+                self._detours.link_silent(connection)
 
     def try_other_family(self, ident: int, now: float) -> None:
         """Have a connection that has lost its datagrams give way to the other family, if any."""

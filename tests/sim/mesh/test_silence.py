@@ -101,3 +101,22 @@ def test_a_detour_may_end_at_an_old_router_and_never_loops(old: int, arrived: in
     net.run(3)
     assert len(channels[net.hosts[3]].unicasts) == arrived
     assert net.messages - before < 20
+
+
+def test_broadcasts_cause_few_requests_until_the_link_is_silent() -> None:
+    net = ring(6)
+    one, channels = net.hosts[1], listen(net)
+
+    def broadcast(number: int) -> int:
+        before = net.messages
+        one.core.broadcast("test", Items(frozenset({str(number)})))
+        one.sync()
+        net.run(0.3)
+        return net.messages - before
+
+    assert min(map(broadcast, range(5))) == 5
+    net.hosts[2].alive = False
+    broadcast(5)
+    judge(one, 2)
+    net.run(1)
+    assert channels[net.hosts[3]].broadcasts[-1] == (one.name, b"5")

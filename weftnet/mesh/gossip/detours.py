@@ -41,6 +41,9 @@ _HALF_LIFE_S: Final = 60.0
 #: Least interval between requests to one neighbour. A timer that is later than this shows a pause
 #: of our own, in which the response may have waited unread.
 PACE_S: Final = 0.25
+#: The same after broadcasts alone, while the link responds. A request for each of them would triple
+#: the messages of all nodes.
+BROADCAST_PACE_S: Final = 10.0
 KEPT_MAX: Final = 32
 PAYLOAD_LEN_MAX: Final = 1024 * 1024
 HOPS_MAX: Final = 32
@@ -74,11 +77,14 @@ class _Hop:
     asked_at: float = 0.0
     stalls_at: float = math.inf
     is_stalled: bool = False
+    is_urgent: bool = False
     peak_s: float = 0.0
 
     @property
     def deadline(self) -> float:
-        return self.asked_at + PACE_S if self.unasked and not self.asked else self.stalls_at
+        if self.asked or not self.unasked:
+            return self.stalls_at
+        return self.asked_at + (PACE_S if self.is_urgent else BROADCAST_PACE_S)
 
 
 class Detours:
@@ -111,8 +117,16 @@ class Detours:
         if hop.is_stalled:
             return self._send_around(hop.name, message)
         hop.unasked.append(message)
+        is_filling = len(hop.unasked) > KEPT_MAX // 2
+        hop.is_urgent |= isinstance(message, Unicast) or connection.is_silent or is_filling
         self._timers.set_by(Due.DETOURS, hop.deadline)
         return False
+
+    def link_silent(self, connection: Connection) -> None:
+        """Check soon whether the neighbour has received the messages that are kept for it."""
+        if (hop := self._hops.get(connection)) is not None and hop.unasked:
+            hop.is_urgent = True
+            self._timers.set_by(Due.DETOURS, hop.deadline)
 
     def timeout(self, now: float) -> None:
         """Send the requests that are due, and the messages of neighbours that have stalled."""
@@ -141,7 +155,7 @@ class Detours:
             if (detour := decode_detour(data)) is not None:
                 self._send_along(*detour)
         elif (hop := self._hops.get(connection)) is not None:
-            hop.peak_s = min(max(hop.peak_s, now - hop.asked_at), ALLOWANCE_S)
+            hop.peak_s = min(max(hop.peak_s, 2 * (now - hop.asked_at)), ALLOWANCE_S)
             hop.asked, hop.stalls_at, hop.is_stalled = (), math.inf, False
             if hop.unasked:
                 self._timers.set_by(Due.DETOURS, hop.deadline)
@@ -177,6 +191,7 @@ class Detours:
         hop.peak_s *= 0.5 ** ((now - hop.asked_at) / _HALF_LIFE_S)
         hop.asked, hop.asked_at, hop.stalls_at = tuple(hop.unasked), now, now + WAIT_S + hop.peak_s
         hop.unasked.clear()
+        hop.is_urgent = False
         self._send(hop.name, REQUEST)
 
     def _stall(self, hop: _Hop) -> None:
