@@ -55,6 +55,8 @@ ACK_AGAIN_S: Final = 3.0
 #: doubles.
 FRAG_TEST_S: Final = 300.0
 FRAG_AGAIN_S: Final = 1.0
+#: Wait for the first acknowledgement of an MTU test: a new peer serves all its neighbours at once.
+FIRST_MTU_ACK_S: Final = 0.5
 #: Limit of acknowledgements of one neighbour's tests, per second.
 ACKS_PER_S: Final = 50
 #: Silence that status reports, and the longest wait for a test's acknowledgement.
@@ -147,7 +149,7 @@ class Forwarder:
         self._acked_at = now
         self._fast_heartbeats = 0
         self.stack_frag = False
-        self.path = PathMtu(overhead)
+        self.path = PathMtu(overhead, FIRST_MTU_ACK_S)
         self.on_stream = False
         #: UDP is known to be blocked: heartbeats are slow, and their absence is no failure.
         self.standby = False

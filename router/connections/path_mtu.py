@@ -81,9 +81,12 @@ class _Phase(enum.Enum):
 
 
 class PathMtu:
-    """The MTU of one connection. :meth:`take_tests` yields the overlay MTUs to be tested."""
+    """The MTU of one connection. :meth:`take_tests` yields the overlay MTUs to be tested.
 
-    def __init__(self, overhead: int) -> None:
+    Until the first ack, a test is repeated no sooner than after ``initial_wait_s``.
+    """
+
+    def __init__(self, overhead: int, initial_wait_s: float = 0.0) -> None:
         self.overhead = overhead
         self.mtu = PACKET_MAX - overhead
         #: The kernel's last path MTU, in bytes of the outer IP packet; 0 before the first.
@@ -94,6 +97,7 @@ class PathMtu:
         self._good = 0
         self._bad = 0
         self._tries = 0
+        self._least_wait_s = initial_wait_s
         self._proofs = 0
         self._small: set[int] = set()  # tests that may still be acked
         self._small_sent = 0
@@ -144,6 +148,7 @@ class PathMtu:
 
     def handle_ack(self, size: int, now: float) -> bool:
         """Handle the ack of a test of this size; return whether ``mtu`` changed."""
+        self._least_wait_s = 0.0
         if self._phase is _Phase.PROBING and size == self.mtu:
             self._rest(now)
         elif size == self._candidate != 0:
@@ -208,7 +213,7 @@ class PathMtu:
             self._small_sent += 1
             self._small.add(size)
             self._tests.append(size)
-        self.deadline = now + FIRST_WAIT_S * 2**self._tries
+        self.deadline = now + max(self._least_wait_s, FIRST_WAIT_S * 2**self._tries)
         self._tries += 1
 
     def _passed(self, size: int, now: float) -> bool:

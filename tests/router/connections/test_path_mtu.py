@@ -353,3 +353,13 @@ def test_whatever_happens_the_mtu_stays_within_bounds(steps: list[tuple[str, int
             tests.append(size)
         if search.searching:
             assert search.deadline is not None
+
+
+def test_only_the_first_ack_is_waited_for_longer() -> None:
+    search = PathMtu(PLAIN, initial_wait_s=0.5)
+    search.handle_kernel_mtu(1500, 0.0)
+    search.timeout(0.4)
+    assert list(search.take_tests()) == [FULL]
+    search.handle_ack(FULL, 0.4)
+    search.handle_kernel_mtu(1400, 1.0)
+    assert search.deadline == pytest.approx(1.01)
