@@ -176,3 +176,19 @@ def test_a_hub_sends_updates_to_all_its_leaves() -> None:
     for number in range(1, 21):
         net.add(number, discovery=False).connect(*{1} - {number})
     assert net.run_until(lambda: net.agree() and net.established(), 10, every_s=0.5) < 10
+
+
+@pytest.mark.parametrize("change", [{}, {"nick": "renamed"}, {"short_id": 77}])
+def test_a_newer_record_makes_a_snapshot_only_if_it_matters(change: dict[str, Any]) -> None:
+    net, _ = _net((1, 2))
+    host, other = net.hosts[1], net.hosts[2].core.peers
+    links = MeshLinks(host.mesh, "")
+    before, graph = links.take_snapshot(), host.core.routes.frame_graph()
+    for field, value in change.items():
+        setattr(other.ourself, field, value)
+    other.bump_version()
+    host.core.peers.apply_update(other.encode([name_of(2)]))
+    assert host.core.routes.recalculate()
+    assert links.routes_changed() == bool(change)
+    assert (links.take_snapshot() != before) == bool(change)
+    assert host.core.routes.frame_graph() is graph

@@ -275,3 +275,19 @@ def test_in_a_large_mesh_only_neighbours_of_old_routers_replace_a_short_id() -> 
     assert peers.replace_lost_short_id()
     assert peers.short_ids.owner(peers.ourself.short_id or 0) == peers.ourself.name
     assert not peers.replace_lost_short_id()
+
+
+@given(st.sampled_from([0, 3, 126]), st.lists(st.tuples(st.integers(3, 7), st.booleans())))
+def test_a_growing_list_is_read_as_it_was_sent(count: int, steps: list[tuple[int, bool]]) -> None:
+    table = Peers(Peer(PeerName.from_int(1)), random.Random(1))
+    sender = Peer(PeerName.from_int(2), uid=2)
+    names = map(PeerName.from_int, range(10, 10 + count))
+    listed = {name: ConnectionRecord(name, "10.0.0.1:6783", True, True) for name in names}
+    for number, established in steps:
+        name = PeerName.from_int(number)
+        listed[name] = ConnectionRecord(name, "10.0.0.2:40000", False, established)
+        sender.set_connections(dict(listed))
+        sender.version += 1
+        table.apply_update(update := encode_update([sender]))
+        assert table.get(sender.name).connections == listed
+        assert table.encode([sender.name]) == update

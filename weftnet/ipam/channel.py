@@ -75,6 +75,7 @@ class MeshChannel:
         self._state = CurrentState(lambda: [allocator.encode_state()])
         self._wake = wake
         self._topology: tuple[KnownPeer, ...] = ()
+        self._made_of: object = None
         self._targets = -1
         self._outside = CurrentState(allocator.outside.messages)
         self._ring_channel = mesh.channel(CHANNEL, self)
@@ -144,6 +145,10 @@ class MeshChannel:
         if gone:
             self._allocator.peers_gone(gone, now)
         reachable = mesh.peers.reachable()
+        targets = mesh.count_other_configured_peers()
+        before, self._made_of = self._made_of, (mesh.peers.identities, reachable, targets)
+        if before == self._made_of and not gone:
+            return
         peers = tuple(
             KnownPeer(peer.name, peer.nick, peer.uid)
             for peer in mesh.peers
@@ -152,7 +157,7 @@ class MeshChannel:
         if peers != self._topology:
             self._topology = peers
             self._allocator.set_topology(peers, now)
-        if (targets := mesh.count_other_configured_peers()) != self._targets:
+        if targets != self._targets:
             self._targets = targets
             self._allocator.set_targets(targets, now)
         self._wake()

@@ -239,6 +239,7 @@ def _top(data: bytes, known: frozenset[str], repeats: gob.Repeats | None = None)
     refused as something else.
     """
     decoder = gob.Decoder(data, _ENTRY_FIELDS, repeats)
+    decoder.skip_definitions(_STATE_TYPES)
     raw = decoder.next_raw()
     fields = decoder.field_names(raw)
     if fields and known.isdisjoint(fields):

@@ -72,7 +72,7 @@ from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import RouteTable
 from weftnet.mesh.topology.silent_links import SilentLinks
-from weftnet.mesh.topology.topology import CHANNEL
+from weftnet.mesh.topology.topology import CHANNEL, shared_name
 
 
 class MeshCore:
@@ -83,7 +83,7 @@ class MeshCore:
 
     def __init__(self, options: MeshOptions, now: float, rng: random.Random) -> None:
         self.options = options
-        ourself = Peer(options.name, options.nick, options.uid)
+        ourself = Peer(shared_name(options.name.octets), options.nick, options.uid)
         drawn = rng.getrandbits(SHORT_ID_BITS)
         ourself.short_id = drawn if options.short_id is None else options.short_id
         self.peers = Peers(ourself, rng)
@@ -404,7 +404,8 @@ class MeshCore:
             return
         if connection.target is not None:
             self.dialer.introduced(connection.target, features.name)
-        newcomer = Peer(features.name, features.nick, features.uid, 0, features.short_id)
+        name = shared_name(features.name.octets)
+        newcomer = Peer(name, features.nick, features.uid, 0, features.short_id)
         peer, modified = self.peers.acquire_or_add(newcomer)
         connection.identify(peer, features)
         if not connection.overlays:
@@ -572,7 +573,7 @@ class MeshCore:
             if merge.changed:
                 self._silent.report_suspects()
                 self._changes.recalculate_soon(now)
-                self._outgoing.peers_changed(now)
+                self._outgoing.topology_changed(now)
             self._changes.collect_soon(now)
         for connection in self.gossip.take_overflowed():
             self._close(connection, Closure(CloseReason.QUEUE_FULL), now)

@@ -316,6 +316,8 @@ class MeshNode(Mesh):
             deadline = self._core.next_deadline()
             self._wakes_at = math.inf if deadline is None else deadline
             await self._rearm.wait(max(0.0, self._wakes_at - self.now()))
+            if (deadline := self._core.next_deadline()) is None or deadline > self.now():
+                continue
             began = time.thread_time()
             self._core.timeout(self.now())
             self._flush()

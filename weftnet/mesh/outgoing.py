@@ -29,6 +29,8 @@ LOOK_UP_AGAIN_S: Final = 5.0
 _FEW_CONNECTIONS: Final = 8
 #: Delay of the evaluation after gossip while all peers are neighbours.
 _NOTHING_TO_DIAL_S: Final = 2.0
+#: The same in a thin mesh after a change of others' connections, which rarely changes a successor.
+_SAME_PEERS_S: Final = 1.0
 
 
 class OutgoingConnections:
@@ -58,6 +60,7 @@ class OutgoingConnections:
         self._out = out
         self._attempts: dict[int, Attempt] = {}
         self._looking_up: set[str] = set()
+        self._identities = -1
 
     def add(self, peers: Iterable[ConfiguredPeer], now: float, *, replace: bool) -> None:
         """Keep connected to ``peers``; with ``replace`` they replace all configured peers."""
@@ -128,6 +131,13 @@ class OutgoingConnections:
         """Schedule :meth:`evaluate`, since targets or connections have changed."""
         self._timers.set_by(Due.DIAL, now)
 
+    def topology_changed(self, now: float) -> None:
+        """Schedule :meth:`evaluate` after newer records of the topology."""
+        if self._thin.is_settled and self._identities == self._peers.identities:
+            self._timers.set_by(Due.DIAL, now + _SAME_PEERS_S)
+        else:
+            self.peers_changed(now)
+
     def peers_changed(self, now: float) -> None:
         """Schedule :meth:`evaluate` after gossip; in a large mesh once for many messages."""
         is_large = self._thin.is_thin or len(self._local) > _FEW_CONNECTIONS
@@ -137,6 +147,7 @@ class OutgoingConnections:
 
     def evaluate(self, now: float) -> None:
         """Dial all targets that are due, and look up the names whose addresses may have changed."""
+        self._identities = self._peers.identities
         own = [
             DialerConnection(connection.peer.name, connection.addr, connection.outbound)
             for connection in self._local

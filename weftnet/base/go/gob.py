@@ -21,6 +21,7 @@ docs/protocol/mesh.md#gob, vectors ``gob_basics.json``.
 from __future__ import annotations
 
 import functools
+import re
 import struct
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -180,6 +181,10 @@ def string_map_stream(pairs: dict[str, str]) -> bytes:
 # --- decoding ----------------------------------------------------------------------------------
 
 
+#: The usual start of a message: a length of up to two bytes, and a type ID of one.
+_VALUE_HEAD: Final = re.compile(rb"([\0-\x7f]|\xff.|\xfe..)(?:[\x02-\x7f]|\xff[^\0])", re.DOTALL)
+
+
 class _Cursor:
     """A window on the stream; reads advance it and never pass its end."""
 
@@ -321,7 +326,14 @@ class Decoder:
             GobEndError: the stream ended between two messages.
             GobError: the stream is damaged.
         """
-        cursor, end = _Cursor(self._data, 0, 0), len(self._data)
+        data, end = self._data, len(self._data)
+        if (head := _VALUE_HEAD.match(data, self._pos)) is not None:
+            size = head[1]
+            start, after = head.end(), head.end(1) + int.from_bytes(size[1:] or size)
+            if start <= after <= end and not data[start - 1] & 1:
+                self._pos = after
+                return RawValue(data[start - 1] >> 1, start, after)
+        cursor = _Cursor(data, 0, 0)
         while self._pos < end:
             cursor.pos, cursor.end = self._pos, end
             length = cursor.uint()

@@ -128,7 +128,7 @@ class Link:
 class _Topology(NamedTuple):
     """The parts of a snapshot that grow with the mesh; ``made_of`` shows when they are outdated."""
 
-    made_of: tuple[int, int, frozenset[PeerName]]
+    made_of: tuple[int, frozenset[PeerName]]
     peers: tuple[Peer, ...]
     unicast: tuple[UnicastRoute, ...]
     broadcast: tuple[BroadcastRoute, ...]
@@ -158,6 +158,9 @@ class MeshLinks:
         self._last_resorts: set[PeerName] = set()
         self._parents: dict[PeerName, PeerName] = {}
         self._kept: _Topology | None = None
+        self._taken: _Topology | None = None
+        #: The peers in the order of their names, as of a value of ``Peers.identities``.
+        self._listed: tuple[int, dict[PeerName, Peer]] = (-1, {})
         self.routes_changed()  # our own broadcasts have no receivers yet, which a report shows
 
     # --- from the mesh ---------------------------------------------------------------------------
@@ -178,21 +181,27 @@ class MeshLinks:
         if event.closure.policy.aborted:
             self._aborted.add(event.peer)
 
-    def routes_changed(self) -> None:
-        """Copy the mesh's routes; they apply until the next call."""
+    def routes_changed(self) -> bool:
+        """Copy the mesh's routes, which apply until the next call.
+
+        Return whether peers or routes of the snapshot may differ from those last taken.
+        """
+        before = (self._unicast, self._broadcast, self._parents, self._last_resorts)
         routes = self._mesh.routes
         self._unicast, self._broadcast = routes.frame_routes(), routes.frame_broadcasts()
         self._parents = routes.frame_parents()
         self._add_last_resorts()
-        self._kept = None
-        self._topology()  # now, so that it counts for the pause after new routes
+        if before != (self._unicast, self._broadcast, self._parents, self._last_resorts):
+            self._kept = None
+        # built now, so that it counts for the pause after new routes
+        return self._topology() is not self._taken
 
     def _add_last_resorts(self) -> None:
         """Keep sending over silent connections to the peers that have no other route.
 
         The neighbour may only pause, or still receive us.
         """
-        self._last_resorts.clear()
+        self._last_resorts = set()
         peers, routed = self._mesh.peers, self._unicast
         ourself = peers.ourself
         unrouted = ourself.neighbours.difference(routed)
@@ -314,6 +323,7 @@ class MeshLinks:
     def take_snapshot(self) -> Snapshot:
         """Return the :meth:`snapshot` to send; an aborted connection is listed in only one."""
         taken = self.snapshot()
+        self._taken = self._kept
         self._aborted.clear()
         return taken
 
@@ -329,7 +339,7 @@ class MeshLinks:
             sealed=mesh.options.password is not None,
             peers=topology.peers,
             connections=tuple(
-                link.connection() for link in sorted(links, key=lambda link: link.peer)
+                link.connection() for link in sorted(links, key=lambda link: link.peer.octets)
             ),
             unicast=topology.unicast,
             broadcast=topology.broadcast,
@@ -343,18 +353,17 @@ class MeshLinks:
         )
 
     def _topology(self) -> _Topology:
-        """Return peers and routes; the same objects until records, routes or neighbours change."""
+        """Return peers and routes; the same objects until peers, routes or neighbours change."""
         peers, ourself = self._mesh.peers, self._mesh.options.name
         near = frozenset(link.peer for link in self._links.values() if link.peer in peers)
-        made_of = (peers.generation, peers.ourself.version, near)
+        made_of = (peers.identities, near)
         if self._kept is not None and self._kept.made_of == made_of:
             return self._kept
-        known = sorted(peers, key=lambda peer: peer.name.octets)
+        known = self._listed_peers()
         hops = {via: _octets(via & near) for via in set(self._broadcast.values())}
         unicast: list[UnicastRoute] = []
         broadcast: list[BroadcastRoute] = []
-        for peer in known:
-            name = peer.name
+        for name in known:
             if (hop := self._unicast.get(name)) is not None and hop in near and name != ourself:
                 unicast.append(UnicastRoute(name.octets, hop.octets, name in self._last_resorts))
             if (via := self._broadcast.get(name)) is not None:
@@ -362,9 +371,18 @@ class MeshLinks:
                 broadcast.append(
                     BroadcastRoute(name.octets, hops[via], b"" if parent is None else parent.octets)
                 )
-        listed = tuple(Peer(peer.name.octets, peer.nick, self._short_id(peer)) for peer in known)
-        self._kept = _Topology(made_of, listed, tuple(unicast), tuple(broadcast))
+        self._kept = _Topology(made_of, tuple(known.values()), tuple(unicast), tuple(broadcast))
         return self._kept
+
+    def _listed_peers(self) -> dict[PeerName, Peer]:
+        peers = self._mesh.peers
+        if self._listed[0] != peers.identities:
+            listed = {
+                peer.name: Peer(peer.name.octets, peer.nick, self._short_id(peer))
+                for peer in sorted(peers, key=lambda peer: peer.name.octets)
+            }
+            self._listed = peers.identities, listed
+        return self._listed[1]
 
     def _short_id(self, peer: MeshPeer) -> int:
         """Return the short ID that a peer owns; -1 if it has none, or another peer owns it."""

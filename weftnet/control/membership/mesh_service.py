@@ -415,9 +415,7 @@ class MeshService:
             case events.OurselfDialled():
                 self._emit_topology()  # there is one peer less to expect
             case events.RoutesChanged():
-                self._links.routes_changed()
-                self._dirty.set()
-                self._emit_topology()
+                self._routes_changed()
             case events.DirectoryChanged():
                 self.signals.directory_changed.emit()
             case events.PeersGone(names):
@@ -429,6 +427,11 @@ class MeshService:
                 self._duplicate_name_seen(event)
             case _:
                 self._handle_refusal(event)
+
+    def _routes_changed(self) -> None:
+        if self._links.routes_changed():
+            self._dirty.set()
+        self._emit_topology()
 
     def _notify_services(self, event: events.Event) -> None:
         self._silent.handle(event, self.node.now())

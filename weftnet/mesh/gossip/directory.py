@@ -107,6 +107,7 @@ class Directory:
         self._limits = RateLimits(burst=3, interval_s=10.0, sources_max=EARLY_MAX)
         self._digests = Digests(peers, local, gossip, self.records)
         self._peer_count = 1
+        self._identities = -1
         self._broadcast_at = self._joined_at = self._compare_at = math.inf
         self._repeat_until = -math.inf
         self._was_repaired = False
@@ -141,6 +142,15 @@ class Directory:
         """Match the records with the peers of the topology, after routes were calculated."""
         if self.own is None:
             return
+        before, self._identities = self._identities, self._peers.identities
+        any_gone = before != self._identities and self._match_peers(now)
+        self._follow_routes(now)
+        self._schedule(now)
+        if self._note_old_neighbours() or any_gone:
+            self._on_change(now)
+
+    def _match_peers(self, now: float) -> bool:
+        """Follow a change of the peers; return True if a record or an old router is gone."""
         stale = [name for name, each in self.records.items() if not self._is_current(each)]
         for name in stale:
             del self.records[name]
@@ -150,7 +160,7 @@ class Directory:
         before, self._missing = self._missing, {}
         fresh = 0
         for peer in self._peers:
-            if peer.uid and peer.name not in self.records and peer.name != self.own.name:
+            if peer.uid and peer.name not in self.records and peer is not self._peers.ourself:
                 known = before.get(peer.name)
                 if known is None or known.uid != peer.uid:
                     known = _Missing(peer.uid, now + PATIENCE_S[0])
@@ -158,13 +168,9 @@ class Directory:
                 self._missing[peer.name] = known
         if fresh >= _MANY or (fresh and not self.records):
             self._width = 1
-        self._follow_routes(now)
-        self._schedule(now)
-        old_gone = any(
+        return bool(stale) or any(
             each.is_old and self._missing.get(name) is not each for name, each in before.items()
         )
-        if self._note_old_neighbours() or stale or old_gone:
-            self._on_change(now)
 
     def _follow_routes(self, now: float) -> None:
         """Schedule a comparison, and the broadcasts of a node that was alone."""

@@ -158,6 +158,11 @@ class ThinMesh:
         return min(self._choice.due, self.surplus.due) if self.is_thin else math.inf
 
     @property
+    def is_settled(self) -> bool:
+        """True if the mesh is thin, and this node waits for no connection to a successor."""
+        return self.is_thin and self._choice.is_settled
+
+    @property
     def is_size_unknown(self) -> bool:
         """True while the mesh may be thin, but no neighbour has sent its topology."""
         announced = (each.peer is not None and each.peer.neighbours for each in self._local)

@@ -116,6 +116,8 @@ class Peers:
         self.next_to_old_router = False
         #: Grows with every change of a connection record; routes then have to be recalculated.
         self.generation = 0
+        #: Grows when a peer is added or removed, or gets another UID, nickname or short ID.
+        self.identities = 0
         #: Number of merged records that have withdrawn an established connection.
         self.losses = 0
         #: During a drain, our connections in their real state.
@@ -165,6 +167,7 @@ class Peers:
         newcomer.references = 1
         self._by_name[newcomer.name] = newcomer
         self.generation += 1
+        self.identities += 1
         lost = self._claim(newcomer)
         return newcomer, lost and self._reassign_short_id()
 
@@ -255,6 +258,7 @@ class Peers:
         before = len(self._by_name)
         for name in unknown:
             self._by_name[name] = Peer(name)
+            self.identities += 1
         changed: set[PeerName] = set()
         other_selves: list[Summary] = []
         self_modified = lost_short_id = False
@@ -292,7 +296,7 @@ class Peers:
             peer is not None and not _is_newer(record.summary, peer)
         ):
             return None
-        return record.connections()
+        return record.connections(peer)
 
     def _exceed_version(self, record: Summary) -> bool:
         """Raise our version above that of another router's record with our name."""
@@ -306,6 +310,8 @@ class Peers:
 
     def _replace(self, peer: Peer, record: Summary, connections: Connections) -> bool:
         """Copy a record; return True if its peer took our short ID."""
+        if (peer.uid, peer.nick, peer.short_id) != (record.uid, record.nick, record.short_id):
+            self.identities += 1
         peer.version, peer.uid, peer.nick = record.version, record.uid, record.nick
         established = peer.neighbours_established
         peer.set_connections(connections)
@@ -344,6 +350,7 @@ class Peers:
         if self.ourself.short_id is not None:
             self.short_ids.delete(self.ourself.short_id, self.ourself.name)
         self.ourself.short_id = chosen
+        self.identities += 1
         self.short_ids.add(chosen, self.ourself.name)
         self.bump_version()
         return True
@@ -388,6 +395,7 @@ class Peers:
         if not removed:
             return Collected()
         self.generation += 1
+        self.identities += 1
         return Collected(removed, self.replace_lost_short_id())
 
 

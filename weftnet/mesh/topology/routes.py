@@ -6,7 +6,7 @@ are processed in ascending name order*. Frames use the graph of connections that
 established (:meth:`Graph.established`); gossip uses all (:meth:`Graph.all_connections`).
 
 Tables are made at their first use after :meth:`RouteTable.recalculate`; so are their broadcast
-routes, for all sources at once.
+routes, for all sources at once. A table whose graph has stayed the same is kept.
 
 Source of truth: docs/protocol/mesh.md#random-neighbours, docs/protocol/mesh.md#routes, vectors
 ``routes.json``.
@@ -146,6 +146,11 @@ def broadcast_routes(
     """
     if leading_to is None:
         leading_to = LinkIndex().update(graph.neighbours).leading_to
+    direct = leading_to.get(ourself, _NO_PEERS) | {ourself}
+    # the spokes of a hub miss nearly all of its neighbours, for which the bits below are faster
+    dense = len(direct) ** 2 <= 2 * sum(map(len, graph.neighbours.values()))
+    if dense and all(name in direct or not ends for name, ends in graph.neighbours.items()):
+        return _routes_of_adjacent_sources(graph, ourself, leading_to)
     bits = {name: _US << place for place, name in enumerate(graph.of(ourself), 1)}
     around = _NO_PEERS.union(*map(leading_to.__getitem__, bits))
     lower = frozenset(peer for peer in around if peer.octets < ourself.octets)
@@ -165,6 +170,22 @@ def broadcast_routes(
     }
     hops[0] = _NO_PEERS
     return {source: hops[near.get(source, 0)] for source in graph.neighbours}
+
+
+def _routes_of_adjacent_sources(
+    graph: Graph, ourself: PeerName, leading_to: Adjacency
+) -> dict[PeerName, frozenset[PeerName]]:
+    """Do as :func:`broadcast_routes` where each peer with any connection has one to us."""
+    ours = graph.of(ourself) - {ourself}
+    lower = frozenset(peer for peer in graph.neighbours if peer.octets < ourself.octets)
+    rivals = functools.cache(lambda name: lower & leading_to[name])
+    routes = dict.fromkeys(graph.neighbours, _NO_PEERS)
+    for source, ends in graph.neighbours.items():
+        if source == ourself:
+            routes[source] = ours
+        elif ends and (missed := ours - ends - {source}):
+            routes[source] = frozenset(name for name in missed if ends.isdisjoint(rivals(name)))
+    return routes
 
 
 def _targets_as_near_as_us(
@@ -234,6 +255,10 @@ class _Table:
         return broadcast_routes(self.graph, self._ourself, leading_to)
 
     @functools.cached_property
+    def parents(self) -> dict[PeerName, PeerName]:
+        return broadcast_parents(self.graph, self._ourself)
+
+    @functools.cached_property
     def peers_behind(self) -> Counter[PeerName]:
         return Counter(self.unicast.values())
 
@@ -245,16 +270,17 @@ class RouteTable:
         self._peers = peers
         self._gossip: _Table | None = None
         self._frames: _Table | None = None
+        self._is_gossip_stale = self._are_frames_stale = False
         self._generation = -1
         self._all = LinkIndex()
         self._established = LinkIndex()
 
     def recalculate(self) -> bool:
-        """Discard the tables if any connection has changed; return True in this case."""
+        """Mark the tables as stale if any connection has changed; return True in this case."""
         if self._generation == self._peers.generation:
             return False
         self._generation = self._peers.generation
-        self._gossip = self._frames = None
+        self._is_gossip_stale = self._are_frames_stale = True
         return True
 
     def gossip_hop(self, destination: PeerName) -> PeerName | None:
@@ -287,7 +313,7 @@ class RouteTable:
 
     def frame_parents(self) -> dict[PeerName, PeerName]:
         """Return, by source, the neighbour from which we get the frames that it floods."""
-        return broadcast_parents(self._frame_table().graph, self._peers.ourself.name)
+        return dict(self._frame_table().parents)
 
     def random_neighbours(
         self, rng: random.Random, exclude: Collection[PeerName] = ()
@@ -297,14 +323,13 @@ class RouteTable:
         The probability of a neighbour is proportional to the number of peers behind it. Neighbours
         that are newer than the routes take part too.
         """
-        table, ours = self._gossip_table(), self._peers.ourself.neighbours
-        weights = {
-            name: table.peers_behind[name] or 1
-            for name in sorted(ours.difference(exclude), key=NAME_ORDER)
-        }
-        wanted = int(min(2 * math.log2(max(len(table.unicast), len(ours) + 1)), len(weights)))
-        if wanted == len(weights):
-            return list(weights)
+        ours = self._peers.ourself.neighbours
+        names = sorted(ours.difference(exclude), key=NAME_ORDER)
+        wanted = int(2 * math.log2(max(len(self._peers.reachable()), len(ours) + 1)))
+        if wanted >= len(names):
+            return names
+        behind = self._gossip_table().peers_behind
+        weights = {name: behind[name] or 1 for name in names}
         chosen: list[PeerName] = []
         for _ in range(wanted):
             hops = list(weights)
@@ -314,14 +339,18 @@ class RouteTable:
         return chosen
 
     def _gossip_table(self) -> _Table:
-        if self._gossip is None:
-            neighbours = {peer.name: peer.neighbours for peer in self._peers}
-            self._gossip = _Table(Graph(neighbours), self._peers.ourself.name, self._all)
+        if self._gossip is None or self._is_gossip_stale:
+            self._is_gossip_stale = False
+            graph = Graph({peer.name: peer.neighbours for peer in self._peers})
+            if self._gossip is None or self._gossip.graph != graph:
+                self._gossip = _Table(graph, self._peers.ourself.name, self._all)
         return self._gossip
 
     def _frame_table(self) -> _Table:
-        if self._frames is None:
+        if self._frames is None or self._are_frames_stale:
+            self._are_frames_stale = False
             reported = {peer.name: peer.neighbours_established for peer in self._peers}
-            graph = Graph(self._established.update(reported).mutual)
-            self._frames = _Table(graph, self._peers.ourself.name)
+            graph = Graph(dict(self._established.update(reported).mutual))
+            if self._frames is None or self._frames.graph != graph:
+                self._frames = _Table(graph, self._peers.ourself.name)
         return self._frames

@@ -99,22 +99,24 @@ class PeerRecord(msgspec.Struct):
         """The name of the peer that the record describes."""
         return self.summary.name
 
-    def connections(self) -> Connections:
-        """Decode the connection list; return it by remote name.
+    def connections(self, known: Peer | None = None) -> Connections:
+        """Decode the connection list; return it by remote name. ``known`` has the previous one.
 
         Raises:
             RemoteProtocolError: the value is not a connection list.
         """
         body = self.stream.slice_body(self.raw_list, _CONNECTION_FIELDS)
-        if body is not None and (usual := _read_usual_list(body)) is not None:
-            self.encoded = gob.message(_LIST, body)
-            return usual
+        if body is not None:
+            usual = _read_extended_list(body, known) or _read_usual_list(body)
+            if usual is not None:
+                self.encoded = gob.message(_LIST, body)
+                return usual
         listed = self.stream.resolve(self.raw_list)
         if not isinstance(listed, list):
             raise gob.GobError("gob: expected a list of connections")
         found: dict[PeerName, ConnectionRecord] = {}
         for item in listed:
-            remote = _name(_field(item, "NameByte", b""))
+            remote = shared_name(_field(item, "NameByte", b""))
             addr, outbound = _field(item, "RemoteTCPAddr", ""), _field(item, "Outbound", False)
             if len(addr) > ADDR_LEN_MAX:
                 raise RemoteProtocolError("topology: connection address too long")
@@ -125,6 +127,21 @@ class PeerRecord(msgspec.Struct):
                 _field(item, "Established", False),
             )
         return found
+
+
+def _read_extended_list(body: bytes, known: Peer | None) -> Connections | None:
+    """Decode a list that adds one connection to the known one, as after a join; else None."""
+    if known is None or known.encoded is None:
+        return None
+    count = len(known.connections)
+    start = gob.Decoder(known.encoded).next_raw().start + 1 + len(gob.encode_uint(count))
+    head = b"\0" + gob.encode_uint(count + 1) + known.encoded[start:]
+    if not body.startswith(head) or not _USUAL_CONNECTION.fullmatch(body, len(head)):
+        return None
+    added = _read_usual_connection(body[len(head) :])
+    if added is None or added.remote in known.connections:
+        return None
+    return {**known.connections, added.remote: added}
 
 
 def _read_usual_list(body: bytes) -> Connections | None:
@@ -142,7 +159,9 @@ def _read_usual_connection(item: bytes) -> ConnectionRecord | None:
     if (flags := _FLAGS.get(item[end:])) is None:
         return None
     addr = item[_ADDR_OFFSET:end].decode()
-    return ConnectionRecord(_name(item[2:_KEY_LEN]), _shared(addr) if flags[0] else addr, *flags)
+    return ConnectionRecord(
+        shared_name(item[2:_KEY_LEN]), _shared(addr) if flags[0] else addr, *flags
+    )
 
 
 def encode_update(peers: Iterable[Peer]) -> bytes:
@@ -224,7 +243,7 @@ def _read_summary(stream: gob.Decoder, raw: gob.RawValue) -> Summary:
     if len(nick) > NICK_LEN_MAX or min(uid, version, short_id) < 0 or short_id >> SHORT_ID_BITS:
         raise RemoteProtocolError("topology: peer record out of bounds")
     has_short_id = _field(fields, "HasShortID", False)
-    name = _name(_field(fields, "NameByte", b""))
+    name = shared_name(_field(fields, "NameByte", b""))
     summary = Summary(name, nick, uid, version, short_id if has_short_id else None)
     if body is not None and len(body) <= _SUMMARY_LEN_MAX:
         if len(_summaries) > PEERS_MAX:
@@ -248,8 +267,11 @@ def _shared(text: str) -> str:
 
 
 @functools.lru_cache(maxsize=65536)
-def _name(octets: bytes) -> PeerName:
-    """Return the same object for equal names, since a large mesh repeats each in many lists."""
+def shared_name(octets: bytes) -> PeerName:
+    """Return the same object for equal names, since a large mesh repeats each in many lists.
+
+    Sets also find the same object much faster than an equal one.
+    """
     if len(octets) != NAME_LEN:
         raise RemoteProtocolError(f"topology: peer name of {len(octets)} bytes")
     return PeerName(octets)
