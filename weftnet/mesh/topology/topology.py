@@ -131,7 +131,7 @@ class PeerRecord(msgspec.Struct):
 
 def _read_extended_list(body: bytes, known: Peer | None) -> Connections | None:
     """Decode a list that adds one connection to the known one, as after a join; else None."""
-    if known is None or known.encoded is None:
+    if known is None or known.encoded is None or len(body) <= len(known.encoded):
         return None
     count = len(known.connections)
     start = gob.Decoder(known.encoded).next_raw().start + 1 + len(gob.encode_uint(count))
