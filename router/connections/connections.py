@@ -251,7 +251,8 @@ class SleeveConnections:
         # the neighbour would reassemble the underlay's fragments, and its bridge drop the packet
         stack_frag = sleeve.forwarder.stack_frag and not sleeve.bridge_mtu
         self._datapath.set_mtu(sleeve.index, mtu, sleeve.cipher.overhead, stack_frag=stack_frag)
-        self._emit(PathMtuChanged(name, mtu, path.kernel_bytes))
+        if not sleeve.forwarder.on_stream:
+            self._emit(PathMtuChanged(name, mtu, path.kernel_bytes))
 
     def _begin(self, name: bytes, neighbour: Neighbour, now: float) -> SleeveConnection:
         connection = neighbour.connection

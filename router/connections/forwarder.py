@@ -151,6 +151,7 @@ class Forwarder:
         self.stack_frag = False
         self.path = PathMtu(overhead, FIRST_MTU_ACK_S)
         self.on_stream = False
+        self._heard_on_stream = False
         #: UDP is known to be blocked: heartbeats are slow, and their absence is no failure.
         self.standby = False
         self.heard_at: float | None = None
@@ -205,7 +206,7 @@ class Forwarder:
         heard_ago_s = None if self.heard_at is None else now - self.heard_at
         if self.state is State.FAILED:
             return "datagrams do not get through"
-        if self.on_stream:
+        if self.on_stream and self._heard_on_stream:  # a hung router is as silent there as over UDP
             return f"frames go over TCP: is UDP port {self.port or self._own_port} blocked?"
         if self.state is not State.ESTABLISHED:
             if now - self._began_at < ACK_WAIT_S:
@@ -238,6 +239,7 @@ class Forwarder:
         fast = self.heard_at is not None and now - self.heard_at < 2 * FAST_HEARTBEAT_S
         self._fast_heartbeats = self._fast_heartbeats + 1 if fast else 0
         self.heard_at = now
+        self._heard_on_stream |= not addr
         self._expires_at = now + TIMEOUT_S
         if addr and (addr, port) != (self.addr, self.port):
             self.addr, self.port = addr, port
@@ -313,7 +315,7 @@ class Forwarder:
 
     def use_stream(self, now: float, *, on: bool) -> None:
         """Note that datagrams take a stream from now on, or UDP again."""
-        self.on_stream, self.stack_frag = on, False
+        self.on_stream, self.stack_frag, self._heard_on_stream = on, False, False
         self._frag_test_at = self._frag_silent_since = None
         self._set_mtu()
         if on and self.state is State.WAITING:

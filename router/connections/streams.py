@@ -145,7 +145,7 @@ class Streams:
             if not self._allows(neighbour.connection, addr) or not self._native.open(index, sock):
                 log.warning("TCP stream refused", extra=kv(peer=PeerName(name), addr=addr))
                 return
-        log.warning("UDP is blocked; frames go over TCP", extra=kv(peer=PeerName(name), addr=addr))
+        log.warning("UDP is silent; frames go over TCP", extra=kv(peer=PeerName(name), addr=addr))
         self._begin(name, _Stream(conn, index, addr, now), now)
 
     def update(self, now: float, *, whole: bool) -> None:
