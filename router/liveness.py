@@ -78,7 +78,7 @@ class Liveness:
             self.reset(forwarder, overlay)
 
     def reset(self, forwarder: int, overlay: str = SLEEVE) -> None:
-        """Forget the history of a link whose datagrams now take another way."""
+        """Forget the history of a link whose datagrams now take another route."""
         if (uid := self._uids.get((forwarder, overlay))) is not None:
             lib.wn_link_watch(self._datapath.c, forwarder, _OVERLAYS[overlay], uid)
             lib.wn_link_set_transit(self._datapath.c, forwarder, forwarder in self._transit)

@@ -41,7 +41,7 @@ from weftnet.crypto.ciphers import Cipher, choose, datagram_key, transcript
 from weftnet.crypto.handshake import KeyPair, session_key
 from weftnet.mesh import events
 from weftnet.mesh.endpoints import from_topology, split_addr
-from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.gossip.peer_info import is_remote
 from weftnet.mesh.interface import GossipChannel, Mesh
 from weftnet.mesh.timers import RateLimits
@@ -205,7 +205,7 @@ class _Sent(NamedTuple):
     number: int
 
 
-class PathOffers:
+class PathOffers(UnicastOnly):
     """This node's offers and answers.
 
     ``ciphers`` is its list of ciphers. ``to_router`` passes a message on, and returns False if no
@@ -274,18 +274,6 @@ class PathOffers:
             if sent is not None and sent.offer.uid == message.offer:
                 del self._sent[source]
                 self._handle_response(source, sent, message, data, now)
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore broadcasts, which the channel does not use."""
-        return None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip, which the channel does not use."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None, since the channel has no state to gossip."""
-        return None
 
     # --- inside ----------------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
-from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.state.store import StateStore
 
@@ -38,7 +38,7 @@ class _Stored(msgspec.Struct, frozen=True):
     history: History
 
 
-class HistoryKeeper:
+class HistoryKeeper(UnicastOnly):
     """The owner of the channel ``WeftFloods``."""
 
     def __init__(
@@ -102,15 +102,3 @@ class HistoryKeeper:
     def on_unicast(self, _source: PeerName, data: bytes, _now: float) -> None:
         """Take a donor's list of unused addresses, which arrives before its donation."""
         self._macs.add_unused(decode_unused(data))
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore a broadcast; the channel has none."""
-        return None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip; the channel has none."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None: the channel has no state."""
-        return None

@@ -22,6 +22,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import RouterReport
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
+from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 
 #: The channel, and the feature of a peer whose router answers pings.
@@ -49,7 +50,7 @@ def datagrams_from(report: RouterReport | None, peer: PeerName) -> int:
     return sum(one.rx_datagrams - one.kernel_rx_frames for one in links if one.peer == peer.octets)
 
 
-class PeerQueries:
+class PeerQueries(UnicastOnly):
     """The owner of the channel."""
 
     def __init__(self, mesh: Mesh, link: LinkServer) -> None:
@@ -108,12 +109,3 @@ class PeerQueries:
             done, states = self._sent[source, ident]
             states[:] = [PeerState(*_STATE.unpack_from(rest))]
             done.set()
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> None:
-        """Ignore broadcasts."""
-
-    def on_gossip(self, _data: bytes, _now: float) -> None:
-        """Ignore gossip."""
-
-    def complete(self) -> None:
-        """Return None, since the channel has no state."""

@@ -19,7 +19,7 @@ from weftnet.base.ip import RECURSIVE_ROUTE
 from weftnet.base.names import PeerName
 from weftnet.crypto.renewal import EXPIRED
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
-from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.gossip import UnicastOnly
 
 CHANNEL: Final = "weft-farewell"
 _TEXT_LEN_MAX: Final = 300
@@ -181,7 +181,7 @@ class CloseNotice(msgspec.Struct, frozen=True):
         return cls(reason[:_TEXT_LEN_MAX], duplicate[:_TEXT_LEN_MAX], *flags)
 
 
-class CloseNotices:
+class CloseNotices(UnicastOnly):
     """The gossiper of the channel; keeps the last notice until it is taken."""
 
     def __init__(self) -> None:
@@ -196,15 +196,3 @@ class CloseNotices:
         """Keep a notice until :meth:`take`."""
         if (notice := CloseNotice.decode(data)) is not None:
             self._received = source, notice
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore broadcasts: notices are unicasts only."""
-        return None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip: notices are unicasts only."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None, since the channel has no state to gossip."""
-        return None

@@ -22,7 +22,7 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
-from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.gossip import GossipData, UnicastOnly
 from weftnet.mesh.gossip.peer_info import Record
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.local_peer import LocalPeer
@@ -87,7 +87,7 @@ class _Hop:
         return self.asked_at + (PACE_S if self.is_urgent else BROADCAST_PACE_S)
 
 
-class Detours:
+class Detours(UnicastOnly):
     """The owner of the channel. ``records`` say which peers take part."""
 
     def __init__(
@@ -159,18 +159,6 @@ class Detours:
             hop.asked, hop.stalls_at, hop.is_stalled = (), math.inf, False
             if hop.unasked:
                 self._timers.set_by(Due.DETOURS, hop.deadline)
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore broadcasts, which the channel does not use."""
-        return None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip, which the channel does not use."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None, since the channel has no state to gossip."""
-        return None
 
     # --- inside ----------------------------------------------------------------------------------
 

@@ -93,6 +93,22 @@ class WholeGossiper(Protocol):
         ...
 
 
+class UnicastOnly:
+    """The base of a :class:`Gossiper` whose channel has only unicasts."""
+
+    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore a broadcast."""
+        return None
+
+    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore a neighbour's gossip."""
+        return None
+
+    def complete(self) -> GossipData | None:
+        """Return None, since the channel has no state to gossip."""
+        return None
+
+
 class Blobs(msgspec.Struct, frozen=True):
     """Payloads that cannot be merged: they are sent one by one, the last few if too many wait."""
 

@@ -18,7 +18,7 @@ from weftnet.base.names import PeerName
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
 from weftnet.mesh.connection.spanning_tree import is_outside_tree
-from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.thin.orders import distance
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
@@ -42,7 +42,7 @@ class Need(enum.Enum):
     NONE = b"\2"
 
 
-class Surplus:
+class Surplus(UnicastOnly):
     """The needs of both ends, by connection number. ``on_change`` is called after a message."""
 
     def __init__(self, peers: Peers, local: LocalPeer, on_change: Callable[[float], None]) -> None:
@@ -118,15 +118,3 @@ class Surplus:
             known = (each for each in Need if data.startswith(each.value))
             self._theirs[connection.ident] = next(known, Need.MESH)
             self._on_change(now)
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore broadcasts, which the channel does not use."""
-        return None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip, which the channel does not use."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None, since the channel has no state to gossip."""
-        return None

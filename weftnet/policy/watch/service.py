@@ -18,7 +18,7 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import NodeCache, set_denials_key
-from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.watch.collector import KEPT, TICK_S, Collector
 from weftnet.policy.watch.fair_log import FairLog
@@ -35,7 +35,7 @@ _WAIT_S: Final = 2.0
 _FIRST_S: Final = 0.5
 
 
-class ClusterWatch:
+class ClusterWatch(UnicastOnly):
     """The denials of all nodes, which are fetched while somebody asks. ``own`` has this node's."""
 
     def __init__(self, mesh: Mesh, api: Api, nodes: NodeCache, own: FairLog) -> None:
@@ -129,15 +129,3 @@ class ClusterWatch:
             return
         if response is not None:
             self._gossip.send(*response)
-
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Drop a broadcast; the channel has only unicasts."""
-        return None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Drop gossip; the channel has only unicasts."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None, since nothing is sent unasked."""
-        return None
