@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import anyio
+
 from weftnet.api.node_view import Observe
 from weftnet.api.ping import Emit, PingRequest
 from weftnet.base.errors import PlatformError
@@ -21,6 +23,9 @@ from weftnet.mesh.interface import Mesh
 
 #: How long a refused password explains that a host is not connected.
 _MISMATCH_S: Final = 120.0
+#: The longest wait for the records of peers that have just joined, and the interval of checks.
+_RECORDS_S: Final = 4.0
+_POLL_S: Final = 0.25
 
 
 class PingService:
@@ -59,9 +64,19 @@ class PingService:
         target = resolve(network, request.target, request.version) if request.target else None
         if isinstance(target, Container) and is_local(str(target.address)):
             target = network.ourself
+        with anyio.move_on_after(_RECORDS_S):
+            while self._lacks_record(network, target):
+                await anyio.sleep(_POLL_S)
+                network = await self._look(0)
         async with open_prober(network.ourself, ready.interface, ready.bridge) as prober:
             session = Session(request, network, self._look, prober, self._ask, emit)
             await (session.ping_all() if target is None else session.ping(target))
+
+    def _lacks_record(self, network: Network, target: object) -> bool:
+        """Return whether a peer to ping is so new that it would be taken for an old router."""
+        old = set(self._mesh.old_routers() if self._mesh else ())
+        unknown = network.routes.keys() - network.infos.keys() - old
+        return any(target in (None, peer) and not network.answers(peer) for peer in unknown)
 
     async def _look(self, macs_max: int) -> Network:
         view = await self._observe(macs_max)
