@@ -15,7 +15,7 @@ from weftnet.native.fast import FastCounts, Vnis
 from weftnet.native.paths import forwarder_of
 from weftnet.router.direct_paths.path import Flag, Path
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
-from weftnet.router.fast_path.link import NO_ECHOES, FastLink, FastState, SendMessage
+from weftnet.router.fast_path.link import FastLink, FastState, SendMessage
 from weftnet.router.liveness import Liveness
 
 
@@ -43,11 +43,10 @@ class PathVxlan:
 
     def not_fast(self, now: float) -> str:
         """Return why the kernel does not forward the path's frames; "" if it does."""
-        if self._link is None:
+        if self._link is None or self._fast is None:
             return self._refusal
-        if self._link.state is FastState.UP:
-            return NO_ECHOES if self._is_given_up() else ""
-        return self._link.reason(now) or "waiting for the first VXLAN heartbeats"
+        conflict = self._fast.kernel.conflict
+        return self._link.reason(now, is_given_up=self._is_given_up(), cause=conflict)
 
     def counts(self) -> FastCounts:
         """Return the counts of the frames that the kernel has forwarded."""

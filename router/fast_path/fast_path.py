@@ -45,7 +45,6 @@ from weftnet.router.fast_path import pmtu_hints
 from weftnet.router.fast_path.esp import EspLink, EspManager, esp_mtu
 from weftnet.router.fast_path.kernel import KernelPath
 from weftnet.router.fast_path.link import (
-    NO_ECHOES,
     SLOW_HEARTBEAT_S,
     FastLink,
     FastState,
@@ -496,12 +495,12 @@ class FastPath:
         entry = self._links.get(name)
         if entry is None:
             return self._refusal(name, self._table.neighbour(name))
-        if entry.link.state is FastState.UP:
-            return NO_ECHOES if self._is_given_up(entry) else ""
-        if entry.untrusted:
+        reason = entry.link.reason(
+            time.monotonic(), is_given_up=self._is_given_up(entry), cause=self.kernel.conflict
+        )
+        if reason and entry.untrusted:
             return f"its VXLAN comes from {entry.untrusted}, outside --trusted-subnets"
-        reason = entry.link.reason(time.monotonic()) or "waiting for the first VXLAN heartbeats"
-        return f"{reason}; {self.kernel.conflict}" if self.kernel.conflict else reason
+        return reason
 
 
 def _direction(sleeve: SleeveConnection) -> Direction:

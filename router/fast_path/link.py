@@ -42,8 +42,6 @@ ACK_AGAIN_S: Final = 3.0
 #: Time for a probed neighbour's reply: it comes with the second of our fast heartbeats.
 PROBE_S: Final = 3.0
 
-NO_ECHOES: Final = "VXLAN echoes have stopped"
-
 _ETH_LEN: Final = 14
 
 
@@ -85,14 +83,23 @@ class FastLink:
         self._heartbeat_at = self._reply_from = now
         self._actions: list[FastAction] = []
 
-    def reason(self, now: float) -> str:
-        """Return the reason why the link is not up; "" if it is up or has just begun."""
+    def reason(self, now: float, *, is_given_up: bool = False, cause: str = "") -> str:
+        """Return why frames must not take the link; "" if they may.
+
+        ``is_given_up`` is the verdict of the echoes. ``cause`` is a known fault of this host, which
+        follows whichever symptom has shown first.
+        """
+        if self.state is FastState.UP and not is_given_up:
+            return ""
+        return f"{self._symptom(now)}; {cause}" if cause else self._symptom(now)
+
+    def _symptom(self, now: float) -> str:
+        if self.state is FastState.UP:
+            return "VXLAN echoes have stopped"
         if self.state is FastState.ON_HOLD and self._heard_us:
             return "VXLAN heartbeats have stopped"
-        if self.state is FastState.UP or (
-            self.state is FastState.TRYING and now - self._began_at < SLOW_HEARTBEAT_S
-        ):
-            return ""
+        if self.state is FastState.TRYING and now - self._began_at < SLOW_HEARTBEAT_S:
+            return "waiting for the first VXLAN heartbeats"
         if self._heard_at is None:
             return "no VXLAN heartbeat received"
         return "the peer receives no VXLAN heartbeats"

@@ -132,6 +132,30 @@ async def test_the_kernel_forwards_and_silence_falls_back(trusted, stream_tool):
         assert ping.longest_gap_s < 3 + GAP_S
 
 
+async def test_a_third_party_tc_filter_is_named_for_paths_and_connections():
+    """With frames under way, echoes notice the filter before heartbeats do."""
+    async with without_tcp() as lab:
+        relay, one, other = lab.hosts
+        (source,) = one.containers
+        place = ("dev", "vethwe-vx6784", "ingress", "pref", "1")
+
+        async def reason() -> str:
+            return "".join(each["NotFast"] or "" for each in await one.connections())
+
+        async def is_fast() -> bool:
+            return not await reason()
+
+        async with Pinging(source, other.containers[0]), Pinging(source, relay.containers[0]):
+            await until_route(one, other, "direct", overlay="fastdp")
+            await until(is_fast, "the connection takes VXLAN")
+            await one.run("tc", "filter", "add", *place, "bpf", "bytecode", "1,6 0 0 1")
+            await until(reason, "the connection leaves VXLAN")
+            of_connection = await reason()
+            of_path = (await until_route(one, other, "direct", overlay="sleeve"))["Path"]["NotFast"]
+        for each in (of_connection, of_path):
+            assert "comes first on vethwe-vx6784 ingress (bpf, pref 1)" in each
+
+
 async def test_a_path_outlives_control_and_router(stream_tool):
     async with without_tcp(password=PASSWORD) as lab:
         relay, one, other = lab.hosts

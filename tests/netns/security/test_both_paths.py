@@ -136,14 +136,17 @@ async def test_a_third_party_tc_filter_leads_to_the_sleeve(lab, path, side) -> N
     """It ends the classification, so that frames never meet our programs."""
     host = lab.hosts[0]
     place = ("dev", VXLAN if (side, path) == ("ingress", "fastdp") else "vethwe-bridge")
+    await lab.converged(overlay=path)
     await host.run("tc", "qdisc", "add", *place, "clsact", check=False)
     await host.run("tc", "filter", "add", *place, side, "pref", "1", "bpf", "bytecode", "1,6 0 0 1")
-    assert await lab.converged(overlay="sleeve") < 10.0
-    await talk(lab)
-    if path == "fastdp":
-        (connection,) = await host.connections()
-        assert f"comes first on {place[1]} {side} (bpf, pref 1)" in connection["NotFast"]
-    await host.run("tc", "filter", "del", *place, side, "pref", "1")
+    try:
+        assert await lab.converged(overlay="sleeve") < 10.0
+        await talk(lab)
+        if path == "fastdp":
+            (connection,) = await host.connections()
+            assert f"comes first on {place[1]} {side} (bpf, pref 1)" in connection["NotFast"]
+    finally:  # the next test has the same hosts
+        await host.run("tc", "filter", "del", *place, side, "pref", "1")
     await lab.converged(overlay=path)
 
 

@@ -55,6 +55,16 @@ def test_it_is_up_when_both_ends_got_heartbeats() -> None:
     assert link.reason(0.2) == ""
 
 
+def test_a_known_cause_follows_every_symptom() -> None:
+    cause = "a filter comes first"
+    assert FastLink(UID, 0.0).reason(0.1, cause=cause).endswith(f"first VXLAN heartbeats; {cause}")
+    link = up()
+    assert link.reason(1.0, cause=cause) == ""
+    assert link.reason(1.0, is_given_up=True, cause=cause) == f"VXLAN echoes have stopped; {cause}"
+    link.timeout(SILENT_S)
+    assert link.reason(SILENT_S, cause=cause) == f"VXLAN heartbeats have stopped; {cause}"
+
+
 def test_a_heartbeat_with_another_uid_is_ignored() -> None:
     link = FastLink(UID, 0.0)
     assert not link.heartbeat(UID ^ 1, 1452, 0.1)
