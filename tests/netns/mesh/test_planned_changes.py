@@ -1,10 +1,13 @@
-"""Test that the upgrade, stop and start of a relay lose and double no frame of other hosts."""
+"""Test that upgrades, stops, starts and joins lose and double no frame of other hosts."""
 
 from __future__ import annotations
+
+from contextlib import ExitStack
 
 import anyio
 import pytest
 
+from tests.netns.mesh.routes import until_route
 from tests.netns.support import PASSWORD, netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -44,3 +47,26 @@ async def test_a_relay_is_upgraded_stopped_and_started() -> None:
                 await until(relays, "the first host relays again")
                 await anyio.sleep(1)
             assert faults(traffic) == []
+
+
+async def test_a_join_takes_the_network_above_both_limits() -> None:
+    options = ("--full-mesh-limit=4", "--flood-limit=4")
+    async with Lab(5) as lab:
+        first, second, one, joining, other = lab.hosts  # by their names, two lose their connection
+        hosts = (first, second, one, other)
+        containers = [each.containers[0] for each in hosts]
+        destinations = [BROADCAST, GROUP, *(each.ipv4 for each in containers)]
+        for host in hosts:
+            await host.start_weft(*options, peers=lab.targets(host), password=PASSWORD)
+        await lab.converged(*hosts)
+        assert "Floods: limited" not in await one.weft_status()
+
+        with ExitStack() as members:
+            for each in containers:
+                members.enter_context(join_group(each))
+            with NumberedTraffic(containers, destinations) as traffic:
+                await joining.start_weft(*options, peers=lab.targets(joining), password=PASSWORD)
+                await until_route(one, other, "direct")
+                await until_route(other, one, "direct")
+                assert "Floods: limited; groups with listeners here: 1" in await one.weft_status()
+        assert faults(traffic) == []
