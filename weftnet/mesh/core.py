@@ -4,7 +4,7 @@ Its input is connections (accepted, dialled), their bytes, the user's peers, and
 output is events (:mod:`weftnet.mesh.events`), bytes for each connection, and the next deadline. It
 handles one input after the other:
 
-    bytes ─▶ Connection ─▶ introduced ─▶ Admission ─▶ ConnectionAdded
+    bytes ─▶ Connection ─▶ introduced ─▶ Newcomers ─▶ ConnectionAdded
                        └─▶ gossip ─▶ GossipRouter ─▶ peers, routes, other connections' queues
     time  ─▶ heartbeats, read time-outs, TopologyChanges, OutgoingConnections
 
@@ -23,7 +23,7 @@ import itertools
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError
@@ -31,13 +31,7 @@ from weftnet.base.ip import Family, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
-from weftnet.mesh.connection.admission import (
-    GUEST_S,
-    PROBE_TIMEOUT_S,
-    Admission,
-    Strangers,
-    longest_waiting,
-)
+from weftnet.mesh.connection.admission import Admission, Strangers
 from weftnet.mesh.connection.close_reason import CHANNEL as CLOSE_NOTICES
 from weftnet.mesh.connection.close_reason import (
     CloseNotice,
@@ -48,7 +42,7 @@ from weftnet.mesh.connection.close_reason import (
 )
 from weftnet.mesh.connection.connection import Connection, ConnectionState, Message
 from weftnet.mesh.connection.factory import ConnectionFactory
-from weftnet.mesh.connection.features import IPV6, SHORT_ID_BITS, Features
+from weftnet.mesh.connection.features import SHORT_ID_BITS, Features
 from weftnet.mesh.connection.intro import IntroDone
 from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer
@@ -60,6 +54,7 @@ from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
+from weftnet.mesh.newcomers import CoreConnections, Newcomers
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.outgoing import OutgoingConnections
 from weftnet.mesh.targets import SILENT_S
@@ -72,7 +67,7 @@ from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import RouteTable
 from weftnet.mesh.topology.silent_links import SilentLinks
-from weftnet.mesh.topology.topology import CHANNEL, shared_name
+from weftnet.mesh.topology.topology import shared_name
 
 
 class MeshCore:
@@ -110,8 +105,6 @@ class MeshCore:
         self.messages_ignored = 0
         #: Number of connections, of either direction, whose other end had another password.
         self.password_mismatches = 0
-        #: Returns whether the route to an address, from one of ours, leads into the overlay.
-        self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
         #: The ``IP:port`` and the time of the latest of those connections.
         self.recent_mismatches: deque[tuple[str, float]] = deque(maxlen=256)
         self._events: list[events.Event] = []
@@ -121,10 +114,6 @@ class MeshCore:
         self._connections: dict[int, Connection] = {}
         #: Connections that may have bytes to send; asking all after each input would cost O(n).
         self._ready: set[int] = set()
-        #: Inbound connections that are not added (handshaking, undecided, guests) → their host.
-        self._unadmitted: dict[int, str] = {}
-        #: New connections that wait until an old one responds or closes: new number → old number.
-        self._undecided: dict[int, int] = {}
         self._changes = TopologyChanges(
             self.peers, self.routes, self.gossip, self._timers, self._events
         )
@@ -154,7 +143,18 @@ class MeshCore:
         )
         self.strangers = Strangers(self._outgoing.known_addrs)
         self._duplicate_names = DuplicateNames()
-        self._admission = Admission(self.peers, self.local, self.thin.weight)
+        self.newcomers = Newcomers(
+            CoreConnections(self._connections, self._add, self._close, self.receive),
+            options,
+            Admission(self.peers, self.local, self.thin.weight),
+            self.peers,
+            self.dialer,
+            self.address_cache,
+            self.gossip.topology,
+            self._changes,
+            self._timers,
+            self._events,
+        )
         self._close_notices = CloseNotices()
         self.gossip.register(CLOSE_NOTICES, self._close_notices)
 
@@ -310,19 +310,9 @@ class MeshCore:
     # --- connections in and out ------------------------------------------------------------------
 
     def accepted(self, addr: str, now: float, source: str = "") -> int:
-        """Add an inbound connection from ``addr`` (``IP:port``) to ``source``; return its number.
-
-        If too many connections are not admitted yet, the oldest one of the address that has the
-        most of them is closed.
-        """
+        """Add a connection from ``addr`` (``IP:port``) to ``source``; return its number."""
         ident = next(self._numbers)
-        if len(self._unadmitted) >= self.options.handshakes_max:
-            first, count = longest_waiting(self._unadmitted)
-            oldest = self._connections[first]
-            if count > 1 + self.options.handshakes_max // 8:  # not just many peers at once
-                self._events.append(events.SourceLimited(oldest.addr))
-            self._close(oldest, Closure(CloseReason.HANDSHAKE_LIMIT), now)
-        self._unadmitted[ident] = self.strangers.unit_of(addr, now)
+        self.newcomers.accepted(ident, self.strangers.unit_of(addr, now), now)
         self._open(ident, addr, None, now, source)
         return ident
 
@@ -345,7 +335,7 @@ class MeshCore:
         try:
             for item in connection.receive(data, now):
                 if isinstance(item, IntroDone):
-                    self._introduced(connection, item, now)
+                    self.newcomers.introduced(connection, item, now)
                 else:
                     self._message(connection, item, now)
                 if connection.state is ConnectionState.CLOSED:
@@ -376,7 +366,7 @@ class MeshCore:
     def release(self, ident: int) -> None:
         """Forget an inbound connection that has turned out to be a stream, before its handshake."""
         self._connections.pop(ident, None)
-        self._unadmitted.pop(ident, None)
+        self.newcomers.forget(ident)
         self._timers.cancel(ident)
 
     def _open(
@@ -387,98 +377,6 @@ class MeshCore:
         connection.queue.on_add = functools.partial(self._ready.add, ident)
         self._ready.add(ident)
         self._timers.set(ident, connection.deadline)
-
-    # --- admission -------------------------------------------------------------------------------
-
-    def _introduced(self, connection: Connection, done: IntroDone, now: float) -> None:
-        """Identify the peer of a connection, and add the connection if the peer may stay."""
-        features = done.features
-        if (refused := self._refusal(connection, features)) is not None:
-            self._close(connection, refused, now)
-            if refused.reason is CloseReason.OURSELF:
-                # the other end is ours too, and would only see an end of the stream
-                for other in self.connections():
-                    if other.conn_id == features.conn_id:
-                        self._close(other, refused, now)
-                self._events.append(events.OurselfDialled())
-            return
-        if connection.target is not None:
-            self.dialer.introduced(connection.target, features.name)
-        name = shared_name(features.name.octets)
-        newcomer = Peer(name, features.nick, features.uid, 0, features.short_id)
-        peer, modified = self.peers.acquire_or_add(newcomer)
-        connection.identify(peer, features)
-        if not connection.overlays:
-            self._close(connection, Closure(CloseReason.NO_OVERLAY), now)
-            return
-        if modified:
-            self._changes.update_soon(now)
-        self._admit(connection, features, now)
-
-    def _admit(self, connection: Connection, features: Features, now: float) -> None:
-        """Add the connection, close it, or postpone the decision."""
-        decision = self._admission.decide(connection, now)
-        if decision.probe is not None:
-            connection.paused = True
-            self._probe(decision.probe, now)
-            self._undecided[connection.ident] = decision.probe.ident
-            return
-        if decision.evict is not None:
-            self._close(*decision.evict, now)
-        if decision.refused is None:
-            self._unadmitted.pop(connection.ident, None)
-            self._add(connection, features, now)
-            return
-        if decision.refused.duplicate_addr:
-            addrs = (decision.refused.duplicate_addr, connection.addr)
-            self._events.append(events.DuplicateNameSeen(features.name, addrs))
-        if not decision.guest:
-            self._close(connection, decision.refused, now)
-            return
-        self._events.append(events.LimitReached(connection.addr, self.local.limit))
-        connection.guest = True
-        connection.end_at(now + GUEST_S, decision.refused)
-        connection.queue.add_gossip(CHANNEL, self.gossip.topology.complete())
-
-    def _probe(self, connection: Connection, now: float) -> None:
-        """Send a heartbeat as a liveness probe; without a response the connection is closed."""
-        if connection.ident not in self._undecided.values():
-            connection.queue.add_message(Tag.HEARTBEAT)
-            connection.end_at(now + PROBE_TIMEOUT_S, Closure(CloseReason.NO_RESPONSE))
-            self._timers.set_by(connection.ident, connection.deadline)
-            self._events.append(events.AwaitAck(connection.ident))
-
-    def _decide(self, now: float) -> None:
-        """Admit or refuse the connections whose predecessor has responded or closed."""
-        for ident, probed in list(self._undecided.items()):
-            connection, other = self._connections.get(ident), self._connections.get(probed)
-            if connection is not None and other is not None and other.end_scheduled:
-                continue
-            del self._undecided[ident]
-            if connection is not None and connection.features is not None:
-                connection.paused = False
-                self._admit(connection, connection.features, now)
-                self.receive(ident, b"", now)
-
-    def _refusal(self, connection: Connection, features: Features) -> Closure | None:
-        """Return the reason to refuse a peer; None if it may connect."""
-        ours = self.peers.ourself
-        if connection.family is Family.IPV6 and IPV6 not in features.extra:
-            return Closure(CloseReason.NO_IPV6)
-        if self.is_recursive(host_of(connection.addr), connection.source):
-            return Closure(CloseReason.RECURSIVE)
-        if features.name != ours.name:
-            known = features.name in self.peers or features.name in self.address_cache
-            if connection.accept_new or known:
-                return None
-            text = f"Found unknown remote name: {features.name} at {connection.addr}"
-            return Closure(CloseReason.UNKNOWN_PEER, text)
-        if features.uid == ours.uid:
-            return Closure(CloseReason.OURSELF)
-        self._events.append(events.NameCollision(features.name, features.nick, connection.addr))
-        theirs = f"{features.name}({features.nick})"
-        text = f'local "{ours}" and remote "{theirs}" peer names collision'
-        return Closure(CloseReason.NAME_COLLISION, text)
 
     def _add(self, connection: Connection, features: Features, now: float) -> None:
         peer = connection.peer
@@ -591,7 +489,7 @@ class MeshCore:
         self.thin.closing(connection, closure, now)
         connection.state = ConnectionState.CLOSED
         del self._connections[ident]
-        self._unadmitted.pop(ident, None)
+        self.newcomers.closed(ident, now)
         self._timers.cancel(ident)
         if closure.reason is CloseReason.PASSWORD_MISMATCH:
             self.password_mismatches += 1
@@ -609,8 +507,6 @@ class MeshCore:
         )
         final_bytes = connection.final_bytes(notice)
         self._events.append(events.Close(ident, closure.text, final_bytes, is_notable))
-        if ident in self._undecided.values():
-            self._timers.set(Due.DECIDE, now)
         if peer is not None:
             if connection.target is not None and self._was_full(connection, peer, closure):
                 self.dialer.full_peers.add(connection.target, peer)
@@ -668,7 +564,7 @@ class MeshCore:
             elif key is Due.LOOK_UP:
                 self._outgoing.look_up_unresolved()
             elif key is Due.DECIDE:
-                self._decide(now)
+                self.newcomers.decide(now)
             else:
                 self._choose_connections(now)
         if self.gossip.topology.has_backups:

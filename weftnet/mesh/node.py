@@ -115,7 +115,7 @@ class MeshNode(Mesh):
 
     def refuse_recursion(self, is_recursive: Callable[[str, str], bool]) -> None:
         """Keep no connection whose remote and own address ``is_recursive`` holds for."""
-        self._core.is_recursive = is_recursive
+        self._core.newcomers.is_recursive = is_recursive
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Listen, dial and gossip until cancelled; ``task_status`` reports when the port is open.
@@ -260,7 +260,7 @@ class MeshNode(Mesh):
         sources = [self.host]
         if self._host and Family.of(ip) not in self.families:
             sources, reason = [], f"--host {self._host} is not an {Family.of(ip)} address"
-        elif self._core.is_recursive(ip, self.host):
+        elif self._core.newcomers.is_recursive(ip, self.host):
             sources, reason = [], CloseReason.RECURSIVE
         elif (gate := self._gate) is not None:
             if not gate.admits(ip):
