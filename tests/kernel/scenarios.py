@@ -306,7 +306,6 @@ async def esp_is_blocked(_: Hosts) -> None:
             await says(end, "carried")
         with Talk(one, other) as talk:
             talk.until_received("10.9.0.2", 20)
-            await anyio.sleep(3)  # a link is watched from its first response on
             rule = ("INPUT", "-p", "50", "-j", "DROP")
             await one.run("iptables-legacy", "-A", *rule, timeout_s=60.0)
             talk.send("10.9.0.2", 20)

@@ -163,12 +163,29 @@ def test_a_suspected_link_is_given_up_sooner_but_only_if_it_is_silent() -> None:
     assert wire.one.until(LinkState.SILENT) < 1
 
 
-def test_a_link_that_has_never_responded_is_not_given_up() -> None:
+def test_a_link_that_fails_before_its_first_response_is_given_up() -> None:
     wire = Wire()
     wire.two.loss = 1
+    wire.run(0.01)
     wire.one.liveness.reset(0)
-    wire.run(100)
-    assert wire.one.liveness.state(0) is LinkState.UNKNOWN
+    assert 1.7 < wire.one.until(LinkState.SILENT) < 2.2
+    wire.two.loss = 0
+    assert wire.one.until(LinkState.ALIVE) < 2.5
+    assert wire.one.silences == 1
+
+
+def test_the_first_response_of_a_long_link_is_awaited() -> None:
+    wire = Wire(delay_s=0.7)
+    assert (wire.one.silences, wire.two.silences) == (0, 0)
+
+
+def test_an_old_router_stays_while_it_acknowledges_requests_over_tcp() -> None:
+    wire = Wire()
+    wire.two.loss = 1
+    for _ in range(100):
+        wire.one.liveness.reset(0)
+        wire.run(1)
+    assert wire.one.silences == 0
 
 
 @pytest.mark.parametrize(("uid", "state"), [(UID, LinkState.HELD), (UID + 1, LinkState.SILENT)])

@@ -53,7 +53,7 @@ SUSPECT: Final = 16
 class LinkState(enum.IntEnum):
     """What echoes say about a link; the values are those of ``WN_LINK_``."""
 
-    #: It is not watched, or has never responded.
+    #: It is not watched, or its first response is awaited.
     UNKNOWN = 0
     ALIVE = 1
     SILENT = 2

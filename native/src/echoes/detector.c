@@ -1,9 +1,9 @@
 /* detector.c - the rule by which a link is given up and taken back, after BFD (RFC 5880). No I/O and no clock.
  *
  *   unknown --response--> alive --time-out--> silent --response--> held --hold-down is over--> alive
- *                                                ^------time-out-----'
+ *      '----------------time-out----------------^ ^-----time-out-----'
  *
- * A link that has never responded is never given up, since its other end may be an old router.
+ * Until its first response a link counts as a long one, since its round trip is not known.
  *
  * Two faults recur, and each has its own damping. A host that pauses answers its requests late, which lengthens the
  * time-out. A link that loses them is given up as fast as ever, but held down longer each time.
@@ -50,10 +50,14 @@ static bool is_new_interval(uint64_t before_ms, uint64_t now_ms, uint32_t interv
     return before_ms / interval_ms != now_ms / interval_ms;
 }
 
-static bool responds(const wn_detector *d) { return d->state == WN_LINK_ALIVE || d->state == WN_LINK_HELD; }
+static bool is_silent(const wn_detector *d) { return d->state == WN_LINK_SILENT; }
+
+static uint32_t rtt_ms(const wn_detector *d) { return d->state == WN_LINK_UNKNOWN ? ALLOWANCE_MS : d->rtt_ms; }
 
 static uint32_t allowance_ms(const wn_detector *d)
 {
+    if (d->state == WN_LINK_UNKNOWN)
+        return ALLOWANCE_MS;
     return at_most(d->peak_ms + d->peak_ms / 4, d->flaps < PATIENT_FLAPS ? ALLOWANCE_MS : PATIENT_ALLOWANCE_MS);
 }
 
@@ -80,19 +84,16 @@ void wn_detector_measured(wn_detector *d, uint32_t last_ms, uint32_t longest_ms)
 /* On a long link the repetitions begin before the response is due, or too few of them could return in time. */
 bool wn_detector_is_overdue(const wn_detector *d)
 {
-    return responds(d) && d->tries && (d->suspected || d->waited_ms >= d->rtt_ms / 2 + OVERDUE_MS);
+    return !is_silent(d) && d->tries && (d->suspected || d->waited_ms >= rtt_ms(d) / 2 + OVERDUE_MS);
 }
 
-bool wn_detector_misses(const wn_detector *d)
-{
-    return d->state == WN_LINK_SILENT || (responds(d) && d->waited_ms >= d->rtt_ms + SUSPECT_TIMEOUT_MS);
-}
+bool wn_detector_misses(const wn_detector *d) { return is_silent(d) || d->waited_ms >= rtt_ms(d) + SUSPECT_TIMEOUT_MS; }
 
 static void take_response(wn_detector *d, uint64_t now_ms)
 {
     d->tries = d->waited_ms = 0;
     d->suspected = false;
-    if (d->state == WN_LINK_SILENT) {
+    if (is_silent(d)) {
         const bool has_paused = d->peak_ms >= TIMEOUT_MS;
         d->state = WN_LINK_HELD;
         d->held_until_ms = now_ms + hold_down_ms[has_paused ? 0 : d->flaps - 1];
@@ -104,9 +105,9 @@ static void take_response(wn_detector *d, uint64_t now_ms)
 static void judge(wn_detector *d, uint32_t overload_ms)
 {
     const uint32_t timeout_ms = (d->suspected ? SUSPECT_TIMEOUT_MS : TIMEOUT_MS) + allowance_ms(d) + overload_ms;
-    if (!responds(d) || d->tries < TRIES_MIN || d->waited_ms < timeout_ms)
+    if (is_silent(d) || d->tries < TRIES_MIN || d->waited_ms < timeout_ms)
         return;
-    if (d->state == WN_LINK_ALIVE) {
+    if (d->state != WN_LINK_HELD) {
         d->silences++;
         d->flaps = (uint8_t)at_most(d->flaps + 1u, FLAPS_MAX);
     }
@@ -144,7 +145,7 @@ bool wn_detector_tick(wn_detector *d, uint8_t signs, uint32_t overload_ms, uint6
     } else if (signs & WN_SIGN_EXCUSED) {
         d->waited_ms = 0;
         d->tries = at_most(d->tries, 1);
-    } else if (d->tries && responds(d)) {
+    } else if (d->tries && !is_silent(d)) {
         d->waited_ms += at_most(now_ms - d->ticked_ms, STEP_MAX_MS);
     }
     d->in_demand |= (signs & WN_SIGN_SENT) != 0;

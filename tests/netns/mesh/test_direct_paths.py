@@ -152,6 +152,7 @@ async def test_a_third_party_tc_filter_is_named_for_paths_and_connections():
             await until(reason, "the connection leaves VXLAN")
             of_connection = await reason()
             of_path = (await until_route(one, other, "direct", overlay="sleeve"))["Path"]["NotFast"]
+        assert of_path.startswith("VXLAN echoes have stopped")
         for each in (of_connection, of_path):
             assert "comes first on vethwe-vx6784 ingress (bpf, pref 1)" in each
 
