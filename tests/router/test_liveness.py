@@ -179,7 +179,7 @@ def test_the_first_response_of_a_long_link_is_awaited() -> None:
     assert (wire.one.silences, wire.two.silences) == (0, 0)
 
 
-def test_an_old_router_stays_while_it_acknowledges_requests_over_tcp() -> None:
+def test_the_wait_begins_again_at_each_reset() -> None:
     wire = Wire()
     wire.two.loss = 1
     for _ in range(100):

@@ -33,7 +33,6 @@ async def arrives(traffic: NumberedTraffic) -> None:
 async def start(lab: Lab, *options: str) -> None:
     await lab.start_weft(*options, mesh=True)
     await lab.converged(overlay="fastdp")
-    await anyio.sleep(1)  # the time-out is longer until the first response
 
 
 async def test_frames_get_around_blocked_udp() -> None:

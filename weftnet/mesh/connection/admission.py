@@ -130,7 +130,7 @@ class Admission:
 def longest_waiting(units: Mapping[int, str]) -> tuple[int, int]:
     """Return the oldest connection from the host that has the most of them, and their number.
 
-    ``units`` has the host of each connection (:mod:`weftnet.mesh.connection.admission`).
+    ``units`` has the host of each connection (:meth:`Strangers.unit_of`).
     """
     counts = Counter(units.values())
     busiest = max(counts.values())
