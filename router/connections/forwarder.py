@@ -397,9 +397,11 @@ class Forwarder:
             if self.stack_frag and self.path.below_kernel_mtu:
                 # the kernel fragments by its own, larger path MTU: such fragments get lost as well
                 self._test_fragments(now)
-        for size in self.path.take_tests():
-            again = self._probed is not None and self._probed[0] == size
-            self._probed = (size, None if again else now)
+        sizes = list(self.path.take_tests())
+        if sizes:  # a second test is only the small one that goes with the first
+            again = self._probed is not None and self._probed[0] == sizes[0]
+            self._probed = (sizes[0], None if again else now)
+        for size in sizes:
             length = _test_length(size)
             if length is not None:
                 self._actions.append(SendSpecial(length, df=True))

@@ -83,7 +83,8 @@ class _Phase(enum.Enum):
 class PathMtu:
     """The MTU of one connection. :meth:`take_tests` yields the overlay MTUs to be tested.
 
-    Until the first ack, a test is repeated no sooner than after ``initial_wait_s``.
+    Until the first ack, a test is repeated no sooner than after ``initial_wait_s``. A small test
+    then goes with it at once: its ack ends that wait, so a black hole lasts no longer.
     """
 
     def __init__(self, overhead: int, initial_wait_s: float = 0.0) -> None:
@@ -204,9 +205,9 @@ class PathMtu:
         self._phase, self._candidate = phase, candidate
         self._tries = self._proofs = 0
         self._small.clear()
-        self._test(now)
+        self._test(now, small=self._least_wait_s > 0)
 
-    def _test(self, now: float, *, small: bool = False) -> None:
+    def _test(self, now: float, *, small: bool) -> None:
         self._tests.append(self._candidate)
         if small:
             size = SMALL[self._small_sent % len(SMALL)]

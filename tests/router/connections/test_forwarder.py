@@ -253,7 +253,8 @@ def test_a_flood_of_tests_is_not_answered_for_ever() -> None:
 def test_the_path_mtu_is_searched_when_the_probe_is_refused() -> None:
     forwarder = _established()
     forwarder.handle_kernel_mtu(1500, 1.0)
-    assert forwarder.take_actions() == [SetMtu(1438, False), SendSpecial(1452, df=True)]
+    tests = [SendSpecial(1452, df=True), SendSpecial(82, df=True)]
+    assert forwarder.take_actions() == [SetMtu(1438, False), *tests]
     assert forwarder.degraded(1.0) == "searching for the path MTU"
     forwarder.control(MTU_ACK, b"\x05\x9e", 1.003)
     assert forwarder.take_actions() == []

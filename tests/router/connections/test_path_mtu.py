@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from weftnet.router.connections.forwarder import ACKS_PER_S, SLOW_HEARTBEAT_S
+from weftnet.router.connections.forwarder import ACKS_PER_S, FIRST_MTU_ACK_S, SLOW_HEARTBEAT_S
 from weftnet.router.connections.path_mtu import (
     MTU_MIN,
     PROBE_WAIT_S,
@@ -42,9 +42,15 @@ class Path:
     """
 
     def __init__(
-        self, carries: int, *, kernel: int = 1500, trip_s: float = 0.002, seed: int = 0
+        self,
+        carries: int,
+        *,
+        kernel: int = 1500,
+        trip_s: float = 0.002,
+        seed: int = 0,
+        initial_wait_s: float = 0.0,
     ) -> None:
-        self.search = PathMtu(PLAIN)
+        self.search = PathMtu(PLAIN, initial_wait_s)
         self.carries, self.kernel, self.trip_s = carries, kernel, trip_s
         self.loss = 0.0
         self.now = 0.0
@@ -359,7 +365,13 @@ def test_only_the_first_ack_is_waited_for_longer() -> None:
     search = PathMtu(PLAIN, initial_wait_s=0.5)
     search.handle_kernel_mtu(1500, 0.0)
     search.timeout(0.4)
-    assert list(search.take_tests()) == [FULL]
+    assert list(search.take_tests()) == [FULL, SMALL[0]]
     search.handle_ack(FULL, 0.4)
     search.handle_kernel_mtu(1400, 1.0)
     assert search.deadline == pytest.approx(1.01)
+
+
+@pytest.mark.parametrize("carries", [576, 1342, FULL - 1])
+def test_the_longer_first_wait_does_not_prolong_a_black_hole(carries: int) -> None:
+    patient = Path(carries, initial_wait_s=FIRST_MTU_ACK_S)
+    assert patient.until(carries, FOUND_S) <= Path(carries).until(carries, FOUND_S)
