@@ -80,13 +80,24 @@ async def _drop_fragments(lab: Lab) -> None:
     await lab.switch.run("nft", rules)
 
 
+@pytest.mark.parametrize("overlay", ["fastdp", "sleeve"])
 @pytest.mark.parametrize("fragments", [True, False], ids=["fragments", "no-fragments"])
-async def test_multicast_of_every_size_reaches_a_narrower_host(*, fragments: bool) -> None:
+async def test_multicast_of_every_size_reaches_a_narrower_host(
+    overlay: str, *, fragments: bool
+) -> None:
     async with Lab(3) as lab:
         lab.hosts[2].set_underlay_mtu(1400)
         if not fragments:
             await _drop_fragments(lab)
-        await lab.start_weft(mesh=True)
+        await lab.start_weft(*(["--no-fastdp"] if overlay == "sleeve" else []), mesh=True)
+        await lab.converged(overlay=overlay)
+
+        async def narrowed() -> bool:
+            paths = (await lab.hosts[0].report())["Forwarders"]
+            return any(0 < each["MTU"] < 1400 for each in paths)
+
+        # No ICMP error reports this path, so long packets are lost until the search has ended.
+        await until(narrowed, "the sender's host has found the narrow path")
         first, second, third = lab.containers
         assert (second.mtu("eth0"), third.mtu("eth0")) == (1438, 1338)
         for group in (GROUP4, GROUP6):
