@@ -45,10 +45,11 @@ from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.service import make_host, numbers_on_bridge
-from weftnet.ipam.node_addresses import owned_by
+from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.migration.leftovers import clean_up
+from weftnet.networks.service import NetworkService
 from weftnet.options.node import ControlOptions
 
 log = logging.getLogger(__name__)
@@ -76,6 +77,7 @@ class MeshControl(Control):
         ipam = self.ipam = make_ipam(
             allocation, plan, node, store, found.addresses_in_use, on_bridge
         )
+        self.networks = None if ipam is None else NetworkService(name, IpamAddresses(ipam, plan))
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(

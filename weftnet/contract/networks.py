@@ -1,0 +1,68 @@
+"""Networks by name, as runtimes, packet filter, DNS and API see them.
+
+Subnets and gateways are in the ring's IPv4 form, from which the address plan maps those of IPv6.
+An interface is on the network whose subnet equals that of its address, prefix length included.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+import msgspec
+
+from weftnet.base.ip import Interface
+from weftnet.base.names import PeerName
+
+#: The network of the default subnet. It has no record, and is not isolated.
+DEFAULT_NETWORK: Final = "weave"
+
+
+class NetworkRequest(msgspec.Struct, frozen=True):
+    """The settings with which a runtime asks for a network; None accepts what the network has.
+
+    ``isolated`` is false for a network that an earlier release or Weave Net has created.
+    """
+
+    name: str
+    subnet: IPv4Network | None = None
+    ip_range: IPv4Network | None = None
+    gateway: IPv4Address | None = None
+    internal: bool | None = None
+    isolated: bool = True
+
+
+class NamedNetwork(msgspec.Struct, frozen=True):
+    """A network, merged from the records of all hosts.
+
+    - ``isolated``: whether the packet filter keeps it apart. Other networks may share addresses.
+    - ``gateway_held``: a container or an exposed host has the address ``gateway``, and routes for
+      all hosts. Otherwise each host responds at that address to its own containers.
+    - ``outsiders``: addresses in the subnet that interfaces of other networks have.
+    - ``hosts``: the peer names of the hosts that have the network.
+    - ``conflict``: why the network takes no new containers, or "".
+    """
+
+    name: str
+    subnet: IPv4Network
+    gateway: IPv4Address | None = None
+    internal: bool = False
+    isolated: bool = True
+    gateway_held: bool = False
+    outsiders: frozenset[IPv4Address] = frozenset()
+    hosts: frozenset[PeerName] = frozenset()
+    conflict: str = ""
+
+
+class Endpoint(msgspec.Struct, frozen=True):
+    """A container's interface on a network.
+
+    ``container`` is the ID, ``label`` the name for people, and ``names`` are the DNS names by which
+    other containers of the network find this one, in lower case and without a final dot.
+    """
+
+    network: str
+    container: str
+    label: str
+    addresses: tuple[Interface, ...]
+    names: tuple[str, ...] = ()

@@ -1,0 +1,1 @@
+"""Networks by name: their records and endpoints on all hosts."""
