@@ -31,6 +31,7 @@ from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import Engine
+from weftnet.docker.joins import Joins
 from weftnet.docker.messages import (
     DRIVERS,
     AddressRequest,
@@ -177,10 +178,11 @@ class DockerDriver:
         registry.watch(sandboxes.keep_only)
         liveness.events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
-        return ApiServer(build_app(pools, self._networks, endpoints))
+        joins = Joins(pools.addresses.plan, self._networks, endpoints, sandboxes)
+        return ApiServer(build_app(pools, self._networks, endpoints, joins))
 
 
-def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlette:
+def build_app(pools: Pools, networks: Networks, endpoints: Endpoints, joins: Joins) -> Starlette:
     """Build the HTTP application; each call is a POST with a JSON body."""
     calls: dict[str, tuple[type, Callable[[Any], Awaitable[Reply]]]] = {
         "IpamDriver.RequestPool": (PoolRequest, pools.request_pool),
@@ -189,8 +191,8 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlet
         "NetworkDriver.DeleteNetwork": (NetworkRequest, networks.delete),
         "NetworkDriver.CreateEndpoint": (EndpointRequest, endpoints.create),
         "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
-        "NetworkDriver.Join": (EndpointRequest, endpoints.join),
-        "NetworkDriver.Leave": (EndpointRequest, endpoints.leave),
+        "NetworkDriver.Join": (EndpointRequest, joins.join),
+        "NetworkDriver.Leave": (EndpointRequest, joins.leave),
     }
 
     async def serve(request: Request) -> Response:

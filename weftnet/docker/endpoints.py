@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 import re
-from ipaddress import IPv4Address, IPv4Interface, IPv6Interface
+from ipaddress import IPv4Interface, IPv6Interface
 from typing import Final
 
 import anyio
@@ -32,15 +32,13 @@ from weftnet.docker.networks import Network, Networks
 from weftnet.docker.pools import WAIT_S, Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.linux import link_requests as req
-from weftnet.linux.interface_names import DEFAULT_IFNAME, host_ifname
+from weftnet.linux.interface_names import host_ifname
 from weftnet.linux.links import find_link, read_link
 
 #: The beginning of ``Attachment.network``; no name of a CNI network has a colon.
 _NETWORK_PREFIX: Final = "docker:"
 #: The container's end while it is on the host, named as Weave Net names it.
 _OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
-#: Docker's types of a route, with a gateway and without.
-_NEXT_HOP, _CONNECTED = 0, 1
 
 
 def port_of(endpoint: str) -> str:
@@ -109,7 +107,7 @@ class Endpoints:
                     AttachRequest(
                         container=endpoint,
                         netns=None,
-                        ifname=_offered(endpoint),
+                        ifname=offered(endpoint),
                         bridge=self._bridge,
                         fixed=addresses,
                         mtu=network.mtu,
@@ -163,47 +161,6 @@ class Endpoints:
             raise ClaimConflictError(
                 f"{err}; give another {options}, or create the network with --ipam-driver weave"
             ) from err
-
-    async def join(self, request: EndpointRequest) -> Reply:
-        """Name the interface that Docker has to move, and its routes."""
-        if (record := self.find(port_of(request.endpoint))) is None:
-            raise ConfigError(f"endpoint {request.endpoint} is not attached")
-        network = self._networks.get(request.network)
-        gateways = {each.version: self._gateway(network, each) for each in record.addresses}
-        routes: list[Reply] = []
-        if request.sandbox_key not in self._sandboxes:  # the kernel takes a route only once
-            if network.multicast and 4 in gateways:
-                routes.append({"Destination": str(req.MULTICAST), "RouteType": _CONNECTED})
-            # Docker before 28, known by the missing namespace, ignores a gateway of IPv6 alone;
-            # later versions refuse this route
-            is_alone = gateways.get(6) and not gateways.get(4)
-            if is_alone and not self._sandboxes.exists(request.sandbox_key):
-                hop = gateways.pop(6)
-                routes.append({"Destination": "::/0", "RouteType": _NEXT_HOP, "NextHop": hop})
-            elif is_alone and 4 in gateways:
-                # with any gateway, later versions omit docker_gwbridge and its IPv4 default route
-                number = self._plan.number(IPv6Interface(gateways[6]))
-                gateways[4] = "" if number is None else str(number.ip)
-        await self._sandboxes.join(request.sandbox_key, record)
-        return {
-            "InterfaceName": {"SrcName": _offered(request.endpoint), "DstPrefix": DEFAULT_IFNAME},
-            "Gateway": gateways.get(4, ""),
-            "GatewayIPv6": gateways.get(6, ""),
-            "StaticRoutes": routes,
-        }
-
-    def _gateway(self, network: Network, address: Interface) -> str:
-        """Return the gateway for an address; without IPv4, the gateway's mapped address."""
-        if (gateway := network.gateway_for(address)) or Family.IPV4 in self._plan.families:
-            return gateway
-        number = self._plan.number(address)
-        gateway = "" if number is None else network.gateway_for(number)
-        return gateway and str(self._plan.mapped(IPv4Address(gateway)))
-
-    async def leave(self, request: EndpointRequest) -> Reply:
-        """Let go of the container's namespace."""
-        self._sandboxes.leave(port_of(request.endpoint))
-        return {}
 
     async def delete(self, request: EndpointRequest) -> Reply:
         """Begin to detach an endpoint; one that is unknown is no error.
@@ -283,5 +240,6 @@ def _present(addresses: tuple[Interface, ...], seen: ContainerEnd) -> tuple[Inte
     return found or addresses
 
 
-def _offered(endpoint: str) -> str:
+def offered(endpoint: str) -> str:
+    """Return the name that the container's end of an endpoint has while it is on the host."""
     return f"vethwg{endpoint[:9]}"
