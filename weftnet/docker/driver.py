@@ -47,6 +47,7 @@ from weftnet.docker.sync import EngineSync
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.linux.unix_sockets import listen_unix
+from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.nameserver.service import NameService
 from weftnet.state.store import StateStore
 
@@ -95,7 +96,7 @@ class DockerDriver:
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
-        self._sandboxes: Sandboxes | None = None
+        self._dns: NamespaceServers | None = None
         self._listen_failure: NodeWarning | None = None
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
@@ -136,8 +137,8 @@ class DockerDriver:
             yield self._listen_failure
         if self._sync is not None:
             yield from self._sync.warnings
-        if self._sandboxes is not None:
-            yield from self._sandboxes.warnings()
+        if self._dns is not None:
+            yield from self._dns.warnings()
 
     async def remove_networks(self) -> None:
         """Remove the driver's networks from Docker. Raises ConfigError if Docker refuses."""
@@ -168,11 +169,13 @@ class DockerDriver:
         containers, names, pools = self._containers, self._names, self._pools
         attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
-        sandboxes = Sandboxes(attachments.host, None if names is None else names.embedded, tasks)
+        if names is not None:
+            self._dns = NamespaceServers(attachments.host, names.embedded, tasks)
+        sandboxes = Sandboxes(attachments.host, self._dns, tasks)
         endpoints = Endpoints(containers, pools, self._networks, sandboxes, tasks)
         rename = None if names is None else names.rename_container
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, rename, tasks)
-        self._sync, self._sandboxes = sync, sandboxes
+        self._sync = sync
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
         registry.watch(sandboxes.keep_only)
