@@ -65,7 +65,7 @@ need_docker() {
 }
 
 need_newer_programs() {
-    prefixes[build/conda]="docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2 kubernetes-helm=4.2.0"
+    prefixes[build/conda]="docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2 aardvark-dns=1.16.0 kubernetes-helm=4.2.0"
 }
 
 add_needs() {
