@@ -38,7 +38,10 @@ class NamedNetwork(msgspec.Struct, frozen=True):
     - ``isolated``: whether the packet filter keeps it apart. Other networks may share addresses.
     - ``gateway_held``: a container or an exposed host has the address ``gateway``, and routes for
       all hosts. Otherwise each host responds at that address to its own containers.
-    - ``outsiders``: addresses in the subnet that interfaces of other networks have.
+    - ``outsiders``: addresses in the subnet that interfaces outside isolated networks have.
+    - ``foreign``: the first and last address of each part of the subnet that no host of the network
+      is known to own. Members exchange no packets with these: behind a partition, another name may
+      have the same subnet. Empty on a host without members.
     - ``hosts``: the peer names of the hosts that have the network.
     - ``conflict``: why the network takes no new containers, or "".
     """
@@ -52,6 +55,7 @@ class NamedNetwork(msgspec.Struct, frozen=True):
     outsiders: frozenset[IPv4Address] = frozenset()
     hosts: frozenset[PeerName] = frozenset()
     conflict: str = ""
+    foreign: tuple[tuple[IPv4Address, IPv4Address], ...] = ()
 
 
 class Endpoint(msgspec.Struct, frozen=True):

@@ -71,6 +71,10 @@ class NetworkService:
         """List the networks of all hosts, without the default one."""
         return list(self._networks.values())
 
+    def enforced(self) -> list[NamedNetwork]:
+        """List the networks that this host isolates. Their subnets do not overlap."""
+        return [one for one in self._networks.values() if one.isolated]
+
     def get(self, name: str) -> NamedNetwork | None:
         """Return the network with this name."""
         return self._networks.get(name)
