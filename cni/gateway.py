@@ -45,7 +45,7 @@ from weftnet.containers.inventory import read_addresses
 from weftnet.host.service import HostService
 from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
-from weftnet.linux import link_requests as req
+from weftnet.linux.addresses import list_messages
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -373,5 +373,5 @@ def _read_bridge(host: RouteSocket, name: str) -> Bridge:
     link = find_link(host, name)
     if link is None:
         return Bridge()
-    found = host.one(req.list_addresses(link.index)).found
+    found = list_messages(host, link.index)
     return Bridge(link.mac, read_addresses(found, link.index))

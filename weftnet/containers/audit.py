@@ -21,7 +21,7 @@ from weftnet.containers.inventory import HostEnd, addresses_on, container_end, h
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
-from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, exposed_bridge
+from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -149,7 +149,7 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
                 for each in cidrs
             ]
             continue
-        if ident == ANONYMOUS_IDENT or registry.is_locked(ident.partition(":")[0]):
+        if ident in (ANONYMOUS_IDENT, NETWORK_IDENT) or registry.is_locked(ident.partition(":")[0]):
             continue
         if ident in allocations.other_ipams.idents:
             continue  # a container of another CNI plugin has these addresses

@@ -112,6 +112,13 @@ class MeshControl(Control):
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
+        if (networks := self.networks) is not None:
+
+            def list_own_networks() -> None:
+                self.host.addresses.set_networks(filter(None, map(networks.get, networks.users())))
+
+            networks.changed.connect(list_own_networks)
+            list_own_networks()
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""

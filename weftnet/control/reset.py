@@ -23,7 +23,7 @@ import anyio.to_thread
 from weftnet.base.errors import NetlinkError, PlatformError
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
-from weftnet.linux import openvswitch
+from weftnet.linux import network_addresses, openvswitch
 from weftnet.linux.devices import FAST_DATAPATH, VXLAN
 from weftnet.linux.flow_filters import remove_filters
 from weftnet.linux.guards import Guards
@@ -115,6 +115,9 @@ def _remove_links(bridge: str, keep: Keep) -> list[str]:
             if (link := find_link(ip, name)) is not None:
                 remove_link(ip, link)
                 removed.append(name)
+    # Weave Net would take these for exposed addresses, if the bridge stays
+    network_addresses.remove(bridge, network_addresses.read(bridge))
+    network_addresses.remove_stale_labels()
     for port in _vxlan_ports(removed):
         _remove_ipsec(port)
     return [f"link {name}" for name in removed]

@@ -21,6 +21,8 @@ from weftnet.base.address_plan import AddressPlan
 EXPOSE_IDENT: Final = "weave:expose"
 #: The ident of former bridge addresses that containers still use as their gateway.
 GATEWAY_IDENT: Final = "weave:gateway"
+#: The ident of the host's own addresses in isolated networks.
+NETWORK_IDENT: Final = "weave:network"
 #: The ident for an anonymous request.
 ANONYMOUS_IDENT: Final = "_"
 

@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from ipaddress import IPv6Interface, ip_interface
 from typing import Any, Final
 
+from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
@@ -28,6 +30,12 @@ class Mark(enum.IntEnum):
     MAPPED = 257
     FIXED = 258
     GATEWAY = 259
+    #: The host's address in a named network, or its gateway. IPv4 addresses have this mark too.
+    NETWORK = 260
+
+
+#: The attribute by which a message is recognised without decoding it; a host may have hundreds.
+NETWORK_MARK: Final = attribute(_IFA_RT_PRIORITY, int(Mark.NETWORK))
 
 
 def add_marked(index: int, address: IPv6Interface, mark: Mark) -> Request:
@@ -75,8 +83,13 @@ def host_addresses() -> set[str]:
 def list_messages(host: RouteSocket, index: int = 0) -> list[Any]:
     """List pyroute2's messages about the IP addresses of a link, or of all links.
 
+    Those in named networks are left out; :mod:`.network_addresses` reads them.
+
     Raises:
         NetlinkError: the kernel refused.
     """
-    found = host.one(req.list_addresses(index)).found
+    listed = host.listed(req.list_addresses(index), bytes)
+    found = [ifaddrmsg(each) for each in listed if NETWORK_MARK not in each]
+    for each in found:
+        each.decode()
     return [one for one in found if one["family"] in _IP and index in (0, one["index"])]

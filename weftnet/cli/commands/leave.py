@@ -36,8 +36,8 @@ _DOCKER_TIMEOUT_S: Final = 120.0
 #: Maximum number of containers listed in the confirmation prompt.
 _NAMES_MAX: Final = 10
 _ID_SHOWN_LEN: Final = 12
-#: Owner of the bridge's own addresses, which do not prevent a drain.
-_EXPOSE: Final = "weave:expose"
+#: Owners of the bridge's own addresses, which do not prevent a drain.
+_OF_BRIDGE: Final = ("weave:expose", "weave:network")
 _WEAVE_NET_PORT: Final = 6783
 
 _DRAIN = """
@@ -112,7 +112,7 @@ def drain(
             return
         response = client.check(client.get(http_addr, "/ip", client.JSON))
         owned: list[dict[str, Any]] = response.json()["owned"] or []
-        owners = [each["containerid"] for each in owned if each["containerid"] != _EXPOSE]
+        owners = [each["containerid"] for each in owned if each["containerid"] not in _OF_BRIDGE]
         if owners and not force:
             shown = ", ".join(owners[:3]) + (", ..." if len(owners) > 3 else "")
             one = len(owners) == 1

@@ -85,6 +85,8 @@ def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
             return False
         if same is not None:
             host.one(req.delete_address(index, address_of(same)), errno.EADDRNOTAVAIL)
+        else:  # it may be a network's anycast gateway so far
+            host.one(req.delete_address(index, IPv6Interface(address.ip)), errno.EADDRNOTAVAIL)
         host.one(add_marked(index, address, mark))
         return True
 

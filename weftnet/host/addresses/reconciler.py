@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final, TypeVar
@@ -14,21 +14,23 @@ from anyio.abc import TaskStatus
 from anyio.to_thread import run_sync
 
 from weftnet.base.errors import NetlinkError, WeftError
-from weftnet.base.ip import Family, Interface
+from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
+from weftnet.contract.networks import NamedNetwork
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.addresses import actions as do
 from weftnet.host.addresses import kernel
 from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import SETTINGS, AddressCore
+from weftnet.host.addresses.networks import NetworkAddresses
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import table_name
-from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
+from weftnet.ipam.addresses import EXPOSE_IDENT, NETWORK_IDENT, Addresses
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.linux.devices import index_of
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
@@ -43,6 +45,7 @@ _T = TypeVar("_T")
 #: The pause between two rounds: often many containers start or end at the same time.
 _PAUSE_S: Final = 0.4
 _RETRY_S: Final = 5.0
+_JOIN_S: Final = 20.0
 #: Interval of checks for address conflicts that peers report; peers are queried as often.
 _CONFLICTS_S: Final = 5.0
 _GATEWAYS_FAILED: Final = "cannot check the gateway addresses of bridges"
@@ -80,6 +83,7 @@ class BridgeAddresses:
         self.read_use: Callable[[IPv4Address], Awaitable[Use]] | None = None
         #: The node's bridge has lost an address, whose number is not released yet.
         self.removed = Signal[[]]()
+        self.networks = NetworkAddresses(own, allocator, partial(apply_rules, own), self._announce)
         self._allocator = allocator
         self._state = state
         self._apply_rules = apply_rules
@@ -96,6 +100,16 @@ class BridgeAddresses:
         """Expose an address for each of ``specs``; wait for allocation if necessary."""
         await self._grant(self.own, self._core.replace_refused(self._refused(), at_once=True))
         return await self._drive(self._core.expose(specs, masquerade))
+
+    async def join(
+        self,
+        network: NamedNetwork,
+        ip_range: IPv4Network | None = None,
+        timeout_s: float | None = _JOIN_S,
+    ) -> IPv4Address:
+        """Make the host the gateway of its containers on an isolated network; return its number."""
+        await self._require_rules()
+        return await self.networks.join(network, ip_range, timeout_s)
 
     async def add(self, bridge: str, address: Interface, *, masquerade: bool = True) -> None:
         """Give a bridge an address and its rules, without the allocator."""
@@ -141,6 +155,7 @@ class BridgeAddresses:
         state = self._state
         settings = {name: state.setting(name) or "" for name in SETTINGS} if state else {}
         await self._drive(self._core.start(settings, present))
+        await self.networks.load()
 
     @contextmanager
     def attaching(self) -> Iterator[None]:
@@ -161,6 +176,11 @@ class BridgeAddresses:
         self._core.ports = ports
         self._changed.set()
 
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks that the host has."""
+        self.networks.set_networks(networks)
+        self._changed.set()
+
     def set_bridge(self, state: bridges.BridgeState | None) -> None:
         """Set the result of a check of the node's bridge."""
         self._core.last_seen = state
@@ -179,6 +199,11 @@ class BridgeAddresses:
         done &= await self._attempt(
             core.reconcile_retained(), "former gateway address not released"
         )
+        try:
+            await self.networks.reconcile(core.ports)
+        except WeftError as err:
+            log.error("addresses in networks not configured", extra=kv(err=str(err)))
+            return False
         return done
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -187,6 +212,7 @@ class BridgeAddresses:
             done = await self._attempt(self._core.reconcile_gateways(), _GATEWAYS_FAILED)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self._watch_conflicts)
+                tasks.start_soon(self.networks.announce_holders)
                 task_status.started()
                 while True:
                     await self._changed.wait(None if done else _RETRY_S)
@@ -196,12 +222,18 @@ class BridgeAddresses:
     async def _watch_conflicts(self) -> None:
         """Poll for refused numbers, apart from the rounds: a replacement may wait for peers."""
         while True:
+            before = set(self._refused(NETWORK_IDENT))
             await anyio.sleep(_CONFLICTS_S)
+            for each in before.intersection(self._refused(NETWORK_IDENT)):
+                reason = "a peer has allocated it; restart the containers of its network"
+                log.warning("address removed from the bridge", extra=kv(addr=each, reason=reason))
+                with suppress(WeftError):  # the refusal stands until the next check
+                    await self.networks.release([each.ip])
             steps = self._core.replace_refused(self._refused(), at_once=False)
             await self._attempt(steps, "address of the bridge not released")
 
-    def _refused(self) -> list[IPv4Interface]:
-        return self._allocator.refused(EXPOSE_IDENT) if self._allocator else []
+    def _refused(self, ident: str = EXPOSE_IDENT) -> list[IPv4Interface]:
+        return self._allocator.refused(ident) if self._allocator else []
 
     # Actions -------------------------------------------------------------------------------------
 
@@ -254,7 +286,7 @@ class BridgeAddresses:
                 return await self.read_use(number) if self.read_use else Use.UNKNOWN
             case do.Add(self.own, address, of_range):
                 is_new = await run_sync(kernel.add_exposed, self.own, address, of_range)
-                self._announce(address)
+                self._announce([address.ip])
                 return is_new
             case do.Add(bridge, address):
                 return await run_sync(kernel.add_gateway, bridge, address)
@@ -288,14 +320,18 @@ class BridgeAddresses:
             with self._state.change() as connection:
                 connection.executemany(SET_SETTING, settings.items())
 
-    def _announce(self, address: Interface) -> None:
+    def _announce(self, addresses: Collection[Address], at: Mac | None = None) -> None:
         try:
             sock = announcing_socket(self.own)
         except NetlinkError as err:  # the bridge is gone
-            log.debug("address not announced", extra=kv(addr=str(address), err=str(err)))
+            log.debug("address not announced", extra=kv(err=str(err)))
             return
-        frame = announcement(Mac(sock.getsockname()[4]), address.ip)
-        self._announcer.announce(self.own, sock, [frame])
+        own = Mac(sock.getsockname()[4])
+        # the Ethernet source stays the bridge's, or routers would learn that ``at`` is on this host
+        frames = (announcement(at or own, each) for each in addresses)
+        self._announcer.announce(
+            self.own, sock, (one[:6] + own.octets + one[12:] for one in frames)
+        )
 
 
 async def withdraw() -> None:

@@ -59,6 +59,18 @@ def enable_forwarding(family: Family, bridge: str) -> list[str]:
     return [f"{setting} set to {value}" for setting, value in changes.items()]
 
 
+def enable_if_safe(family: Family, bridge: str) -> list[str]:
+    """Do as :func:`enable_forwarding`, unless the host may be waiting for its first advertisement.
+
+    That is a host without a default route and without a global IPv6 address: its uplink is unknown.
+    """
+    if family is Family.IPV6 and forwarding_changes(family, bridge) and not uplinks():
+        configured = {name for *_, scope, _, name in _rows(PROC / "if_inet6") if scope == "00"}
+        if configured <= {bridge}:
+            return []
+    return enable_forwarding(family, bridge)
+
+
 def sysctl_command(changes: dict[str, str]) -> str:
     """Return the command that makes these changes."""
     return " ".join(["sysctl -w", *(f"{setting}={value}" for setting, value in changes.items())])

@@ -1,0 +1,232 @@
+"""The host's addresses in isolated networks: one of its own in each, and anycast gateways.
+
+The allocator's record of a number is the only stored state. An address is recorded, given rules,
+and added, in this order, and is removed in the reverse order.
+
+Source of truth: docs/protocol/bridge.md#addresses-in-named-networks.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface
+from typing import Final
+
+import anyio
+import msgspec
+from anyio.to_thread import run_sync
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import ConfigError, NetlinkError, NotHeldError, RequestCancelledError
+from weftnet.base.ip import Address, Interface
+from weftnet.base.log import kv
+from weftnet.base.names import Mac
+from weftnet.base.trigger import Trigger
+from weftnet.contract.networks import NamedNetwork
+from weftnet.host.firewall.ports import Ports
+from weftnet.ipam.addresses import NETWORK_IDENT, Addresses
+from weftnet.ipam.mapping import AddressMapping, number_of
+from weftnet.linux import network_addresses as kernel
+from weftnet.linux.devices import index_of
+from weftnet.linux.settings import forwarding
+from weftnet.linux.settings.ipv6 import ipv6_problem
+
+log = logging.getLogger(__name__)
+
+_EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
+#: A smaller ``ip_range`` is left to the containers.
+_RANGE_MIN: Final = 32
+#: The pauses before each attempt to resolve the new holder of a gateway address.
+_RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
+
+
+class Joined(msgspec.Struct, frozen=True):
+    """The host in a network: its number, the addresses for that, and those of the gateway."""
+
+    network: NamedNetwork
+    number: IPv4Address
+    own: tuple[Interface, ...]
+    anycast: tuple[Address, ...]
+
+    @staticmethod
+    def of(network: NamedNetwork, number: IPv4Address, plan: AddressPlan) -> Joined:
+        """Return what a host with this number has in a network."""
+        own = plan.addresses(IPv4Interface((int(number), network.subnet.prefixlen)))
+        gateway = None if network.gateway_held else network.gateway
+        shared = () if gateway is None else plan.addresses(IPv4Interface(gateway))
+        return Joined(network, number, own, tuple(each.ip for each in shared))
+
+    @property
+    def addresses(self) -> tuple[Interface, ...]:
+        """All that the bridge has for the network."""
+        return (*self.own, *map(ip_interface, self.anycast))
+
+
+class NetworkAddresses:
+    """The addresses of ``bridge`` in isolated networks.
+
+    ``announce`` tells neighbours that addresses are at a MAC address; None is the bridge's.
+    """
+
+    def __init__(
+        self,
+        bridge: str,
+        allocator: Addresses | None,
+        apply_rules: Callable[[], Awaitable[None]],
+        announce: Callable[[Collection[Address], Mac | None], None],
+    ) -> None:
+        self._bridge = bridge
+        self._allocator = allocator
+        self._plan = AddressMapping.of(allocator).plan
+        self._apply_rules = apply_rules
+        self._announce = announce
+        #: The isolated networks that the host has, and those in which it has a number, by name.
+        self._networks: dict[str, NamedNetwork] = {}
+        self.joined: dict[str, Joined] = {}
+        #: The entries of ``joined`` that rules and bridge have, and that bridge's interface index.
+        self._ready: dict[str, Joined] = {}
+        self._index = 0
+        self._has_addresses = True
+        self._withdrawn: set[Address] = set()
+        self._has_withdrawn = Trigger()
+        self._lock = anyio.Lock()
+
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks that the host has, for the next round."""
+        self._networks = {each.name: each for each in networks if each.isolated}
+
+    async def join(
+        self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
+    ) -> IPv4Address:
+        """Give the host its addresses in a network; return its own number."""
+        name, allocator = network.name, self._allocator
+        if allocator is None or not network.isolated:
+            raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
+        subnet = self._networks.setdefault(name, network).subnet
+        if not (held := await allocator.lookup(NETWORK_IDENT, subnet)):
+            pool = ip_range if ip_range and ip_range.num_addresses >= _RANGE_MIN else subnet
+            held = [await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)]
+        async with self._lock:
+            latest = self._networks.get(name)
+            if latest is None or latest.subnet != subnet:
+                raise RequestCancelledError(f'the network "{name}" was removed meanwhile')
+            one = Joined.of(latest, held[0].ip, self._plan)
+            if self._ready.get(name) != one or self._index != index_of(self._bridge):
+                with anyio.CancelScope(shield=True):
+                    await self._update(await self._held())
+        if not network.internal:
+            self._enable_forwarding()
+        return one.number
+
+    async def load(self) -> None:
+        """Fill ``joined`` from the records, so that the first rules of a process are complete."""
+        if self._networks:
+            self.joined = self._match(await self._held())
+
+    async def reconcile(self, ports: Ports | None) -> None:
+        """Restore missing addresses, and release those of networks that the host no longer has.
+
+        An address stays while one of ``ports`` is in its subnet, and while these are unknown.
+        """
+        async with self._lock:
+            held = await self._held()
+            if not (held or self._has_addresses) or not index_of(self._bridge):
+                return
+            left = await self._update(held)
+            unused = set(held) - {each.number for each in self.joined.values()}
+            if ports is None or not unused:
+                return
+            subnets = {each.network for port in ports.values() for each in port.addresses}
+            unused -= {number_of(each.ip) for each in left if each.network in subnets}
+            await self._release(unused)
+
+    async def release(self, numbers: Collection[IPv4Address]) -> None:
+        """Give up numbers; the next container of their networks makes the host take others."""
+        async with self._lock:
+            await self._release(numbers)
+
+    async def announce_holders(self) -> None:
+        """Point neighbour caches to the holder of each withdrawn gateway, until cancelled.
+
+        The holder has announced itself while the packet filter kept that from this host.
+        """
+        async with anyio.create_task_group() as tasks:
+            while True:
+                await self._has_withdrawn.wait()
+                while self._withdrawn:
+                    tasks.start_soon(self._announce_holder, self._withdrawn.pop())
+
+    async def _announce_holder(self, gateway: Address) -> None:
+        with suppress(NetlinkError):  # the caches also expire
+            for pause_s in _RESOLVE_S:
+                await anyio.sleep(pause_s)
+                mac = await run_sync(kernel.resolve, self._bridge, gateway)
+                if any(gateway in each.anycast for each in self.joined.values()):
+                    return
+                if mac is not None:
+                    self._announce([gateway], mac)
+                    return
+
+    async def _held(self) -> list[IPv4Address]:
+        allocator = self._allocator
+        found = await allocator.lookup(NETWORK_IDENT, _EVERYWHERE) if allocator else []
+        return [each.ip for each in found]
+
+    def _match(self, held: list[IPv4Address]) -> dict[str, Joined]:
+        """Find the oldest number in each network."""
+        lengths = {each.subnet.prefixlen for each in self._networks.values()}
+        numbers = {(int(one) >> 32 - bits, bits): one for one in held[::-1] for bits in lengths}
+        found = {}
+        for name, network in self._networks.items():
+            bits = network.subnet.prefixlen
+            if number := numbers.get((int(network.subnet.network_address) >> 32 - bits, bits)):
+                known = self.joined.get(name)
+                if known is None or (known.network, known.number) != (network, number):
+                    known = Joined.of(network, number, self._plan)
+                found[name] = known
+        return found
+
+    async def _update(self, held: list[IPv4Address]) -> set[Interface]:
+        """Make rules and bridge agree with the records; return the addresses of no network."""
+        index, joined = index_of(self._bridge), self._match(held)
+        wanted = {address for each in joined.values() for address in each.addresses}
+        present = await run_sync(kernel.read, self._bridge)
+        spare = set(held) - {each.number for each in joined.values()}
+        left = {each for each in present - wanted if number_of(each.ip) in spare}
+        self._has_addresses = bool(wanted or present)
+        if gone := present - wanted - left:
+            await run_sync(kernel.remove, self._bridge, gone)
+        if not joined == self.joined == self._ready:
+            self.joined = joined
+            await self._apply_rules()
+        if missing := wanted - present:
+            await self._add(missing)
+        if index != self._index and wanted:
+            await run_sync(kernel.remove_stale_labels)
+        self._ready, self._index = joined, index
+        gateways = {each.network.gateway for each in joined.values()} if gone else ()
+        if withdrawn := {each.ip for each in gone if number_of(each.ip) in gateways}:
+            self._withdrawn |= withdrawn
+            self._has_withdrawn.set()
+        return left
+
+    async def _add(self, missing: set[Interface]) -> None:
+        if ipv6_problem(self._bridge):  # status warns of it
+            missing = {each for each in missing if each.version == 4}
+        if added := await run_sync(kernel.add, self._bridge, missing):
+            self._announce([each.ip for each in added], None)
+
+    async def _release(self, numbers: Collection[IPv4Address]) -> None:
+        if numbers and self._allocator is not None:
+            await self._update([each for each in await self._held() if each not in numbers])
+            for each in numbers:
+                with suppress(NotHeldError):
+                    await self._allocator.free(NETWORK_IDENT, each)
+
+    def _enable_forwarding(self) -> None:
+        for family in self._plan.families:
+            with suppress(OSError):  # status warns while forwarding is off
+                if changes := forwarding.enable_if_safe(family, self._bridge):
+                    log.info("forwarding enabled", extra=kv(reason=", ".join(changes)))

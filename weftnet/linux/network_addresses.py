@@ -1,0 +1,140 @@
+"""The netlink calls for a bridge's addresses in named networks, which have ``Mark.NETWORK``.
+
+An address without a subnet (/32, /128) is an anycast gateway. It has host scope in IPv4 and is
+deprecated in IPv6, so that the kernel never selects it as a source.
+
+IPv6 selects the source with the longest matching prefix, which may be a named network's address
+for a destination next to that network. An address label on each subnet takes precedence over that.
+
+Every function blocks, and raises NetlinkError if the kernel refuses.
+
+Ref: RFC 6724 §5, rules 3, 6 and 8; Linux include/uapi/linux/if_addr.h, if_addrlabel.h, neighbour.h.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import struct
+from collections.abc import Iterable
+from ipaddress import ip_interface
+from typing import Final
+
+from weftnet.base.ip import Address, Family, Interface
+from weftnet.base.names import Mac
+from weftnet.linux import link_requests as req
+from weftnet.linux.addresses import NETWORK_MARK
+from weftnet.linux.devices import index_of
+from weftnet.linux.errors import BridgeMissingError
+from weftnet.linux.netlink import CREATE, HEADER, attribute, read_attributes
+from weftnet.linux.rtnetlink import DUMP, MAKE, NEWADDR, Request, RouteSocket
+from weftnet.linux.settings import sysctl
+
+#: Family, prefix length, flags, scope, interface index.
+_ADDRESS: Final = struct.Struct("=BBBBI")
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_CACHEINFO = 1, 2, 6
+_NODAD: Final = 0x02
+_SCOPE_HOST: Final = 254
+_DEPRECATED: Final = attribute(_IFA_CACHEINFO, struct.pack("=II8x", 0, 0xFFFFFFFF))
+#: Errors for an address that is gone, maybe with its link or with all of IPv6.
+_GONE: Final = (errno.EADDRNOTAVAIL, errno.ENODEV, errno.ENXIO, errno.EOPNOTSUPP)
+
+_NEWADDRLABEL, _DELADDRLABEL, _GETADDRLABEL = 72, 73, 74
+#: Family, prefix length, interface index.
+_LABEL: Final = struct.Struct("=BxBxI4x")
+_IFAL_ADDRESS, _IFAL_LABEL = 1, 2
+_OUR_LABEL: Final = attribute(_IFAL_LABEL, 6783)
+
+_NEWNEIGH, _GETNEIGH = 28, 30
+#: Family, interface index, flags.
+_NEIGHBOUR: Final = struct.Struct("=B3xI2xBx")
+_NDA_DST, _NDA_LLADDR = 1, 2
+_NTF_USE: Final = 1
+
+
+def is_anycast(address: Interface) -> bool:
+    """Return whether a marked address is an anycast gateway."""
+    return address.network.prefixlen == address.max_prefixlen
+
+
+def read(bridge: str) -> set[Interface]:
+    """Return the marked addresses of a bridge; a missing bridge has none."""
+    if not (index := index_of(bridge)):
+        return set()
+    with RouteSocket() as host:
+        found = host.listed(req.list_addresses(index), bytes, errno.ENODEV)
+    return {_address_in(each[HEADER.size :]) for each in found if NETWORK_MARK in each}
+
+
+def add(bridge: str, addresses: Iterable[Interface]) -> list[Interface]:
+    """Add marked addresses to a bridge; return those that it did not have."""
+    if not (index := index_of(bridge)):
+        raise BridgeMissingError("find", bridge, "no such bridge; is the router running?")
+    # else the first address of a subnet, which may be an exposed one, takes the others with it
+    sysctl.ensure(sysctl.NET / "ipv4" / "conf" / bridge / "promote_secondaries", "1")
+    added = []
+    with RouteSocket() as host:
+        for each in addresses:
+            if each.version == 6 and not is_anycast(each):
+                host.one(Request(_NEWADDRLABEL, _label(index, each), str(each)), errno.EEXIST)
+            if not host.one(_addition(index, each), errno.EEXIST).errno:
+                added.append(each)
+    return added
+
+
+def remove(bridge: str, addresses: Iterable[Interface]) -> None:
+    """Remove marked addresses from a bridge."""
+    index = index_of(bridge)
+    with RouteSocket() as host:
+        for each in addresses:
+            host.one(req.delete_address(index, each), *_GONE)
+            if each.version == 6:
+                label = Request(_DELADDRLABEL, _label(index, each), str(each))
+                host.one(label, errno.ESRCH, *_GONE)
+
+
+def remove_stale_labels() -> None:
+    """Remove the address labels of deleted bridges, which the kernel keeps."""
+    request = Request(_GETADDRLABEL, _LABEL.pack(socket.AF_INET6, 0, 0), "address labels", DUMP)
+    with RouteSocket() as host:
+        found = host.listed(request, bytes, errno.EOPNOTSUPP)
+        ours = [each[HEADER.size :] for each in found if each.endswith(_OUR_LABEL)]
+        links = dict(socket.if_nameindex()) if ours else {}
+        for body in ours:
+            if (index := _LABEL.unpack_from(body)[2]) and index not in links:
+                host.one(Request(_DELADDRLABEL, body, request.what), errno.ESRCH)
+
+
+def resolve(bridge: str, address: Address) -> Mac | None:
+    """Return a neighbour's MAC address; if that is not known yet, have the kernel solicit it."""
+
+    def request(kind: int, use: int = 0, flags: int = 0) -> Request:
+        head = _NEIGHBOUR.pack(Family.of(address).af, index_of(bridge), use)
+        return Request(kind, head + attribute(_NDA_DST, address.packed), str(address), flags)
+
+    with RouteSocket() as host:
+        host.one(request(_NEWNEIGH, _NTF_USE, CREATE))
+        (message,) = host.listed(request(_GETNEIGH), bytes)
+    octets = read_attributes(message[HEADER.size + _NEIGHBOUR.size :]).get(_NDA_LLADDR)
+    return Mac(octets) if octets else None
+
+
+def _addition(index: int, address: Interface) -> Request:
+    is_ipv6 = address.version == 6
+    scope = _SCOPE_HOST if is_anycast(address) and not is_ipv6 else 0
+    flags = _NODAD if is_ipv6 else 0
+    body = _ADDRESS.pack(Family.of(address).af, address.network.prefixlen, flags, scope, index)
+    body += attribute(_IFA_LOCAL, address.packed) + NETWORK_MARK
+    if is_ipv6 and is_anycast(address):
+        body += _DEPRECATED
+    return Request(NEWADDR, body, str(address), MAKE)
+
+
+def _address_in(body: bytes) -> Interface:
+    packed = read_attributes(body[_ADDRESS.size :])[_IFA_ADDRESS]
+    return ip_interface((packed, _ADDRESS.unpack_from(body)[1]))
+
+
+def _label(index: int, address: Interface) -> bytes:
+    head = _LABEL.pack(socket.AF_INET6, address.network.prefixlen, index)
+    return head + attribute(_IFAL_ADDRESS, address.network.network_address.packed) + _OUR_LABEL
