@@ -4,9 +4,11 @@ A caller makes the node enter namespaces. The TCP port, open to every user of th
 allow that.
 
     POST   /attach/{id}     JSON, see :class:`AttachBody`; returns the attachment and, as Requested,
-                            which of its addresses this request named
-    DELETE /attach/{id}     ?ifname= &addr=SPEC… &all=true &netns=PATH; returns the addresses
-    GET    /attach          {"Attachments": […], "Stopped": […], "Expose": {"Mac", "Addresses"}}
+                            which of its addresses this request named; as Created, new networks
+    DELETE /attach/{id}     ?ifname= &addr=SPEC… &network=NAME… &all=true &netns=PATH; returns the
+                            addresses
+    GET    /attach          {"Attachments": […], "Stopped": […], "Expose": {"Mac", "Addresses"},
+                            "NamedNetworks": whether the node has networks by name}
     GET    /audit           what is left over: {"Leaks", "Problems", "Unattached", "Notes"}
 
 SPEC: see :mod:`weftnet.host.address_spec`. A POST that waits for addresses is cancelled when its
@@ -17,6 +19,7 @@ refused, 503: no address, or the disk write failed: try again.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 import msgspec
@@ -34,10 +37,11 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
 from weftnet.containers.inventory import read_addresses
 from weftnet.containers.liveness.origins import Origin
+from weftnet.containers.networks import Entered, NetworkHolds
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment, has_link
-from weftnet.host.address_spec import parse_specs
+from weftnet.host.address_spec import AddressSpec, parse_specs
 from weftnet.linux.addresses import list_messages
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link
@@ -52,7 +56,8 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
     The network namespace is given by ``netns``, a path on the host, or by ``pid``. ``addresses``
     are SPECs; without any the container gets an address of the default subnet. ``bridge`` "" is the
     node's. With ``runtime`` the attachment is persistent; for that, ``hosts`` and ``aliases`` see
-    :class:`weftnet.containers.persistent.entries.Entry`.
+    :class:`weftnet.containers.persistent.entries.Entry`. ``networks`` are names; ``addresses``
+    then give the subnet of a single one.
     """
 
     netns: str = ""
@@ -68,6 +73,8 @@ class AttachBody(msgspec.Struct, forbid_unknown_fields=True):
     runtime: Origin | None = None
     hosts: HostsOptions | None = None
     aliases: tuple[str, ...] | None = None
+    networks: list[str] = []
+    default_route: bool = True
 
 
 class ContainerHost(msgspec.Struct, frozen=True):
@@ -81,6 +88,7 @@ class ContainerHost(msgspec.Struct, frozen=True):
     bridge: str = DEFAULT_BRIDGE
     owned: Callable[[], Owned] | None = None
     persistent: PersistentAttachments | None = None
+    networks: NetworkHolds | None = None
 
     def running(self) -> list[Attachment]:
         """Return the records of all attachments, without those of stopped containers."""
@@ -130,38 +138,69 @@ class _Endpoints:
     async def attach(self, request: Request) -> Response:
         """Attach a container."""
         body = _decoded(await read_body(request))
-        specs = tuple(parse_specs(body.addresses))
-        made: Attachment | None = None
-        problem = ""
+        specs = () if body.networks and not body.addresses else tuple(parse_specs(body.addresses))
         with self._netns(body.netns, body.pid) as netns, caller_of(request).while_present():
-            asked = AttachRequest(
-                container=request.path_params["id"],
-                netns=netns,
-                ifname=body.ifname,
-                bridge=body.bridge or self._host.bridge,
-                addresses=specs,
-                mtu=body.mtu,
-                hairpin=body.hairpin,
-                multicast_route=body.multicast_route,
-                label=body.label,
-                timeout_s=body.timeout_s,
+            async with self._entering(body, specs) as entered:
+                return _json(await self._attach(request.path_params["id"], netns, body, entered))
+        return Response(status_code=CLIENT_GONE)
+
+    def _entering(
+        self, body: AttachBody, specs: tuple[AddressSpec, ...]
+    ) -> AbstractAsyncContextManager[Entered]:
+        is_own = body.bridge in ("", self._host.bridge)
+        if body.networks and not is_own:
+            raise ConfigError("--network: networks are on the node's bridge; leave out --bridge")
+        if body.networks or (is_own and self._host.networks is not None):
+            return self._networks().entering(body.networks, specs, body.timeout_s)
+        return nullcontext(Entered(specs))
+
+    def _networks(self) -> NetworkHolds:
+        if self._host.networks is None:
+            raise ConfigError(
+                "--network: a node on Kubernetes or without --ipalloc-range has no networks by "
+                "name; give an address instead"
             )
-            if (persistent := self._host.persistent) is None:
-                made = await self._attachments.attach(asked)
-            else:
-                wanted = Wanted(body.runtime, body.hosts, body.aliases)
-                made, problem = await persistent.attach(asked, wanted)
-        if made is None:
-            return Response(status_code=CLIENT_GONE)
-        requested = self._attachments.allocations.requested(made, specs)
+        return self._host.networks
+
+    async def _attach(
+        self, container: str, netns: Netns, body: AttachBody, entered: Entered
+    ) -> dict[str, Any]:
+        asked = AttachRequest(
+            container=container,
+            netns=netns,
+            ifname=body.ifname,
+            bridge=body.bridge or self._host.bridge,
+            addresses=entered.specs,
+            mtu=body.mtu,
+            hairpin=body.hairpin,
+            multicast_route=body.multicast_route,
+            label=body.label,
+            timeout_s=body.timeout_s,
+        )
+        if (persistent := self._host.persistent) is None:
+            made, problem = await self._attachments.attach(asked), ""
+        else:
+            default_route = None if body.default_route and not body.networks else body.default_route
+            wanted = Wanted(body.runtime, body.hosts, body.aliases, default_route)
+            made, problem = await persistent.attach(asked, wanted)
+        requested = self._attachments.allocations.requested(made, entered.specs)
         found = self._record(made) | {"Requested": list(map(str, requested))}
-        return _json(found | {"NotLasting": problem} if problem else found)
+        if entered.created:
+            plan = self._attachments.allocations.mapping.plan
+            found["Created"] = {
+                one.name: list(map(str, plan.networks(one.subnet))) for one in entered.created
+            }
+        return found | {"NotLasting": problem} if problem else found
 
     async def detach(self, request: Request) -> Response:
         """Detach a container, or remove some of its addresses."""
         query = request.query_params
         addresses = query.getlist("addr")
         specs = parse_specs(addresses) if addresses else []
+        if names := query.getlist("network"):
+            specs += self._networks().specs_of(names)
+            if not specs and query.get("all") != "true":
+                return _json([])
         ident, ifname = request.path_params["id"], query.get("ifname", DEFAULT_IFNAME)
         everything = query.get("all") == "true"
         path = query.get("netns", "")
@@ -173,6 +212,8 @@ class _Endpoints:
         finally:
             if netns is not None:
                 netns.close()
+        if self._host.networks is not None:
+            await self._host.networks.release_unused()
         return _json(list(map(str, gone)))
 
     async def listed(self, _: Request) -> Response:
@@ -184,7 +225,7 @@ class _Endpoints:
             # a runtime's own attachment ends when the runtime says so
             is_attached = each.network or has_link(each)
             found["Attachments" if is_attached else "Stopped"].append(self._record(each))
-        return _json({**found, "Expose": expose})
+        return _json({**found, "Expose": expose, "NamedNetworks": bool(self._host.networks)})
 
     async def audit(self, _: Request) -> Response:
         """Return the result of an audit."""

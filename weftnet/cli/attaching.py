@@ -43,7 +43,8 @@ def attach_container(name: str, options: AttachOptions) -> dict[str, Any] | None
     """
     http_addr = options.http_addr
     found = _locate(name, options)
-    addresses = options.addresses or addresses_in_environment(name, found)
+    is_given = options.addresses or "networks" in options.fields
+    addresses = options.addresses if is_given else addresses_in_environment(name, found)
     if addresses is None:
         print(f"weft: {name} is not attached: it has WEAVE_CIDR=none", file=sys.stderr)
         return None
@@ -59,6 +60,8 @@ def attach_container(name: str, options: AttachOptions) -> dict[str, Any] | None
     with reporting_waits(http_addr, found.ident):
         path = f"/attach/{found.ident}"
         attachment: dict[str, Any] = client.call_json(http_addr, "POST", path, body, timeout_s=None)
+    for network, subnets in attachment.pop("Created", {}).items():
+        print(f'weft: created the network "{network}": {" ".join(subnets)}', file=sys.stderr)
     if reason := attachment.pop("NotLasting", ""):
         print(f"weft: {name} is attached only until it stops: {reason}", file=sys.stderr)
     if options.without_dns or options.hostnames or found.names:

@@ -25,6 +25,7 @@ from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sockets_of
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.mtus import MtuKeeper
+from weftnet.containers.networks import NetworkHolds
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
@@ -43,6 +44,7 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.networks.service import NetworkService
 from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
@@ -78,6 +80,7 @@ class ContainerService:
         other_ipams: OtherIpams,
         router_answers: Callable[[], bool],
         clock: Callable[[], float] = time.monotonic,
+        networks: NetworkService | None = None,
     ) -> None:
         own_bridge = self.bridge = options.bridge
         addresses = None if ipam is None else IpamAddresses(ipam, plan)
@@ -102,8 +105,13 @@ class ContainerService:
         registry, host = attachments.registry, attachments.host
         liveness = self.liveness = Liveness(clock)
         entries = found.persistent
+        on_bridge = host_service.addresses
+        #: None without IPAM, and on Kubernetes.
+        self.networks: NetworkHolds | None = None
+        if networks is not None and not options.kubernetes:
+            self.networks = NetworkHolds(networks, attachments, on_bridge)
         self.persistent = PersistentAttachments(
-            attachments, EntryStore(state), entries, liveness, host_service.addresses.attaching
+            attachments, EntryStore(state), entries, liveness, on_bridge.attaching, self.networks
         )
         checked: Container[str] = ()
         if ipam is not None:
@@ -147,6 +155,8 @@ class ContainerService:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self.mtus.run, mtu)
             await self.bridge_ready.wait()
+            if self.networks is not None:
+                tasks.start_soon(self.networks.run)
             await self.persistent.run()
 
     def peers_changed(self, reachable: frozenset[bytes]) -> None:

@@ -81,7 +81,16 @@ class MeshControl(Control):
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(
-            options, name, plan, found, store, ipam, host, self._cni, self._router_answers
+            options,
+            name,
+            plan,
+            found,
+            store,
+            ipam,
+            host,
+            self._cni,
+            self._router_answers,
+            networks=self.networks,
         )
         self.names = make_names(options, plan, mesh, store, containers)
         self._path_keeper = PathKeeper(
@@ -144,7 +153,11 @@ class MeshControl(Control):
         """Return the services of this node."""
         owned = None if self.ipam is None else partial(owned_by, self.ipam)
         containers = ContainerHost(
-            self.containers.attachments, self.options.bridge, owned, self.containers.persistent
+            self.containers.attachments,
+            self.options.bridge,
+            owned,
+            self.containers.persistent,
+            self.containers.networks,
         )
         return Services(
             commands=self.mesh,

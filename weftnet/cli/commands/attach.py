@@ -40,6 +40,9 @@ ADDRESS is a fixed address such as 10.2.1.1/24, net:10.2.1.0/24 for any free add
 net:default for one in the default subnet. Without ADDRESS, the container's variable WEAVE_CIDR is
 used, or else net:default. Attaching again adds addresses and keeps the existing ones.
 
+With --network, the container joins the network of that name, which is the same on all hosts and for
+Docker, podman and CNI. An unknown network is created; an ADDRESS then gives its subnet.
+
 Addresses and subnets may be of IPv4 or IPv6. On a network with an IPv6 prefix, an address of the
 allocation range comes with the corresponding address in the other family.
 
@@ -53,6 +56,8 @@ containers. With --netns or --pid, CONTAINER is a name of your choice.
 Examples:
 
   weft attach web1
+
+  weft attach --network front --network back web1
 
   weft attach 10.2.1.3/24 net:10.2.2.0/24 web1
 
@@ -79,6 +84,8 @@ Examples:
   weft detach web1
 
   weft detach net:10.2.2.0/24 web1
+
+  weft detach --network back web1
 
   weft detach --all web1
 """
@@ -144,6 +151,12 @@ _Pid = Annotated[
         "--pid", metavar="N", show_default="none", help="PID of any process in the container."
     ),
 ]
+_Networks = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--network", metavar="NAME", show_default="none", help="Name of a network. Repeatable."
+    ),
+]
 _Name = Annotated[
     str, typer.Option("--name", metavar="IFNAME", help="Interface name in the container.")
 ]
@@ -156,6 +169,7 @@ def attach(
         typer.Argument(metavar=_WORDS, show_default=False, autocompletion=completion.running),
     ] = None,
     *,
+    networks: _Networks = None,
     netns: _Netns = None,
     pid: _Pid = None,
     name: _Name = "ethwe",
@@ -167,6 +181,9 @@ def attach(
     ] = None,
     no_multicast_route: Annotated[
         bool, typer.Option("--no-multicast-route", help="Do not add a route for multicast.")
+    ] = False,
+    no_default_route: Annotated[
+        bool, typer.Option("--no-default-route", help="Do not add a default route.")
     ] = False,
     mtu: Annotated[
         int | None,
@@ -231,6 +248,11 @@ def attach(
         body["bridge"] = bridge
     if mtu is not None:
         body["mtu"] = mtu
+    if no_default_route:
+        body["default_route"] = False
+    if networks:
+        _require_networks(http_addr)
+        body["networks"] = networks
     options = AttachOptions(
         http_addr=http_addr,
         addresses=addresses,
@@ -258,6 +280,7 @@ def detach(
         typer.Argument(metavar=_WORDS, show_default=False, autocompletion=completion.attached),
     ] = None,
     *,
+    networks: _Networks = None,
     netns: _Netns = None,
     pid: _Pid = None,
     name: _Name = "ethwe",
@@ -270,6 +293,10 @@ def detach(
     """Detach containers from the network."""
     addresses, containers = _split(words, "detach", netns, pid)
     query = [("ifname", name)]
+    is_chosen = everything or addresses or networks
+    if networks:
+        _require_networks(http_addr)
+        query += [("network", each) for each in networks]
     if everything:
         query.append(("all", "true"))
     if netns is not None or pid is not None:
@@ -281,13 +308,15 @@ def detach(
         known = _recorded(http_addr)
         container = _attached(text, known)
         chosen = addresses
-        if not everything and not addresses:
+        if not is_chosen:
             chosen = _addresses_in_environment(text, container, known)
         named = [("addr", each) for each in chosen]
         removed = client.call_json(http_addr, "DELETE", f"/attach/{container}", query=named + query)
         _print(removed, as_json=as_json)
-        if not everything and not addresses:
+        if not is_chosen:
             _print_remaining(http_addr, text, container, name, removed)
+        elif networks and not removed:  # no error: scripts repeat this
+            print(f"weft: {text} is not on {' or '.join(networks)}", file=sys.stderr)
 
     _for_each(containers, detach_one)
 
@@ -386,6 +415,15 @@ def _split(
         raise ConfigError(f"{command}: --pid and --netns describe one container; give one name")
     parse_specs(addresses)
     return addresses, list(dict.fromkeys(names))
+
+
+def _require_networks(http_addr: str) -> None:
+    """Refuse a node of an earlier release, whose detach would ignore the networks."""
+    if "NamedNetworks" not in client.call_json(http_addr, "GET", "/attach"):
+        raise ConfigError(
+            "--network: the running node is of a release without networks by name; restart it "
+            "to finish the upgrade"
+        )
 
 
 def _for_each(containers: list[str], act: Callable[[str], None]) -> None:

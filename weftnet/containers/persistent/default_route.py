@@ -1,5 +1,6 @@
-"""A default route of each family through the exposed host, for a container that has no other.
+"""A default route of each family, for a container that has no other.
 
+It leads to the gateway of a named network, or to the exposed host.
 The route has a high metric. So it does not hinder a default route that the user or the runtime adds
 later, and the node knows it as its own.
 
@@ -10,9 +11,9 @@ from __future__ import annotations
 
 import errno
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Mapping
 from ipaddress import ip_address
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.containers.records import Attachment
@@ -25,22 +26,41 @@ from weftnet.linux.rtnetlink import DUMP, GETROUTE, Request, RouteSocket
 METRIC: Final = 6783
 _RTM_DELROUTE: Final = 25
 _RTA_PRIORITY: Final = 6
+_RTA_PREFSRC: Final = 7
 #: An rtmsg with family and table, which select routes.
 _SELECTION: Final = struct.Struct("=B3xB7x")
 _MAIN_TABLE: Final = 254
 
 
-def gateway_of(
-    record: Attachment, on_bridge: Iterable[Interface], family: Family
-) -> Address | None:
-    """Return the bridge's address in the attachment's first subnet of a family that has one."""
-    candidates = sorted((one.ip for one in on_bridge if one.version == family.version), key=int)
-    return next(
-        (one for each in record.addresses for one in candidates if one in each.network), None
-    )
+#: The gateways for addresses on isolated networks.
+NextHops = Mapping[Interface, Address | None]
 
 
-def set_default_routes(netns: Netns, record: Attachment, on_bridge: Collection[Interface]) -> bool:
+class _Hop(NamedTuple):
+    """A gateway, and the source address if the kernel might choose that of another network."""
+
+    gateway: Address
+    source: Address | None
+
+
+def _hop(
+    addresses: list[Interface], on_bridge: Collection[Interface], named: NextHops
+) -> _Hop | None:
+    """Return the next hop for the first of a family's addresses that has one."""
+    for address in addresses:
+        exposed = (one.ip for one in on_bridge if one.ip in address.network)
+        gateway = named.get(address, min(exposed, key=int, default=None))
+        if gateway is not None and gateway != address.ip:
+            return _Hop(gateway, address.ip if named and len(addresses) > 1 else None)
+    return None
+
+
+def set_default_routes(
+    netns: Netns,
+    record: Attachment,
+    on_bridge: Collection[Interface],
+    named: NextHops | None = None,
+) -> bool:
     """Add, change or remove the routes to match the bridge; return True if an old one went.
 
     Raises:
@@ -51,31 +71,45 @@ def set_default_routes(netns: Netns, record: Attachment, on_bridge: Collection[I
             return False
         removed = False
         for family in Family:
-            removed |= _set(inside, link.index, family, gateway_of(record, on_bridge, family))
+            addresses = [one for one in record.addresses if one.version == family.version]
+            removed |= _set(inside, link.index, family, _hop(addresses, on_bridge, named or {}))
         return removed
 
 
-def _set(inside: RouteSocket, index: int, family: Family, gateway: Address | None) -> bool:
-    has_default = removed = False
+def has_default_route(netns: Netns) -> bool:
+    """Return whether a container has a route of :func:`set_default_routes`. Raises as that."""
+    with netns.run(RouteSocket) as inside:
+        routes = (route for family in Family for route in _defaults(inside, family))
+        return any(route.get_attr("RTA_PRIORITY") == METRIC for route in routes)
+
+
+def _defaults(inside: RouteSocket, family: Family) -> list[Any]:
     request = Request(GETROUTE, _SELECTION.pack(family.af, _MAIN_TABLE), "routes", DUMP)
-    for route in inside.one(request, errno.ENOENT, errno.EAFNOSUPPORT).found:
-        # a kernel without IPv6 responds with the routes of all other families
-        if route["dst_len"] or route["family"] != family.af:
-            continue
-        via = route.get_attr("RTA_GATEWAY")
-        found = (route.get_attr("RTA_OIF"), route.get_attr("RTA_PRIORITY"))
-        if via and found == (index, METRIC) and ip_address(via) != gateway:
-            old = _add(index, ip_address(via))
+    found = inside.one(request, errno.ENOENT, errno.EAFNOSUPPORT).found
+    # a kernel without IPv6 responds with the routes of all other families
+    return [route for route in found if not route["dst_len"] and route["family"] == family.af]
+
+
+def _set(inside: RouteSocket, index: int, family: Family, hop: _Hop | None) -> bool:
+    has_default = removed = False
+    for route in _defaults(inside, family):
+        via, source = route.get_attr("RTA_GATEWAY"), route.get_attr("RTA_PREFSRC")
+        is_ours = (route.get_attr("RTA_OIF"), route.get_attr("RTA_PRIORITY")) == (index, METRIC)
+        found = _Hop(ip_address(via), source and ip_address(source)) if via and is_ours else None
+        if found is not None and found != hop:
+            old = _add(index, found)
             inside.one(Request(_RTM_DELROUTE, old.body, old.what), errno.ESRCH)
             removed = True
         else:
             has_default = True
-    if gateway is not None and not has_default:
-        inside.one(_add(index, gateway), errno.EEXIST)
+    if hop is not None and not has_default:
+        inside.one(_add(index, hop), errno.EEXIST)
     return removed
 
 
-def _add(index: int, gateway: Address) -> Request:
-    request = req.add_route(index, req.Route(Family.of(gateway).everywhere, gateway))
+def _add(index: int, hop: _Hop) -> Request:
+    request = req.add_route(index, req.Route(Family.of(hop.gateway).everywhere, hop.gateway))
     request.body += attribute(_RTA_PRIORITY, METRIC)
+    if hop.source is not None:
+        request.body += attribute(_RTA_PREFSRC, hop.source.packed)
     return request

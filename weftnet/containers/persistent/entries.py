@@ -38,6 +38,7 @@ class Entry(msgspec.Struct, frozen=True):
     mtu: int | None = None
     hosts: HostsOptions | None = None
     aliases: tuple[str, ...] | None = None
+    default_route: bool = True
 
     def following(self, record: Attachment) -> Entry:
         """Return this entry with the MAC and IP addresses of a finished record."""

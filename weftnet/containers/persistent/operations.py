@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Final
 
 import anyio
@@ -31,7 +31,8 @@ from weftnet.containers.inventory import addresses_on, is_other_end_in
 from weftnet.containers.liveness.core import Observation, State
 from weftnet.containers.liveness.origins import Origin, OriginWatch
 from weftnet.containers.liveness.service import Liveness, Verdict
-from weftnet.containers.persistent.default_route import set_default_routes
+from weftnet.containers.networks import NetworkHolds
+from weftnet.containers.persistent.default_route import has_default_route, set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.hosts_file import HostsOptions, open_hosts, rewrite
 from weftnet.containers.records import Attachment, Key, has_link
@@ -52,11 +53,15 @@ _OF_PROCESS: Final = re.compile("/proc/([0-9]+)/ns/net")
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """What a request asks for besides the interface; the fields are those of an Entry."""
+    """What a request asks for besides the interface; the fields are those of an Entry.
+
+    With ``default_route`` None, only a persistent attachment gets that route.
+    """
 
     origin: Origin | None = None
     hosts: HostsOptions | None = None
     aliases: tuple[str, ...] | None = None
+    default_route: bool | None = None
 
 
 class PersistentAttachments:
@@ -74,7 +79,9 @@ class PersistentAttachments:
         entries: dict[Key, Entry],
         liveness: Liveness,
         attaching: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+        networks: NetworkHolds | None = None,
     ) -> None:
+        self._networks = networks
         self._attaching = attaching
         self.attachments = attachments
         self.entries = entries
@@ -173,6 +180,8 @@ class PersistentAttachments:
             entry = Entry(wanted.origin, "", ())
         if entry is None:
             await self._host.run(self._write_hosts, record, wanted.hosts, netns)
+            if wanted.default_route is not None:
+                await self._route(record, netns, wanted=wanted.default_route)
             return
         aliases = entry.aliases
         if wanted.aliases is not None:
@@ -184,10 +193,11 @@ class PersistentAttachments:
             mtu=next(chosen, None),
             hosts=entry.hosts if wanted.hosts is None else wanted.hosts.after(entry.hosts),
             aliases=aliases,
+            default_route=entry.default_route and wanted.default_route is not False,
         )
         await self._put(record.key, entry)
         await self._host.run(self._write_hosts, record, entry.hosts, netns)
-        await self._route(record, netns)
+        await self._route(record, netns, wanted=entry.default_route)
 
     async def detach(
         self,
@@ -203,7 +213,10 @@ class PersistentAttachments:
         async with self._locks.hold(container):
             before = self._registry.get(*key)
             is_running = before is not None and has_link(before)
-            gone = await self.attachments.detach(*key, specs, everything=everything, netns=netns)
+            async with self._rerouting(before if is_running and not everything else None):
+                gone = await self.attachments.detach(
+                    *key, specs, everything=everything, netns=netns
+                )
             if (entry := self.entries.get(key)) is None:
                 return gone
             with anyio.CancelScope(shield=True):
@@ -214,6 +227,22 @@ class PersistentAttachments:
                     with logged("cannot change the container's hosts file"):
                         await self._host.run(self._write_hosts_of, record or before, hosts)
         return gone
+
+    @contextlib.asynccontextmanager
+    async def _rerouting(self, before: Attachment | None) -> AsyncIterator[None]:
+        """Move the default route to a network that the attachment still has after the block."""
+        with contextlib.ExitStack() as held:
+            routed = None
+            if before is not None and len(before.addresses) > 1:
+                with contextlib.suppress(WeftError):  # the detach reports a lost namespace
+                    netns = held.enter_context(self._host.files.netns(before.netns))
+                    is_same = netns.ident == before.netns_id
+                    if is_same and await self._host.run(has_default_route, netns):
+                        routed = netns
+            yield
+            if before and routed and (record := self._registry.get(*before.key)):
+                with logged("cannot change the container's default route"):
+                    await self._route(record, routed, wanted=True)
 
     # --- the runtime -----------------------------------------------------------------------------
 
@@ -274,7 +303,7 @@ class PersistentAttachments:
             await self._host.run(self._write_hosts, record, entry.hosts, netns)
         finally:
             await self._restore(record, entry, netns, label)
-            await self._route(record, netns)
+            await self._route(record, netns, wanted=entry.default_route)
 
     async def _restore(self, record: Attachment, entry: Entry, netns: Netns, label: str) -> None:
         """Make the interface of a record in ``netns``, unless it is there under this label."""
@@ -350,10 +379,13 @@ class PersistentAttachments:
             self.entries[key] = entry
         self._origins.follow(key, None if entry is None else entry.origin)
 
-    async def _route(self, record: Attachment, netns: Netns) -> None:
+    async def _route(self, record: Attachment, netns: Netns, *, wanted: bool) -> None:
+        routed = record if wanted else replace(record, addresses=())
+        named = None if self._networks is None else self._networks.next_hops(record)
+
         def apply() -> bool:
             on_bridge = addresses_on(self._host.netlink, record.bridge)
-            return set_default_routes(netns, record, on_bridge)
+            return set_default_routes(netns, routed, on_bridge, named)
 
         with self._attaching():
             if await self._host.run(apply):

@@ -1,0 +1,62 @@
+"""Networks by name for ``weft attach`` and CNI, on two hosts with both families."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from ipaddress import ip_interface
+
+import pytest
+from weftnet.lab.errors import CommandError
+
+from tests.netns.addresses import seeds
+from tests.netns.support import netns
+from weftnet.lab.guest import Guest
+from weftnet.lab.lab import Lab
+
+pytestmark = [*netns(), pytest.mark.xdist_group("containers-named")]
+
+
+@pytest.fixture(scope="module")
+async def lab(anyio_backend: object) -> AsyncIterator[Lab]:
+    async with Lab(2, containers=0) as made:
+        first, second = made.hosts
+        options = ("--ipalloc-range6", "fd00:32::/56", *seeds(made.hosts))
+        await first.start_weft(*options, peers=[])
+        await second.start_weft(*options, peers=[first.address])
+        await second.wait_established(1)
+        yield made
+
+
+async def default_routes(guest: Guest) -> str:
+    script = "ip -4 route show default; ip -6 route show default"
+    return (await guest.run("sh", "-c", script)).stdout
+
+
+async def test_attach_and_detach(lab: Lab) -> None:
+    first, second = lab.hosts
+    web, db = lab.new_guest(first, "web"), lab.new_guest(second, "db")
+    given = await web.attach("--network=weave", "--network=front", "--network=back")
+    default, front, back = given[:2], given[2:4], given[4:]
+    assert len({ip_interface(each).network for each in web.addresses()}) == 3
+    await db.attach("--network=back", "--no-default-route")
+    assert await default_routes(db) == ""
+    for address in back:
+        assert (await db.ping(address, count=1, wait_s=10.0)).ok
+    routes = await default_routes(web)
+    assert all(f"src {each} " in routes for each in front)
+    assert await web.detach("--network=front") == front
+    routes = await default_routes(web)
+    assert all(f"src {each} " in routes for each in back)
+    assert await web.detach("--network=unknown") == []
+    assert sorted(await web.detach("--network=weave", "--network=back")) == sorted(default + back)
+
+
+async def test_a_network_lasts_as_long_as_its_attachments(lab: Lab) -> None:
+    named, by_subnet = (lab.new_guest(lab.hosts[0], name) for name in ("named", "by-subnet"))
+    assert (await named.attach("--network=job", "10.33.1.7/24"))[0] == "10.33.1.7"
+    await by_subnet.attach("net:10.33.1.0/24")
+    await named.detach("--network=job")
+    with pytest.raises(CommandError, match=r"10\.33\.1\.0/24"):
+        await named.attach("--network=job", "net:10.33.2.0/24")
+    await by_subnet.detach("--network=job")
+    assert (await named.attach("--network=job", "net:10.33.2.0/24"))[0].startswith("10.33.2.")

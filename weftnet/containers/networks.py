@@ -1,0 +1,289 @@
+"""The named networks that this host has for ``weft attach``, CNI and podman.
+
+Each of the three is a user of :class:`NetworkService`. ``attach`` follows the records of
+attachments, so the host keeps a network while a container is on it, however it came there.
+
+Source of truth: docs/protocol/attachments.md#named-networks.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from ipaddress import IPv4Interface, IPv4Network
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.ip import Address, Interface
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
+from weftnet.containers.attaching import ADDRESSES_MAX
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.records import Attachment
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
+from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
+from weftnet.host.addresses.reconciler import BridgeAddresses
+from weftnet.networks.service import NetworkService
+
+log = logging.getLogger(__name__)
+
+ATTACH: Final = "attach"
+CNI: Final = "cni"
+PODMAN: Final = "podman"
+_PAUSE_S: Final = 0.2
+_RETRY_S: Final = 5.0
+_ID_SHOWN_LEN: Final = 12
+_SHOWN_MAX: Final = 10
+
+
+class Entered(msgspec.Struct, frozen=True):
+    """The addresses to attach a container with, and the networks that were created for them."""
+
+    specs: tuple[AddressSpec, ...]
+    created: tuple[NamedNetwork, ...] = ()
+
+
+class NetworkHolds:
+    """The holds on networks. Call all methods in the event loop's thread.
+
+    ``join`` gives the host its address in an isolated network. The functions in ``before_removal``
+    raise ConfigError to keep the network with that name.
+    """
+
+    def __init__(
+        self,
+        service: NetworkService,
+        attachments: Attachments,
+        on_bridge: BridgeAddresses,
+    ) -> None:
+        self.service = service
+        self.join = on_bridge.join
+        self.bridge = on_bridge.own
+        self._joined = on_bridge.networks
+        self.mapping = attachments.allocations.mapping
+        self.before_removal: list[Callable[[str], Awaitable[None]]] = []
+        self._registry = attachments.registry
+        #: The number of attaches under way, whose records do not show the network yet.
+        self._pins: Counter[str] = Counter()
+        self._locks = KeyedLocks()
+        self._changed = Trigger()
+        self._registry.changed.connect(lambda _: self._changed.set())
+        service.changed.connect(self._changed.set)
+
+    @contextmanager
+    def pinned(self, name: str) -> Iterator[None]:
+        """Count a network as used during the block, from before its acquisition to the record."""
+        self._pins[name] += 1
+        try:
+            yield
+        finally:
+            self._pins -= Counter([name])
+            self._changed.set()
+
+    async def acquire(self, request: NetworkRequest, user: str) -> NamedNetwork:
+        """Acquire a network, after any release of it that is under way. Raises ConfigError."""
+        async with self._locks.hold(request.name):
+            return await self.service.acquire(request, user)
+
+    async def release(self, name: str, user: str) -> None:
+        """End a runtime's hold; containers that are still on the network keep it."""
+        async with self._locks.hold(name):
+            if self.members(name):
+                await self._keep(name)
+            await self.service.release(name, user)
+        self._changed.set()
+
+    def members(self, name: str) -> list[Attachment]:
+        """List the attachments on a network, also those of stopped containers."""
+        if (network := self.service.get(name)) is None:
+            return []
+        return self._members(network, self._by_subnet())
+
+    def next_hops(self, record: Attachment) -> dict[Interface, Address | None]:
+        """Return the gateway for each address on an isolated network; None if it is internal."""
+        found: dict[Interface, Address | None] = {}
+        for address in record.addresses if record.bridge == self.bridge else ():
+            if (network := self.service.network_of(address)) is not None:
+                found[address] = None
+                joined = self._joined.joined.get(network.name)
+                if joined is not None and not network.internal:
+                    number = network.gateway or joined.number
+                    found[address] = (
+                        number if address.version == 4 else self.mapping.plan.mapped(number)
+                    )
+        return found
+
+    def attaches(self, name: str) -> int:
+        """Return the number of attaches to a network that are under way."""
+        return self._pins[name]
+
+    async def remove(self, name: str) -> None:
+        """End the holds of ``weft attach``, CNI and podman; an unknown name is no error.
+
+        Raises:
+            ConfigError: containers of this host are on the network, or podman still has it.
+        """
+        for check in self.before_removal:
+            await check(name)
+        async with self._locks.hold(name):
+            labels = {one.label or one.container[:_ID_SHOWN_LEN] for one in self.members(name)}
+            if labels:
+                shown = ", ".join(sorted(labels)[:_SHOWN_MAX])
+                more = f" and {len(labels) - _SHOWN_MAX} more" if len(labels) > _SHOWN_MAX else ""
+                raise ConfigError(
+                    f'the network "{name}" has containers on this host: {shown}{more}; remove or '
+                    "detach them first"
+                )
+            if self._pins[name]:
+                raise ConfigError(f'a container is being attached to the network "{name}"')
+            for user in (ATTACH, CNI, PODMAN):
+                await self.service.release(name, user)
+
+    # --- weft attach -----------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def entering(
+        self, names: Sequence[str], specs: Sequence[AddressSpec], timeout_s: float | None
+    ) -> AsyncIterator[Entered]:
+        """Prepare the host for an attach to ``names``, or without any to the networks of ``specs``.
+
+        Raises:
+            WeftError: the addresses do not fit the network, or the host gets no address in it.
+        """
+        found, created = list(specs), []
+        with ExitStack() as pins:
+            for request in self._requests(names, specs):
+                pins.enter_context(self.pinned(request.name))
+                is_known = request.name == DEFAULT_NETWORK or self.service.get(request.name)
+                network = await self.acquire(request, ATTACH)
+                if network.isolated:
+                    await self.join(network, timeout_s=timeout_s)
+                if not is_known:
+                    created.append(network)
+                if not specs:
+                    found.append(FromSubnet(network.subnet))
+            yield Entered(tuple(found), tuple(created))
+
+    def specs_of(self, names: Sequence[str]) -> list[AddressSpec]:
+        """Return what selects the addresses on these networks; an unknown one has none."""
+        found = (self.service.get(name) for name in names)
+        default = [FromSubnet(None)] if DEFAULT_NETWORK in names else []
+        return [*default, *(FromSubnet(one.subnet) for one in found if one is not None)]
+
+    def isolated_at(self, subnet: IPv4Network) -> NamedNetwork | None:
+        """Return the isolated network that has exactly this subnet."""
+        return self.service.network_of(IPv4Interface(subnet.with_prefixlen))
+
+    def _requests(self, names: Sequence[str], specs: Sequence[AddressSpec]) -> list[NetworkRequest]:
+        subnets = set(map(self._subnet_of, specs))
+        if not names:
+            found = (self.isolated_at(one) for one in subnets if one is not None)
+            return [NetworkRequest(one.name, one.subnet) for one in found if one is not None]
+        names = list(dict.fromkeys(names))
+        if len(names) > ADDRESSES_MAX:
+            raise ConfigError(f"--network: more than {ADDRESSES_MAX} were given")
+        if not specs:
+            return [NetworkRequest(name) for name in names]
+        if len(names) > 1:
+            raise ConfigError("--network: an address is for one network; attach once for each")
+        if len(subnets) > 1 or (subnet := subnets.pop()) is None:
+            raise ConfigError("--network: give addresses of one subnet of the allocation range")
+        if (names[0] == DEFAULT_NETWORK) != (subnet == self.mapping.default_subnet):
+            known = self.service.get(names[0])
+            if known is None or known.subnet != subnet:
+                raise ConfigError(
+                    f'--network: {self.mapping.default_subnet} is the subnet of "{DEFAULT_NETWORK}"'
+                    "; leave out the address or the network"
+                )
+        return [NetworkRequest(names[0], subnet)]
+
+    def _subnet_of(self, spec: AddressSpec) -> IPv4Network | None:
+        if isinstance(spec, FixedAddress):
+            return self.mapping.plan.number(spec.address.network)
+        return self.mapping.subnet(spec.subnet or self.mapping.default_subnet)
+
+    # --- the user "attach" -----------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Follow the records until cancelled. The registry has to be open."""
+        while True:
+            done = await self.release_unused()
+            done &= await self._keep_used()
+            await self._changed.wait(None if done else _RETRY_S, debounce_s=_PAUSE_S)
+
+    async def release_unused(self) -> bool:
+        """Release the networks whose last attachment has gone; return False after a failure."""
+        held = [name for name, users in self.service.users().items() if ATTACH in users]
+        by_subnet = self._by_subnet() if held else {}
+        try:
+            for name in held:
+                network = self.service.get(name)
+                if network is None or not self._members(network, by_subnet):
+                    await self._release_if_unused(name)
+        except WeftError as err:
+            log.warning("cannot release network, will retry", extra=kv(err=err))
+            return False
+        return True
+
+    async def _release_if_unused(self, name: str) -> None:
+        if not self._pins[name]:  # else the lock's holder may be waiting for peers
+            async with self._locks.hold(name):
+                if not self._pins[name] and not self.members(name):
+                    await self.service.release(name, ATTACH)
+
+    async def _keep_used(self) -> bool:
+        """Hold the networks that attachments are on by their addresses alone."""
+        if not self.service.networks():
+            return True
+        done, users = True, self.service.users()
+        for subnet, records in self._by_subnet().items():
+            if (network := self.isolated_at(subnet)) is None or network.conflict:
+                continue
+            if _needs_hold(records, users.get(network.name, ())):
+                try:
+                    async with self._locks.hold(network.name):
+                        await self._keep(network.name)
+                    if network.name not in self._joined.joined:
+                        await self.join(network, timeout_s=_RETRY_S)
+                except WeftError as err:
+                    fields = kv(name=network.name, err=err)
+                    log.warning("cannot join network, will retry", extra=fields)
+                    done = False
+        return done
+
+    async def _keep(self, name: str) -> None:
+        if (network := self.service.get(name)) is not None and not network.conflict:
+            request = NetworkRequest(name, network.subnet, isolated=network.isolated)
+            await self.service.acquire(request, ATTACH)
+
+    def _by_subnet(self) -> dict[IPv4Network, list[Attachment]]:
+        found: dict[IPv4Network, list[Attachment]] = {}
+        for record in self._registry.records:
+            if record.bridge == self.bridge:
+                for subnet in self.subnets_of(record.addresses):
+                    found.setdefault(subnet, []).append(record)
+        return found
+
+    def subnets_of(self, addresses: Collection[Interface]) -> set[IPv4Network]:
+        """Return the ring's form of the addresses' subnets."""
+        found = (self.mapping.plan.number(one.network) for one in addresses)
+        return {one for one in found if one is not None}
+
+    def _members(
+        self, network: NamedNetwork, by_subnet: dict[IPv4Network, list[Attachment]]
+    ) -> list[Attachment]:
+        """Select the attachments on a network; open networks may share their subnet."""
+        is_default = network.subnet == self.mapping.default_subnet
+        names = (network.name,) if is_default else (network.name, "")
+        found = by_subnet.get(network.subnet, ())
+        return [one for one in found if network.isolated or one.network in names]
+
+
+def _needs_hold(records: list[Attachment], users: Collection[str]) -> bool:
+    """Return whether no runtime holds a network for all of these attachments."""
+    return not set(users) - {ATTACH} or any(not one.network for one in records)
