@@ -6,12 +6,12 @@ from collections.abc import AsyncIterator
 from ipaddress import ip_interface
 
 import pytest
-from weftnet.lab.errors import CommandError
 
 from tests.netns.addresses import seeds
 from tests.netns.support import netns
 from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
 
 pytestmark = [*netns(), pytest.mark.xdist_group("containers-named")]
 
