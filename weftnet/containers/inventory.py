@@ -21,6 +21,7 @@ from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
 from weftnet.linux import link_requests as req
+from weftnet.linux.addresses import list_messages
 from weftnet.linux.interface_names import HOST_PREFIX, Alias, host_ifname
 from weftnet.linux.links import Link, find_link, find_link_of, read_link
 from weftnet.linux.netns import Netns
@@ -197,7 +198,7 @@ def addresses_on(host: RouteSocket, ifname: str) -> tuple[Interface, ...]:
     """
     if (link := find_link(host, ifname)) is None:
         return ()
-    return read_addresses(host.one(req.list_addresses(link.index)).found, link.index)
+    return read_addresses(list_messages(host, link.index), link.index)
 
 
 def read_addresses(messages: list[Any], index: int) -> tuple[Interface, ...]:

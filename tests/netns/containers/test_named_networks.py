@@ -35,15 +35,16 @@ async def default_routes(guest: Guest) -> str:
 async def test_attach_and_detach(lab: Lab) -> None:
     first, second = lab.hosts
     web, db = lab.new_guest(first, "web"), lab.new_guest(second, "db")
-    given = await web.attach("--network=weave", "--network=front", "--network=back")
-    default, front, back = given[:2], given[2:4], given[4:]
+    given = await web.attach("--network=front", "--network=weave", "--network=back")
+    front, default, back = given[:2], given[2:4], given[4:]
     assert len({ip_interface(each).network for each in web.addresses()}) == 3
+    assert len(set(given)) == 6
     await db.attach("--network=back", "--no-default-route")
     assert await default_routes(db) == ""
     for address in back:
         assert (await db.ping(address, count=1, wait_s=10.0)).ok
     routes = await default_routes(web)
-    assert all(f"src {each} " in routes for each in front)
+    assert all(f"src {each} " in routes for each in front), routes
     assert await web.detach("--network=front") == front
     routes = await default_routes(web)
     assert all(f"src {each} " in routes for each in back)
