@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.containers.fake_addresses import FakeAddresses
 from tests.docker.driver import ID, Driver
-from weftnet.docker.networks import MTU, MULTICAST, Network, Networks
+from weftnet.docker.settings import MTU, MULTICAST, Network
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -48,16 +48,24 @@ async def test_a_lease_outlasts_a_restart(driver):
 
 async def test_the_settings_of_a_network_are_stored(driver):
     pool = {"AddressSpace": "weavelocal", "Pool": "10.40.0.0/16", "Gateway": "10.40.0.9/16"}
-    options = {"com.docker.network.generic": {MULTICAST: "False", MTU: "1300", "other": "x"}}
+    options = {"com.docker.network.generic": {MULTICAST: "False", MTU: "1300"}}
     request = {"NetworkID": ID, "Options": options, "IPv4Data": [pool], "IPv6Data": None}
     assert await driver.call("NetworkDriver.CreateNetwork", request) == {}
-    stored = Networks(driver.state, driver.pools).get(ID)
-    assert stored == Network(multicast=False, mtu=1300, gateways=("10.40.0.9/16",))
+    stored = Driver(driver.state, driver.addresses).networks.get(ID)
+    assert stored == Network(
+        multicast=False,
+        mtu=1300,
+        gateways=("10.40.0.9/16",),
+        subnet="10.40.0.0/16",
+        inherited=False,
+    )
     await driver.call("NetworkDriver.DeleteNetwork", {"NetworkID": ID})
-    assert Networks(driver.state, driver.pools).get(ID) == Network()
+    assert Driver(driver.state, driver.addresses).networks.get(ID) == Network()
 
 
-TEXT = st.text(max_size=12) | st.sampled_from(["10.40.0.0/16", "::/0", "10.40.0.1", POOL, ID])
+TEXT = st.text(max_size=12) | st.sampled_from(
+    ["10.40.0.0/16", "::/0", "0.0.0.0/0", "named-0.0.0.1", "weavelocal", "10.40.0.1", POOL, ID]
+)
 POOL_DATA = st.dictionaries(st.sampled_from(["Pool", "Gateway", "AddressSpace"]), TEXT)
 GENERIC = st.dictionaries(st.sampled_from([MTU, MULTICAST]), TEXT | st.integers())
 BODIES = st.binary(max_size=40) | st.fixed_dictionaries(

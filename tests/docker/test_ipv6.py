@@ -12,8 +12,8 @@ from tests.docker.driver import ID, Driver
 from weftnet.base.address_plan import parse_plan
 from weftnet.docker import pools
 from weftnet.docker.engine import Ipam, NetworkInfo, Subnet
-from weftnet.docker.networks import MTU
-from weftnet.docker.sync import default_spec, defect, with_our_ipam
+from weftnet.docker.settings import MTU
+from weftnet.docker.specs import default_spec, defect, with_our_ipam
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -39,11 +39,14 @@ async def address(driver, pool, given="", **more):
     return (await driver.call("IpamDriver.RequestAddress", body))["Address"]
 
 
-async def test_the_ipv6_pool_is_the_mapped_form_of_the_networks_subnet(driver):
-    await driver.call("IpamDriver.RequestPool", {"Pool": SUBNET})
-    assert (await driver.call("IpamDriver.RequestPool", {"V6": True}))["PoolID"] == POOL6
-    await driver.call("NetworkDriver.CreateNetwork", {"NetworkID": ID})
-    assert (await driver.call("IpamDriver.RequestPool", {"V6": True}))["Pool"] == RANGE6
+@pytest.mark.parametrize(("subnet", "subnet6"), [(SUBNET, ""), ("", SUBNET6), ("", "")])
+async def test_a_placeholder_stands_for_the_subnet_of_the_other_family(driver, subnet, subnet6):
+    both = await driver.request_pool(subnet), await driver.request_pool(subnet6, v6=True)
+    await driver.create("a", *both)
+    number, mapped = [await driver.address(each) for each in both]
+    assert driver.addresses.plan.mapped(number) == mapped
+    assert number.network == driver.service.get("a").subnet
+    assert (str(number.network) == SUBNET) == bool(subnet or subnet6)
 
 
 @pytest.mark.parametrize("subnet", ["fd00:1::/64", "fd00:32::/56", "fd00:32::b00:0/120"])
@@ -127,8 +130,8 @@ def network(*subnets):
     [
         ((SUBNET, "fd5e:1:2::/64"), {SUBNET, SUBNET6}),
         (("172.18.0.0/16", SUBNET6), {SUBNET, SUBNET6}),
-        (("172.18.0.0/16", "fd5e:1:2::/64"), {RANGE, RANGE6}),
-        (("fd5e:1:2::/64",), {RANGE6}),
+        (("172.18.0.0/16", "fd5e:1:2::/64"), set()),
+        (("fd5e:1:2::/64",), set()),
     ],
 )
 def test_subnets_that_docker_has_chosen_are_replaced(given, subnets):

@@ -174,7 +174,9 @@ async def test_a_network_without_the_ipam_driver_gets_it(pair):
     assert all(each in IPv4Network("10.40.5.0/24") for each in addresses)
     await docker("network", "create", "-d", "weave", "--label=test", "b")
     await until(lambda: has_ours(docker, "b"), "the network is ours")
-    assert "10.32.0.0/12" in await docker("network", "inspect", "b")
+    assert "/22 " in await docker(
+        "run", "--rm", "--net=b", IMAGE, "ip", "address", "show", "ethwe0"
+    )
 
 
 async def test_mistakes_are_named(pair):
@@ -187,12 +189,17 @@ async def test_mistakes_are_named(pair):
         (*ours, "--aux-address=nas=10.40.6.9"): "--ip-range",
         (*ours, "-o", "works.weave.multicast=maybe"): "neither true nor false",
         (*ours, "-o", "com.docker.network.driver.mtu=big"): "not a number",
-        ("--ipam-driver=weave",): "add --subnet 10.32.0.0/12",
+        (*ours, "-o", "com.docker.network.bridge.enable_icc=false"): "enable_icc=false is not",
+        (*ours, "--ipam-opt=a=b"): "IPAM option a is not",
+        (*ours, "--subnet=10.40.8.0/24"): "one subnet of each family",
     }
     await docker.host.expose()
     for options, remedy in mistakes.items():
         done = await docker.run("network", "create", "-d", "weave", *options, "bad", check=False)
         assert remedy in done.stderr
+    await create(docker, "good")  # although the host has a route into the range
+    done = await docker.run("run", "--net=name=good,driver-opt=a=b", IMAGE, "true", check=False)
+    assert "endpoint option a is not" in done.stderr
     await docker.host.hide()
 
 

@@ -102,8 +102,8 @@ class MeshControl(Control):
         self._mac_history = None if ipam is None else HistoryKeeper(containers, ipam, node, store)
         self._ping_queries = PeerQueries(node, self.link)
         self._docker: DockerDriver | None = None
-        if ipam is not None and host.settings.docker_driver:
-            self._docker = DockerDriver(containers, ipam, plan, self.names, store)
+        if ipam is not None and self.networks is not None and host.settings.docker_driver:
+            self._docker = DockerDriver(containers, ipam, plan, self.names, store, self.networks)
         self._connect(mesh.signals)
 
     def _connect(self, signals: MeshSignals) -> None:

@@ -41,14 +41,16 @@ from weftnet.docker.messages import (
     Reply,
 )
 from weftnet.docker.networks import Networks
-from weftnet.docker.pools import SPACES, Pools
+from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
+from weftnet.docker.subnets import SPACES
 from weftnet.docker.sync import EngineSync
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.linux.unix_sockets import listen_unix
 from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.nameserver.service import NameService
+from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -85,13 +87,15 @@ class DockerDriver:
         plan: AddressPlan,
         names: NameService | None,
         state: StateStore,
+        networks: NetworkService,
     ) -> None:
         self._containers = containers
-        self._pools = Pools(IpamAddresses(ipam, plan), partial(owned_by, ipam))
         self._names = names
-        self._networks = Networks(state, self._pools)
         files = containers.attachments.host.files
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
+        addresses = IpamAddresses(ipam, plan)
+        self._networks = Networks(state, addresses, networks, self._engine)
+        self._pools = Pools(addresses, partial(owned_by, ipam), self._networks)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()
@@ -137,6 +141,7 @@ class DockerDriver:
             yield self._listen_failure
         if self._sync is not None:
             yield from self._sync.warnings
+        yield from self._networks.warnings()
         if self._dns is not None:
             yield from self._dns.warnings()
 
@@ -147,6 +152,18 @@ class DockerDriver:
                 await self._sync.remove_networks()
             except WeftError as err:
                 raise ConfigError(f"Docker's networks were not removed: {err}") from err
+
+    async def remove_network(self, name: str) -> None:
+        """Remove a network from Docker, and release it; one that Docker lacks is no error.
+
+        Raises:
+            ConfigError: containers use the network, or Docker refuses or does not respond.
+        """
+        if self._sync is not None:
+            try:
+                await self._sync.remove_network(name)
+            except WeftError as err:
+                raise ConfigError(f'the Docker network "{name}" was not removed: {err}') from err
 
     def _has_docker(self) -> bool:
         return self._plugins.parent.exists() or self._engine.socket.exists()

@@ -27,10 +27,11 @@ from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.service import ContainerService
-from weftnet.docker.messages import EndpointInterface, EndpointRequest, Reply, parsed
-from weftnet.docker.networks import Network, Networks
-from weftnet.docker.pools import WAIT_S, Pools
+from weftnet.docker.messages import WAIT_S, EndpointInterface, EndpointRequest, Reply, parsed
+from weftnet.docker.networks import Networks
+from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
+from weftnet.docker.settings import Network, check_endpoint_options
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import host_ifname
 from weftnet.linux.links import find_link, read_link
@@ -96,6 +97,9 @@ class Endpoints:
         await self._await_deletions()
         ident = self._pools.ident_for(number)
         try:
+            if not network.inherited:
+                check_endpoint_options(request.options or {})
+                await self._networks.acquire(request.network)
             with anyio.move_on_after(WAIT_S):
                 await self._bridge_ready.wait()
             async with self._locks.hold(port_of(endpoint)):

@@ -1,15 +1,17 @@
 """The requests to Docker's API that the driver needs. They block.
 
 A path without a version means the daemon's newest. The fields that are read have been there since
-API 1.24, except ``EnableIPv4``.
+API 1.24, except ``EnableIPv4`` and ``DefaultAddressPools``.
 
 Source of truth: Docker Engine API, "Networks" and "Containers".
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 from http import HTTPStatus
+from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -18,6 +20,7 @@ import msgspec
 
 from weftnet.base.errors import WeftError
 from weftnet.base.http_request import Response
+from weftnet.base.ip import Network
 from weftnet.containers.runtimes.api_client import request
 from weftnet.docker.messages import DRIVERS
 
@@ -53,6 +56,8 @@ class Member(msgspec.Struct, rename="pascal"):
 
     endpoint: str = msgspec.field(default="", name="EndpointID")
     network: str = msgspec.field(default="", name="NetworkID")
+    address: str = msgspec.field(default="", name="IPv4Address")
+    address6: str = msgspec.field(default="", name="IPv6Address")
 
 
 class NetworkSpec(msgspec.Struct, rename="pascal"):
@@ -75,6 +80,47 @@ class NetworkInfo(NetworkSpec, rename="pascal"):
     id: str = ""
     containers: dict[str, Member] | None = None
 
+    @property
+    def has_dockers_ipam(self) -> bool:
+        """True if the user has named no IPAM driver."""
+        return self.ipam.driver == "default"
+
+    def subnets(self) -> dict[Network, Subnet]:
+        """Return the settings of each subnet."""
+        found = {}
+        for each in self.ipam.config or ():
+            with contextlib.suppress(ValueError):
+                found[ip_network(each.subnet, strict=False)] = each
+        return found
+
+
+class DefaultPool(msgspec.Struct, frozen=True, rename="pascal"):
+    """A block from which Docker's own IPAM takes subnets with the prefix length ``size``."""
+
+    base: str
+    size: int
+
+    def has(self, subnet: Network) -> bool:
+        """Return whether Docker can choose this subnet."""
+        try:
+            base = ip_network(self.base, strict=False)
+        except ValueError:
+            return False
+        return subnet[0] in base and subnet.prefixlen == max(self.size, base.prefixlen)
+
+
+class _Listed(msgspec.Struct, rename="pascal"):
+    names: list[str] | None = None
+
+
+class _Info(msgspec.Struct, rename="pascal"):
+    default_address_pools: list[DefaultPool] | None = None
+
+
+#: The defaults of ``default-address-pools``, which the API does not list.
+_BUILT_IN: Final = (DefaultPool("172.16.0.0/12", 16), DefaultPool("192.168.0.0/16", 20))
+_BUILT_IN6: Final = (DefaultPool("fd00::/8", 64),)
+
 
 class Engine:
     """The Docker at ``socket``. Methods raise EngineError, or RequestError without a response."""
@@ -86,6 +132,11 @@ class Engine:
         """Return whether every network of this Docker has IPv4."""
         version = str((self._get("/version", dict[str, Any]) or {}).get("ApiVersion"))
         return [int(part) for part in version.split(".") if part.isdecimal()] < _OPTIONAL_IPV4
+
+    def default_pools(self) -> list[DefaultPool]:
+        """Return this daemon's ``default-address-pools``."""
+        pools = (self._get("/info", _Info) or _Info()).default_address_pools or _BUILT_IN
+        return [*pools, *(() if any(":" in each.base for each in pools) else _BUILT_IN6)]
 
     def networks(self) -> list[NetworkInfo]:
         """Return the networks of the driver, with their endpoints."""
@@ -121,6 +172,12 @@ class Engine:
         filters = quote(json.dumps({"network": [network], "status": ["exited"]}))
         found = self._get(f"/containers/json?all=1&filters={filters}", list[dict[str, Any]])
         return [str(each.get("Id")) for each in found or ()]
+
+    def names_on(self, network: str) -> list[str]:
+        """Return the names of the containers of a network, whether or not they run."""
+        filters = quote(json.dumps({"network": [network]}))
+        found = self._get(f"/containers/json?all=1&filters={filters}", list[_Listed])
+        return sorted(name.lstrip("/") for each in found or () for name in each.names or ())
 
     def start(self, ident: str) -> None:
         """Start a container."""

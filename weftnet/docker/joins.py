@@ -9,8 +9,9 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Interface
 from weftnet.docker.endpoints import Endpoints, offered, port_of
 from weftnet.docker.messages import EndpointRequest, Reply
-from weftnet.docker.networks import Network, Networks
+from weftnet.docker.networks import Networks
 from weftnet.docker.sandboxes import Sandboxes
+from weftnet.docker.settings import Network
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 

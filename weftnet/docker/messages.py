@@ -16,6 +16,8 @@ _T = TypeVar("_T")
 
 #: The names of the driver. Weave Net's networks have the second, and so has the network "weave".
 DRIVERS: Final = ("weave", "weavemesh")
+#: Longest wait for the ring, or for space from other peers; Docker itself would wait forever.
+WAIT_S: Final = 25.0
 _MAC: Final = r"\A([0-9a-f]{2}(:[0-9a-f]{2}){5})?\Z"
 
 Id = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z]{9,64}\Z")]
@@ -29,6 +31,7 @@ class PoolRequest(msgspec.Struct, rename="pascal"):
     pool: str = ""
     sub_pool: str = ""
     v6: bool = False
+    options: dict[str, str] | None = None
 
 
 class AddressRequest(msgspec.Struct, rename="pascal"):
@@ -56,6 +59,11 @@ class NetworkRequest(msgspec.Struct, rename="pascal"):
     ipv4: list[PoolData] | None = msgspec.field(default=None, name="IPv4Data")
     ipv6: list[PoolData] | None = msgspec.field(default=None, name="IPv6Data")
 
+    @property
+    def pools(self) -> list[PoolData]:
+        """The pools of both families, IPv4 first."""
+        return [*(self.ipv4 or ()), *(self.ipv6 or ())]
+
 
 class EndpointInterface(msgspec.Struct, rename="pascal"):
     """The addresses that Docker has for an endpoint."""
@@ -72,6 +80,7 @@ class EndpointRequest(msgspec.Struct, rename="pascal"):
     endpoint: Id = msgspec.field(name="EndpointID")
     interface: EndpointInterface | None = None
     sandbox_key: str = ""
+    options: dict[str, Any] | None = None
 
 
 def parsed(kind: Callable[[str], _T], text: str, what: str) -> _T:

@@ -1,4 +1,7 @@
-"""The settings of Docker's networks, kept in the state file: Docker passes them only once.
+"""Docker's networks by their IDs, each of which is a user of a network by name.
+
+Docker passes the settings only once, and the name never. Its API has the name, but does not respond
+while dockerd starts containers at boot. So both are kept in the state file.
 
 Source of truth: docs/protocol/docker.md#networks.
 """
@@ -6,157 +9,260 @@ Source of truth: docs/protocol/docker.md#networks.
 from __future__ import annotations
 
 import contextlib
-from ipaddress import IPv4Network, IPv6Network, ip_interface, ip_network
-from typing import Final
+from collections import deque
+from collections.abc import Callable, Iterator
+from ipaddress import IPv4Address, IPv4Network, ip_network
+from typing import Final, TypeVar
 
+import anyio
 import anyio.to_thread
 import msgspec
 
-from weftnet.base import ip
-from weftnet.base.errors import ConfigError
-from weftnet.docker.messages import NetworkRequest, PoolData, Reply, parsed
-from weftnet.docker.pools import SPACES, Pools
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.base.errors import ConfigError, NoAddressError
+from weftnet.base.timer_scale import scaled
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.docker.engine import Engine, EngineError, NetworkInfo
+from weftnet.docker.messages import WAIT_S, NetworkRequest, Reply
+from weftnet.docker.settings import Network, check_against, described, read_request
+from weftnet.docker.subnets import numbers_of
+from weftnet.ipam.addresses import Addresses
+from weftnet.networks.service import NetworkService
+from weftnet.state.store import StateStore
 
-MULTICAST: Final = "works.weave.multicast"
-MTU: Final = "com.docker.network.driver.mtu"
+_T = TypeVar("_T")
+
 _PREFIX: Final = "docker-network:"
-_BOOLEANS: Final = {"": True, "1": True, "true": True, "0": False, "false": False}
-#: Where Docker's own IPAM takes a subnet from if the user names none, with its prefix length.
-_DOCKERS_POOLS: Final = (
-    (IPv4Network("172.16.0.0/12"), 16),
-    (IPv4Network("192.168.0.0/16"), 20),
-    (IPv6Network("fd00::/8"), 64),
-)
-
-
-class Network(msgspec.Struct, frozen=True):
-    """The settings of a network. ``gateways`` has those that the user gave, with prefix length.
-
-    Those of IPv6 are apart, where releases without it do not read them. ``ipv6`` is true if
-    Docker itself requests such addresses.
-    """
-
-    multicast: bool = True
-    mtu: int | None = None
-    gateways: tuple[str, ...] = ()
-    gateways6: tuple[str, ...] = ()
-    ipv6: bool = False
-
-    @property
-    def fits_ipv6(self) -> bool:
-        """False if the kernel would remove IPv6 from an interface with this MTU."""
-        return self.mtu is None or self.mtu >= ip.IPV6_MTU_MIN
-
-    def gateway_for(self, address: ip.Interface) -> str:
-        """Return the gateway in the subnet of an address; "" leaves outbound access to Docker."""
-        found = map(ip_interface, (*self.gateways, *self.gateways6))
-        return next((str(each.ip) for each in found if each.network == address.network), "")
+_USER: Final = "docker:"
+#: Longest wait for Docker's API within a call of Docker, which at boot waits for the call.
+_API_S: Final = 10.0
+#: Time that Docker has to list a network after the driver has created it.
+_FRESH_S: Final = scaled(60.0)
+_DELETED_MAX: Final = 1024
 
 
 class Networks:
     """The networks of the driver. One that is unknown, as Weave Net's are, has the defaults.
 
-    Raises:
-        ConfigError: the state file cannot be read.
+    Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """
 
-    def __init__(self, state: StateStore, pools: Pools) -> None:
+    def __init__(
+        self, state: StateStore, addresses: Addresses, service: NetworkService, engine: Engine
+    ) -> None:
+        self.service = service
         self._state = state
-        self._pools = pools
+        self._addresses = addresses
+        self._engine = engine
+        self._writing = anyio.Lock()
         self._known: dict[str, Network] = {}
+        self._created_at: dict[str, float] = {}
+        #: Recently deleted IDs, which a late response of the API must not bring back.
+        self._deleted: deque[str] = deque(maxlen=_DELETED_MAX)
+        #: Why the last attempt to acquire a network failed.
+        self._refusals: dict[str, str] = {}
         for key, value in state.rows("SELECT * FROM setting WHERE key GLOB ?", (f"{_PREFIX}*",)):
             with contextlib.suppress(msgspec.DecodeError):
                 self._known[key.removeprefix(_PREFIX)] = msgspec.json.decode(value, type=Network)
 
-    def get(self, network: str) -> Network:
+    def get(self, ident: str) -> Network:
         """Return the settings of a network."""
-        return self._known.get(network, Network())
+        return self._known.get(ident, Network())
+
+    def named(self, ident: str) -> NamedNetwork | None:
+        """Return the network of all hosts; None without a name, or if it is not acquired."""
+        network = self.get(ident)
+        if not network.name:
+            return None
+        found = self.service.get(network.name)
+        if found is not None and network.subnet in ("", str(found.subnet)):
+            return found
+        if not network.inherited and network.name != DEFAULT_NETWORK:
+            return None
+        # "weave", or an inherited network whose name has another subnet on other hosts
+        own = network.request(self._addresses.plan)
+        subnet = own.subnet or self._addresses.default_subnet
+        return NamedNetwork(own.name, subnet, own.gateway, network.internal, isolated=False)
+
+    def names(self) -> list[str]:
+        """List the names of the networks."""
+        return sorted(each.name for each in self._known.values() if each.name)
+
+    def is_gateway(self, number: IPv4Address) -> bool:
+        """Return whether any network has been given this gateway."""
+        given = (each for each in self._known.values() if each.gateways or each.gateways6)
+        return any(number in each.gateway_numbers(self._addresses.plan) for each in given)
+
+    def with_token(self, token: str) -> str | None:
+        """Return the ID of the network that has this placeholder."""
+        return next((ident for ident, one in self._known.items() if token in one.tokens), None)
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield a warning for each network that contradicts those of other hosts."""
+        for ident, reason in self._refusals.items():
+            network = self.get(ident)
+            effect = "differs between hosts" if network.inherited else "takes no containers"
+            yield NodeWarning(
+                WarningCode.DOCKER_NETWORK,
+                f'the Docker network "{network.name}" {effect}: {reason}',
+                f"run 'docker network rm {network.name}', and create it with other settings",
+                network.name,
+            )
 
     async def create(self, request: NetworkRequest) -> Reply:
-        """Check and store the settings of a new network.
-
-        Raises:
-            ConfigError: a setting is invalid, or cannot be stored.
-        """
-        self._pools.network_created()
-        if request.ipv6:
-            self._pools.require_ipv6()
-        given = (request.options or {}).get("com.docker.network.generic")
-        options = (
-            {key: str(value) for key, value in given.items()} if isinstance(given, dict) else {}
-        )
-        gateways, gateways6 = (
-            tuple(filter(None, map(self._gateway, pools or ())))
-            for pools in (request.ipv4, request.ipv6)
-        )
-        network = Network(
-            _multicast(options), _mtu(options), gateways, gateways6, bool(request.ipv6)
-        )
-        self._check_ipv6(request, network)
-        if network != Network():
-            await anyio.to_thread.run_sync(self._store, request.network, network)
-            self._known[request.network] = network
+        """Check and store the settings of a new network."""
+        network = read_request(request, self._addresses)
+        if network.dockers_ipam:
+            defaults = await _ask(self._engine.default_pools)
+            for subnet in (ip_network(each.pool) for each in request.pools):
+                if not any(each.has(subnet) for each in defaults):
+                    numbers_of(subnet, self._addresses)  # the user's, so it has to be served
+        self._check_subnet(network)
+        async with self._writing:
+            self._created_at[request.network] = anyio.current_time()
+            await self._store(request.network, network)
         return {}
 
     async def delete(self, request: NetworkRequest) -> Reply:
-        """Forget a network. Raises ConfigError if the state file cannot be written."""
-        if request.network in self._known:
-            await anyio.to_thread.run_sync(self._state.forget_setting, _PREFIX + request.network)
-            self._known.pop(request.network, None)
+        """Forget a network, and release it."""
+        self._deleted.append(request.network)
+        await self._forget(request.network)
+        await self.release_removed()
         return {}
 
-    def _check_ipv6(self, request: NetworkRequest, network: Network) -> None:
-        plan = self._pools.addresses.plan
-        if (request.ipv6 or ip.Family.IPV4 not in plan.families) and not network.fits_ipv6:
-            raise ConfigError(f"{MTU}: IPv6 needs at least {ip.IPV6_MTU_MIN}, not {network.mtu}")
-        ours = [each for each in request.ipv6 or () if each.address_space in SPACES]
-        if ours and request.ipv4:
-            mapped = [
-                plan.mapped(parsed(IPv4Network, each.pool, "--subnet")) for each in request.ipv4
-            ]
-            for each in ours:
-                if ip_network(each.pool) not in mapped:
-                    raise ConfigError(
-                        f"--subnet: {each.pool} does not match the IPv4 subnet; give {mapped[0]}"
-                    )
+    async def learn(self, info: NetworkInfo) -> None:
+        """Store what only Docker's API knows of a network, unless that is done."""
+        async with self._writing:
+            if not self.get(info.id).name and info.id not in self._deleted:
+                known = self._known.get(info.id)
+                await self._store(info.id, described(known, info, self._addresses))
 
-    def _gateway(self, data: PoolData) -> str:
-        """Check a subnet, and return its gateway if the user has given one."""
-        subnet = parsed(ip_network, data.pool, "--subnet")
-        if data.aux_addresses:
-            raise ConfigError("--aux-address is not supported; leave addresses out with --ip-range")
-        if data.address_space not in SPACES:
-            if not is_dockers_choice(subnet):
-                self._pools.check(subnet)
-            return ""  # Docker's IPAM makes up a gateway that no host has
-        gateway = parsed(ip_interface, data.gateway or data.pool, "--gateway")
-        return "" if gateway.ip == subnet.network_address else str(gateway)
+    def settled(self) -> set[str]:
+        """Return the IDs that any later listing of Docker has, unless the network is gone."""
+        limit = anyio.current_time() - _FRESH_S
+        self._created_at = {ident: at for ident, at in self._created_at.items() if at > limit}
+        return {key for key, one in self._known.items() if one.name or key not in self._created_at}
 
-    def _store(self, network: str, settings: Network) -> None:
-        with self._state.change() as connection:
-            text = msgspec.json.encode(settings).decode()
-            connection.execute(SET_SETTING, (_PREFIX + network, text))
+    async def compare(self, settled: set[str], listed: list[NetworkInfo]) -> None:
+        """Make the records agree with a listing that began after the call of :meth:`settled`."""
+        for info in listed:
+            await self.learn(info)
+        for ident in settled - {each.id for each in listed}:
+            await self._forget(ident)
+        await self.release_removed()
+
+    def unacquired(self) -> list[str]:
+        """Return the IDs of the networks that have a name, but are no user of it."""
+        users = self.service.users()
+        return [
+            ident
+            for ident, one in self._known.items()
+            if one.name
+            and not one.awaits_replacement
+            and (one.subnet or not one.inherited)  # else it is outside the range
+            and (ident in self._refusals or _USER + ident not in users.get(one.name, ()))
+        ]
+
+    async def acquire(self, ident: str) -> NamedNetwork:
+        """Create or join the network of all hosts for a network of Docker."""
+        if self.get(ident).awaits_replacement:
+            raise ConfigError(
+                "the network has Docker's own IPAM, so the node is replacing it; try again, or "
+                "create networks with --ipam-driver weave (in Compose: ipam: {driver: weave})"
+            )
+        if not self.get(ident).name and (info := await _ask(self._engine.network, ident)):
+            await self.learn(info)
+        if not (network := self.get(ident)).name:
+            raise ConfigError(f"Docker does not list the network {ident[:12]}")
+        try:
+            with anyio.fail_after(WAIT_S):
+                found = await self._acquire(network, _USER + ident)
+        except TimeoutError as err:
+            text = f"the network \"{network.name}\" got no subnet in time; see 'weft status ipam'"
+            raise NoAddressError(text) from err
+        except ConfigError as err:
+            if ident in self._known:
+                self._refusals[ident] = str(err)
+            raise
+        self._refusals.pop(ident, None)
+        if ident not in self._known:  # deleted meanwhile
+            await self.release_removed()
+        return found
+
+    async def acquire_placeholder(self, token: str) -> tuple[IPv4Network, IPv4Network]:
+        """Return the subnet for which a placeholder stands, and the part to allocate from."""
+        if self.with_token(token) is None:  # the state file is newer than the network
+            for info in await _ask(self._engine.networks):
+                await self.learn(info)
+        if (ident := self.with_token(token)) is None:
+            raise ConfigError("with another network driver, --ipam-driver weave needs a --subnet")
+        subnet = (await self.acquire(ident)).subnet
+        return subnet, IPv4Network(self.get(ident).ip_range or subnet)
+
+    async def acquire_subnet(self, subnet: IPv4Network) -> None:
+        """Acquire the networks with this given subnet; a refusal is left to their endpoints."""
+        text = str(subnet)
+        for ident, one in list(self._known.items()):
+            if one.subnet == text and not one.inherited:
+                with contextlib.suppress(ConfigError):
+                    await self.acquire(ident)
+
+    async def release_removed(self, name: str = "") -> bool:
+        """Release the networks that Docker no longer has; return whether there were any.
+
+        An open network is kept while old peers may have it, unless ``name`` names it. Otherwise
+        ``docker compose down`` and ``up`` would separate this host's containers from theirs.
+        """
+        keeps_open, released = not name and bool(self.service.old_peers()), False
+        for each, users in list(self.service.users().items()):
+            ours = sorted(user for user in users if user.startswith(_USER))
+            gone = [user for user in ours if user.removeprefix(_USER) not in self._known]
+            if not gone or name not in ("", each):
+                continue
+            found = self.service.get(each)
+            if keeps_open and gone == ours and found is not None and not found.isolated:
+                gone.pop()
+            for user in gone:
+                await self.service.release(each, user)
+                released = True
+        return released
+
+    async def _acquire(self, network: Network, user: str) -> NamedNetwork:
+        request = network.request(self._addresses.plan)
+        try:
+            return await self.service.acquire(request, user)
+        except ConfigError:
+            if not await self.release_removed(network.name):
+                raise
+        return await self.service.acquire(request, user)
+
+    def _check_subnet(self, network: Network) -> None:
+        request = network.request(self._addresses.plan)
+        if request.subnet is None or self._addresses.default_subnet.subnet_of(request.subnet):
+            return
+        check_against(request, self.service.networks())
+        for found in filter(None, map(self.named, self._known)):
+            if found.isolated and found.subnet == request.subnet:
+                raise ConfigError(
+                    f'--subnet: the network "{found.name}" has {found.subnet}; leave it out, or '
+                    "choose another subnet"
+                )
+
+    async def _store(self, ident: str, network: Network) -> None:
+        text = msgspec.json.encode(network).decode()
+        await anyio.to_thread.run_sync(self._state.set_setting, _PREFIX + ident, text)
+        self._known[ident] = network
+
+    async def _forget(self, ident: str) -> None:
+        async with self._writing:
+            if ident in self._known:
+                await anyio.to_thread.run_sync(self._state.forget_setting, _PREFIX + ident)
+                del self._known[ident]
+                self._refusals.pop(ident, None)
 
 
-def is_dockers_choice(subnet: ip.Network) -> bool:
-    """Return whether a subnet is one that Docker's IPAM picks when the user names none."""
-    return any(subnet[0] in pool and subnet.prefixlen == size for pool, size in _DOCKERS_POOLS)
-
-
-def _multicast(options: dict[str, str]) -> bool:
-    for key in options:
-        if key.startswith("works.weave.") and key != MULTICAST:
-            raise ConfigError(f"unknown option {key}; the driver has {MULTICAST} and {MTU}")
-    text = options.get(MULTICAST, "")
-    if text.lower() not in _BOOLEANS:
-        raise ConfigError(f'{MULTICAST}: "{text}" is neither true nor false')
-    return _BOOLEANS[text.lower()]
-
-
-def _mtu(options: dict[str, str]) -> int | None:
-    if (text := options.get(MTU)) is None:
-        return None
-    if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 68 <= int(text) < 1 << 16):
-        raise ConfigError(f'{MTU}: "{text}" is not a number from 68 to 65535')
-    return int(text)
+async def _ask(call: Callable[..., _T], *args: str) -> _T:
+    """Make a request of Docker's API, apart from the threads that wait for starting containers."""
+    with anyio.move_on_after(_API_S):
+        return await anyio.to_thread.run_sync(call, *args, abandon_on_cancel=True)
+    raise EngineError("Docker's API does not respond about its networks; try again once it does")

@@ -1,10 +1,10 @@
 """The IPAM driver: Docker's address pools, served from the node's allocator.
 
-A pool has no state: its id names its subnet and its range, in the form that Weave Net uses. Docker
-asks for an address before it says which endpoint gets it, and may die in between. So an address is
-only leased at first. The endpoint takes the lease over, and its detach releases the address; a
-lease that nobody takes expires. Docker's own ReleaseAddress is not needed, and would be harmful
-when it comes late, for an address that another container has by then.
+A pool has no state: its id names its subnet and its range, in the form that Weave Net uses, or the
+token of a placeholder. Docker asks for an address before it says which endpoint gets it, and may
+die in between. So an address is only leased at first. The endpoint takes the lease over, and its
+detach releases the address; a lease that nobody takes expires. Docker's own ReleaseAddress is not
+needed, and would be harmful when it comes late, for an address that another container has by then.
 
 An IPv6 pool is the mapped form of a subnet, and its addresses are mapped from the same leases.
 
@@ -28,7 +28,9 @@ from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification
 from weftnet.containers.audit import Owned
-from weftnet.docker.messages import AddressRequest, PoolRequest, Reply, parsed
+from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
+from weftnet.docker.networks import Networks
+from weftnet.docker.subnets import PLACEHOLDERS, new_token, numbers_of, require_ipv6
 from weftnet.ipam.addresses import Addresses
 
 log = logging.getLogger(__name__)
@@ -36,15 +38,11 @@ log = logging.getLogger(__name__)
 
 #: Time after which others no longer wait for an endpoint that Docker may have given up.
 HOLD_S: Final = 3.0
-#: The address spaces by which the network driver recognises the pools of this one.
-SPACES: Final = ("weavelocal", "weaveglobal")
-#: Longest wait for the ring, or for space from other peers; Docker itself would wait forever.
-WAIT_S: Final = 25.0
 LEASE_S: Final = scaled(60.0)
 _IDENT_PREFIX: Final = "docker:"
+#: The beginning of a placeholder's pool ID.
+_NAMED: Final = "named-"
 _GATEWAY: Final = "com.docker.network.gateway"
-#: Docker repeats a request without a subnet for as long as the result overlaps a route of the host.
-_REPEATS_MAX: Final = 8
 
 
 class Pairing:
@@ -81,16 +79,16 @@ class Pairing:
 class Pools:
     """The pools of a node. ``owned`` lists all idents of the allocator with their addresses."""
 
-    def __init__(self, addresses: Addresses, owned: Callable[[], Owned]) -> None:
+    def __init__(
+        self, addresses: Addresses, owned: Callable[[], Owned], networks: Networks
+    ) -> None:
+        self.networks = networks
         self.addresses = addresses
         self._owned = owned
         #: The idents that no endpoint has yet, each with the end of its lease.
         self._leases: dict[str, float] = {}
         self._ident_at: dict[IPv4Address, str] = {}
-        self._repeats = 0
         self._pairing = Pairing()
-        #: The IPv4 subnet of the network that is being created, and until when that holds.
-        self._latest = addresses.default_subnet, 0.0
         #: The prefix lengths of the numbers that Docker has received as a /32.
         self._lengths: dict[IPv4Address, int] = {}
 
@@ -100,45 +98,28 @@ class Pools:
         Raises:
             ConfigError: the node cannot allocate from this subnet.
         """
-        subnet: Network = self.addresses.default_subnet
+        for key in request.options or ():
+            raise ConfigError(f"the IPAM option {key} is not supported; leave it out")
         if request.v6:
-            self.require_ipv6()
-            latest, until = self._latest
-            numbers = latest if anyio.current_time() < until else self.addresses.default_subnet
-            subnet = self.addresses.plan.mapped(numbers)
-        self._repeats = 0 if request.pool else self._repeats + 1
-        if self._repeats > _REPEATS_MAX:
-            self._repeats = 0
-            raise ConfigError(f"this host has a route into the network; add --subnet {subnet}")
-        if request.pool:
-            subnet = parsed(ip_network, request.pool, "--subnet")
+            require_ipv6(self.addresses)
+        if not request.pool:
+            if request.sub_pool:
+                raise ConfigError("--ip-range needs a --subnet")
+            return self._placeholder(6 if request.v6 else 4)
+        subnet = parsed(ip_network, request.pool, "--subnet")
         within = parsed(ip_network, request.sub_pool, "--ip-range") if request.sub_pool else subnet
-        self.check(within)
-        if isinstance(subnet, IPv4Network):
-            self._latest = subnet, anyio.current_time() + HOLD_S
-        else:
-            self.check(subnet)
+        if not numbers_of(within, self.addresses).subnet_of(numbers_of(subnet, self.addresses)):
+            raise ConfigError(f"--ip-range: {within} is outside the subnet {subnet}")
         # without a gateway in the response, Docker would allocate an address for one on each host
         data = {_GATEWAY: str(subnet)}
         return {"PoolID": f"weave-{subnet}-{within}", "Pool": str(subnet), "Data": data}
 
-    def require_ipv6(self) -> None:
-        """Raise ConfigError if containers get no IPv6 addresses."""
-        if Family.IPV6 not in self.addresses.plan.families:
-            raise ConfigError(
-                "the node has no IPv6 addresses; add its option --ipalloc-range6, or create the "
-                "network without --ipv6"
-            )
-
-    def check(self, subnet: Network) -> None:
-        """Raise ConfigError if the node has no addresses in this subnet."""
-        if not self._numbers(subnet).overlaps(self.addresses.universe):
-            raise self._outside(subnet)
-
-    def network_created(self) -> None:
-        """Note that Docker has accepted a pool."""
-        self._repeats = 0
-        self._latest = self.addresses.default_subnet, 0.0
+    def _placeholder(self, version: int) -> Reply:
+        pool, token = PLACEHOLDERS[version], new_token(version)
+        while self.networks.with_token(str(token)) is not None:
+            token = new_token(version)
+        data = {_GATEWAY: f"{token}/{pool.prefixlen}"}
+        return {"PoolID": f"{_NAMED}{token}", "Pool": str(pool), "Data": data}
 
     async def request_address(self, request: AddressRequest) -> Reply:
         """Lease an address. A given one is claimed only by its endpoint: it may be a gateway.
@@ -147,11 +128,15 @@ class Pools:
             ConfigError: the request is invalid.
             AllocationError: no address is available.
         """
-        subnet, within = self._subnets(request.pool_id)
-        plan, numbers = self.addresses.plan, self._numbers(subnet)
         given = parsed(ip_address, request.address, "address") if request.address else None
-        if given is not None and _GATEWAY in (request.options or {}).values():
-            return {"Address": f"{given}/{subnet.prefixlen}"}
+        if given is not None and (request.options or {}).get("RequestAddressType") == _GATEWAY:
+            if request.pool_id.startswith(_NAMED):
+                raise ConfigError("--gateway needs a --subnet")
+            return {"Address": f"{given}/{self._subnets(request.pool_id)[0].prefixlen}"}
+        subnet, within = await self._acquire(request.pool_id)
+        plan, numbers = self.addresses.plan, numbers_of(subnet, self.addresses)
+        if given is not None and given not in subnet:
+            raise ConfigError(f"{given} is outside the network's subnet; choose one of {subnet}")
         if subnet.version == 6:
             paired = self._pairing.take(numbers)
             mapped = given or plan.mapped(paired or await self._lease(within))
@@ -208,25 +193,29 @@ class Pools:
         return [ident for ident, end in self._leases.items() if end <= now]
 
     async def _lease(self, within: Network) -> IPv4Address:
-        ident = self.new_lease()
-        number = (await self.addresses.allocate(ident, self._numbers(within), timeout_s=WAIT_S)).ip
+        ident, numbers = self.new_lease(), numbers_of(within, self.addresses)
+        number = (await self.addresses.allocate(ident, numbers, timeout_s=WAIT_S)).ip
+        if self.networks.is_gateway(number):
+            # the allocator knows one gateway for each name, but open networks may have others
+            try:
+                return await self._lease(within)
+            finally:
+                await self.end_lease(ident, is_attached=False)
         self._ident_at[number] = ident
         return number
 
-    def _numbers(self, subnet: Network) -> IPv4Network:
-        """Return the ring's form of a subnet. Raises ConfigError if it has none."""
-        if subnet.version == 6:
-            self.require_ipv6()
-        if (numbers := self.addresses.plan.number(subnet)) is None:
-            raise self._outside(subnet)
-        return numbers
-
-    def _outside(self, subnet: Network) -> ConfigError:
-        universe = self.addresses.universe
-        choice = f"choose a subnet of {universe}"
-        if subnet.version == 6:
-            choice = f"leave it out, or choose a subnet of {self.addresses.plan.mapped(universe)}"
-        return ConfigError(f"{subnet} is outside the network's address range; {choice}")
+    async def _acquire(self, pool_id: str) -> tuple[Network, Network]:
+        """Acquire a pool's network; return its subnet, and the part to allocate from."""
+        if not pool_id.startswith(_NAMED):
+            subnet, within = self._subnets(pool_id)
+            await self.networks.acquire_subnet(numbers_of(subnet, self.addresses))
+            return subnet, within
+        token = parsed(ip_address, pool_id.removeprefix(_NAMED), "pool")
+        numbers, part = await self.networks.acquire_placeholder(str(token))
+        if token.version == 4:
+            return numbers, part
+        require_ipv6(self.addresses)
+        return self.addresses.plan.mapped(numbers), part
 
     def _ours(self) -> Iterable[tuple[str, tuple[IPv4Interface, ...]]]:
         return (each for each in self._owned() if each[0].startswith(_IDENT_PREFIX))

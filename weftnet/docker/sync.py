@@ -8,23 +8,21 @@ Source of truth: docs/protocol/docker.md#recovery.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from ipaddress import IPv4Network, ip_network
+from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
 import anyio
 import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
-from msgspec.structs import replace
 
-from weftnet.base.errors import WeftError
-from weftnet.base.ip import Family, Network
+from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
@@ -35,21 +33,18 @@ from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import StoppedError
 from weftnet.containers.runtimes.description import Rename, hostnames
 from weftnet.containers.runtimes.events import Connected, Event, Notice
+from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
 from weftnet.docker.engine import (
     Engine,
     EngineError,
-    Ipam,
     Member,
     NetworkInfo,
-    NetworkSpec,
-    Subnet,
 )
 from weftnet.docker.messages import DRIVERS
-from weftnet.docker.networks import MULTICAST, is_dockers_choice
 from weftnet.docker.pools import Pools
-from weftnet.ipam.addresses import Addresses
+from weftnet.docker.specs import default_spec, defect, with_our_ipam
 
 log = logging.getLogger(__name__)
 
@@ -63,7 +58,8 @@ COMPARE_S: Final = scaled(30.0)
 _FRESH_S: Final = scaled(20.0)
 #: A request about a container that is starting occupies its thread until the start is over.
 _REQUESTS_MAX: Final = 8
-DEFAULT_NETWORK: Final = "weave"
+#: Time after which a node that still runs takes a reset for abandoned.
+_RESET_S: Final = 300.0
 
 
 class _Settings(msgspec.Struct, rename="pascal"):
@@ -107,6 +103,7 @@ class EngineSync:
         self._engine = engine
         self._registry = registry
         self._pools = pools
+        self._networks = pools.networks
         self._endpoints = endpoints
         self._rename = rename
         self._tasks = tasks
@@ -118,10 +115,15 @@ class EngineSync:
         self._is_connected = False
         #: Whether the connection has not had its first comparison, which does more than others.
         self._is_new = False
-        #: Why the network "weave" cannot serve.
-        self._problem: NodeWarning | None = None
-        #: Whether "weave" is older than the IPv6 prefix; it is then recreated once it is removed.
-        self._lacks_ipv6 = False
+        #: Held while the node creates or removes networks in Docker.
+        self._changing = anyio.Lock()
+        self._reset_until = -math.inf
+        self._acquiring: set[str] = set()
+
+    @property
+    def is_connected(self) -> bool:
+        """True while Docker's events arrive."""
+        return self._is_connected
 
     def notify(self, notice: Notice) -> None:
         """Handle an event of Docker, or the start or end of their stream."""
@@ -133,9 +135,11 @@ class EngineSync:
                 container = notice.attributes.get("container", "")
                 self._tasks.start_soon(_logged, self._identify, container)
             elif notice.action == "create":
-                self._tasks.start_soon(_logged, self._give_our_ipam, notice.actor)
+                self._tasks.start_soon(_logged, self._on_create, notice.actor)
             elif notice.action == "destroy":
                 self._trigger.set()
+        elif notice.type == "network" and notice.action == "prune":
+            self._trigger.set()
         elif notice.action == "rename" and any(
             is_endpoint(one) for one in self._registry.records if one.container == notice.actor
         ):
@@ -155,23 +159,48 @@ class EngineSync:
         Raises:
             WeftError: Docker refused, or does not respond.
         """
-        self._is_new, self._lacks_ipv6, self._problem = False, False, None
-        for network in await self._request(self._engine.networks) if self._is_connected else ():
-            for container in network.containers or ():
-                await self._request(self._engine.disconnect, network.id, container)
-            await self._request(self._engine.remove_network, network.id)
+        async with self._changing:
+            for network in await self._request(self._engine.networks) if self._is_connected else ():
+                for container in network.containers or ():
+                    await self._request(self._engine.disconnect, network.id, container)
+                await self._request(self._engine.remove_network, network.id)
+            self._is_new, self._reset_until = False, anyio.current_time() + _RESET_S
+
+    async def remove_network(self, name: str) -> None:
+        """Remove the driver's network with this name, if Docker has it.
+
+        Raises:
+            WeftError: containers use the network, or Docker refuses or does not respond.
+        """
+        if name in self._networks.names():
+            found = await self._request(self._engine.network, name)
+            if found is not None and found.name == name and found.driver in DRIVERS:
+                # Docker would remove it under stopped containers, which then cannot start
+                if users := await self._request(self._engine.names_on, name):
+                    raise ConfigError(f"containers use it; remove them first: {', '.join(users)}")
+                await self._request(self._engine.remove_network, found.id)
+        await self._networks.release_removed(name)
 
     async def _end_leases(self) -> None:
         for ident in self._pools.expired():
             await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
 
     async def _compare(self) -> None:
+        settled = self._networks.settled()
         networks = await self._request(self._engine.networks)
-        await self._compare_endpoints(networks)
-        warnings = [_own_ipam(each) for each in networks if each.ipam.driver == "default"]
-        if self._is_new or self._lacks_ipv6 or self._problem is not None:
-            self._problem = await self._create_default_network()
-        self.warnings = warnings if self._problem is None else [self._problem, *warnings]
+        await _logged(partial(self._networks.compare, settled, networks))
+        self._acquire_networks()
+        await _logged(partial(self._compare_endpoints, networks))
+        warnings = []
+        for each in networks:
+            if self._networks.get(each.id).awaits_replacement:
+                await _logged(self._give_our_ipam, each.id)
+            if self._networks.get(each.id).dockers_ipam:
+                warnings.append(_own_ipam(each))
+        async with self._changing:
+            is_reset = anyio.current_time() < self._reset_until
+            problem = None if is_reset else await self._create_default_network()
+        self.warnings = warnings if problem is None else [problem, *warnings]
         if self._is_new:
             for network in networks:
                 for container in await self._request(self._engine.stopped_on, network.name):
@@ -240,7 +269,6 @@ class EngineSync:
         """Create the network "weave" unless it exists; return a warning if it cannot serve."""
         addresses = self._pools.addresses
         families = addresses.plan.families
-        self._lacks_ipv6 = False
         try:
             found = await self._request(self._engine.network, DEFAULT_NETWORK)
             if found is None or found.name != DEFAULT_NETWORK:
@@ -256,12 +284,31 @@ class EngineSync:
         except WeftError as err:
             text = f'cannot create the Docker network "{DEFAULT_NETWORK}": {err}'
             return NodeWarning(WarningCode.DOCKER_NETWORK, text, "see the log of dockerd")
-        self._lacks_ipv6 = Family.IPV6 in families and not found.ipv6
         if not (reason := defect(found, addresses)):
             return None
         remedy = f"run 'docker network rm {DEFAULT_NETWORK}'; the node then creates it"
         text = f'the Docker network "{DEFAULT_NETWORK}" {reason}'
         return NodeWarning(WarningCode.DOCKER_NETWORK, text, remedy)
+
+    async def _on_create(self, network: str) -> None:
+        if self._networks.get(network).awaits_replacement:
+            await self._give_our_ipam(network)
+        elif (found := await self._request(self._engine.network, network)) is not None:
+            await self._networks.learn(found)
+            self._acquire_networks()
+
+    def _acquire_networks(self) -> None:
+        """Take this host's share of each network now, in tasks, since that may wait for peers."""
+        for network in set(self._networks.unacquired()) - self._acquiring:
+            self._acquiring.add(network)
+            self._tasks.start_soon(_logged, self._acquire, network)
+
+    async def _acquire(self, network: str) -> None:
+        try:
+            with suppress(ConfigError):  # a refusal is among the warnings
+                await self._networks.acquire(network)
+        finally:
+            self._acquiring.discard(network)
 
     async def _give_our_ipam(self, network: str) -> None:
         """Replace a new network that has Docker's IPAM by the same with ours.
@@ -269,13 +316,10 @@ class EngineSync:
         ``docker network create -d weave`` leaves the addresses to Docker, whose daemons would all
         hand out the same ones, and the protocol gives a driver no means to overrule that.
         """
-        found = await self._request(self._engine.network, network)
-        if found is None or found.ipam.driver != "default":
-            return
-        try:
+        async with self._changing:
+            if (found := await self._request(self._engine.network, network)) is None:
+                return
             await self._request(self._replace, found)
-        finally:
-            self._trigger.set()  # if the old network stays, the comparison warns of it
         log.info("Docker network recreated with the node's IPAM", extra=kv(name=found.name))
 
     def _replace(self, found: NetworkInfo) -> None:
@@ -318,66 +362,3 @@ async def _logged(step: Callable[..., Awaitable[None]], *args: str) -> None:
             await step(*args)
     except WeftError as err:
         log.warning("cannot synchronise with Docker", extra=kv(err=err))
-
-
-def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
-    """Return the network "weave". ``needs_ipv4``: this Docker has no networks without it."""
-    plan, numbers = addresses.plan, addresses.default_subnet
-    subnets = dict.fromkeys((*([numbers] if needs_ipv4 else ()), *plan.networks(numbers)))
-    return NetworkSpec(
-        DEFAULT_NETWORK,
-        DRIVERS[1],
-        Ipam(DRIVERS[1], [Subnet(str(each)) for each in subnets]),
-        options={MULTICAST: "true"},
-        ipv4=numbers in subnets,
-        ipv6=Family.IPV6 in plan.families,
-    )
-
-
-def with_our_ipam(found: NetworkInfo, addresses: Addresses) -> NetworkSpec:
-    """Return a network that has Docker's IPAM as it would be with ours."""
-    config = {
-        # the first address is what Docker makes up if the user names no gateway
-        subnet: replace(each, gateway="") if each.gateway == str(subnet[1]) else each
-        for subnet, each in _subnets(found).items()
-        if _is_ours(subnet, addresses) or not is_dockers_choice(subnet)
-    }
-    numbers = [each for each in map(addresses.plan.number, config) if each is not None]
-    numbers = numbers or [addresses.default_subnet]
-    versions = {each.version for each in config}
-    if found.ipv4 and 4 not in versions:
-        config |= {each: Subnet(str(each)) for each in numbers}
-    if found.ipv6 and 6 not in versions:
-        config |= {mapped: Subnet(str(mapped)) for mapped in map(addresses.plan.mapped, numbers)}
-    kept = (found.internal, found.attachable, found.options, found.labels, found.ipv4, found.ipv6)
-    return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)
-
-
-def defect(found: NetworkInfo, addresses: Addresses) -> str:
-    """Return why a network cannot serve as the network "weave"; "" if it can."""
-    if found.driver not in DRIVERS:
-        return f'has the driver "{found.driver}"'
-    subnets = _subnets(found)
-    for each in subnets:
-        if each.version == 6 and not _is_ours(each, addresses):
-            return f"has the subnet {each}, in which the node has no addresses"
-    if not any(_is_ours(each, addresses) for each in subnets):
-        return f"is outside the address range {addresses.universe}"
-    if not found.ipv4 and Family.IPV4 in addresses.plan.families:
-        return "has no IPv4"
-    return ""
-
-
-def _is_ours(subnet: Network, addresses: Addresses) -> bool:
-    plan = addresses.plan
-    numbers = plan.number(subnet)
-    is_served = isinstance(subnet, IPv4Network) or Family.IPV6 in plan.families
-    return is_served and numbers is not None and numbers.overlaps(addresses.universe)
-
-
-def _subnets(network: NetworkInfo) -> dict[Network, Subnet]:
-    found = {}
-    for each in network.ipam.config or ():
-        with contextlib.suppress(ValueError):
-            found[ip_network(each.subnet, strict=False)] = each
-    return found

@@ -1,0 +1,265 @@
+"""The settings of a Docker network. Each is honoured, or refused by name when it is given.
+
+Source of truth: docs/guides/docker.md#options.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Address, IPv4Network, ip_interface, ip_network
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base import ip
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import ConfigError
+from weftnet.contract import networks as contract
+from weftnet.docker.engine import NetworkInfo
+from weftnet.docker.messages import DRIVERS, NetworkRequest, PoolData, parsed
+from weftnet.docker.subnets import SPACES, is_placeholder, is_served, numbers_of, require_ipv6
+from weftnet.ipam.addresses import Addresses
+from weftnet.linux.interface_names import DEFAULT_IFNAME
+
+_DOCKER: Final = "com.docker.network."
+MULTICAST: Final = "works.weave.multicast"
+MTU: Final = f"{_DOCKER}driver.mtu"
+#: The address space of Docker's own IPAM.
+DOCKERS_SPACE: Final = "LocalDefault"
+_BOOLEANS: Final = {"1": "true", "t": "true", "0": "false", "f": "false"}
+_MASQUERADE: Final = f"{_DOCKER}bridge.enable_ip_masquerade"
+#: Options with any value. Docker itself applies the last two.
+_HONOURED: Final = frozenset(
+    {MULTICAST, MTU, f"{_DOCKER}advertise_addr_nmsgs", f"{_DOCKER}advertise_addr_ms"}
+)
+#: Options of Docker's bridge driver, each with the value that describes this driver.
+_FIXED: Final = {
+    _MASQUERADE: "true",
+    f"{_DOCKER}bridge.enable_icc": "true",
+    f"{_DOCKER}bridge.host_binding_ipv4": str(IPv4Address(0)),
+    f"{_DOCKER}bridge.gateway_mode_ipv4": "nat",
+    f"{_DOCKER}bridge.gateway_mode_ipv6": "nat",
+    f"{_DOCKER}bridge.inhibit_ipv4": "false",
+    f"{_DOCKER}bridge.default_bridge": "false",
+    f"{_DOCKER}container_iface_prefix": DEFAULT_IFNAME,
+}
+#: The endpoint options that Docker itself adds or applies.
+_OF_ENDPOINTS: Final = frozenset({f"{_DOCKER}endpoint.macaddress", f"{_DOCKER}endpoint.sysctls"})
+
+
+class Network(msgspec.Struct, frozen=True):
+    """The stored settings of a network. Earlier releases read and write only the first five.
+
+    - ``gateways``, ``gateways6``: those that the user gave, with prefix length.
+    - ``ipv6``: Docker itself requests such addresses.
+    - ``name``: "" until Docker's API has been asked.
+    - ``subnet``, ``ip_range``: in the ring's form; "" leaves them to the nodes.
+    - ``tokens``: the gateways of the pools that are placeholders.
+    - ``inherited``: an earlier release or Weave Net has created it, so nothing of it is refused.
+    - ``dockers_ipam``: it has Docker's own IPAM.
+    """
+
+    multicast: bool = True
+    mtu: int | None = None
+    gateways: tuple[str, ...] = ()
+    gateways6: tuple[str, ...] = ()
+    ipv6: bool = False
+    name: str = ""
+    subnet: str = ""
+    ip_range: str = ""
+    tokens: tuple[str, ...] = ()
+    internal: bool = False
+    inherited: bool = True
+    dockers_ipam: bool = False
+
+    @property
+    def fits_ipv6(self) -> bool:
+        """False if the kernel would remove IPv6 from an interface with this MTU."""
+        return self.mtu is None or self.mtu >= ip.IPV6_MTU_MIN
+
+    @property
+    def awaits_replacement(self) -> bool:
+        """True if the node has to create the network again, with its own IPAM."""
+        return self.dockers_ipam and not self.inherited
+
+    def gateway_for(self, address: ip.Interface) -> str:
+        """Return the gateway in the subnet of an address; "" leaves outbound access to Docker."""
+        found = map(ip_interface, (*self.gateways, *self.gateways6))
+        return next((str(each.ip) for each in found if each.network == address.network), "")
+
+    def gateway_numbers(self, plan: AddressPlan) -> list[IPv4Address]:
+        """List the gateways in the ring's form."""
+        found = (plan.number(ip_interface(each).ip) for each in (*self.gateways, *self.gateways6))
+        return [*dict.fromkeys(filter(None, found))]
+
+    def request(self, plan: AddressPlan) -> contract.NetworkRequest:
+        """Return the request for the network of all hosts."""
+        subnet = IPv4Network(self.subnet) if self.subnet else None
+        gateways = (each for each in self.gateway_numbers(plan) if subnet and each in subnet)
+        within = IPv4Network(self.ip_range) if self.ip_range else None
+        return contract.NetworkRequest(
+            self.name, subnet, within, next(gateways, None), self.internal, not self.inherited
+        )
+
+
+def read_request(request: NetworkRequest, addresses: Addresses) -> Network:
+    """Return the settings of a new network. Raises ConfigError for one that cannot be honoured."""
+    if request.ipv6:
+        require_ipv6(addresses)
+    if len(request.ipv4 or ()) > 1 or len(request.ipv6 or ()) > 1:
+        raise ConfigError("--subnet: a network has one subnet of each family; give a larger one")
+    outer = request.options or {}
+    given = outer.get(f"{_DOCKER}generic")
+    options = {key: str(value) for key, value in given.items()} if isinstance(given, dict) else {}
+    network = Network(
+        _multicast(options),
+        _mtu(options),
+        ipv6=bool(request.ipv6),
+        internal=outer.get(f"{_DOCKER}internal") is True,
+        inherited=False,
+    )
+    _check_options(options, request, internal=network.internal)
+    if (request.ipv6 or ip.Family.IPV4 not in addresses.plan.families) and not network.fits_ipv6:
+        raise ConfigError(f"{MTU}: IPv6 needs at least {ip.IPV6_MTU_MIN}, not {network.mtu}")
+    for pool in request.pools:
+        network = _with_pool(network, pool, addresses)
+    if len(gateways := network.gateway_numbers(addresses.plan)) > 1:
+        raise ConfigError(
+            f"--gateway: {network.gateways6[0]} does not match the IPv4 gateway; leave it out, or "
+            f"give {addresses.plan.mapped(gateways[0])}"
+        )
+    return network
+
+
+def described(network: Network | None, info: NetworkInfo, addresses: Addresses) -> Network:
+    """Complete the stored settings of a network, if any, by Docker's description of it."""
+    network = network or _recovered(info, addresses)
+    network = replace(
+        network, name=info.name, internal=info.internal, dockers_ipam=info.has_dockers_ipam
+    )
+    for subnet, config in info.subnets().items():
+        if is_served(subnet, addresses):
+            within = None
+            with contextlib.suppress(ValueError):
+                within = addresses.plan.number(ip_network(config.ip_range))
+            numbers = addresses.plan.number(subnet)
+            return replace(network, subnet=str(numbers), ip_range=str(within or ""))
+    return network
+
+
+def check_against(
+    request: contract.NetworkRequest, others: Iterable[contract.NamedNetwork]
+) -> None:
+    """Raise ConfigError if a network contradicts an isolated one, whatever its name will be."""
+    for other in others:
+        if not (other.isolated and request.subnet and request.subnet.overlaps(other.subnet)):
+            continue
+        first = f'the network "{other.name}" has the subnet {other.subnet}'
+        remedy = "give the same to join that network, or choose another subnet"
+        if request.subnet != other.subnet:
+            raise ConfigError(f"--subnet: {first}, which overlaps {request.subnet}; {remedy}")
+        if request.gateway not in (None, other.gateway):
+            gateway = f"the gateway {other.gateway}" if other.gateway else "no given gateway"
+            raise ConfigError(f"--gateway: {first} and {gateway}; {remedy}")
+        if request.internal != other.internal:
+            kind = "internal" if other.internal else "not internal"
+            raise ConfigError(f"--internal: {first} and is {kind}; {remedy}")
+
+
+def check_endpoint_options(options: Mapping[str, object]) -> None:
+    """Raise ConfigError for a ``--driver-opt`` that would have no effect."""
+    for key, value in options.items():
+        # the user's options are strings, unlike the ports and resolvers that Docker adds
+        if isinstance(value, str) and value and key not in _OF_ENDPOINTS:
+            raise ConfigError(f"the endpoint option {key} is not supported; leave it out")
+
+
+def _with_pool(network: Network, pool: PoolData, addresses: Addresses) -> Network:
+    subnet = parsed(ip_network, pool.pool, "--subnet")
+    if pool.aux_addresses:
+        raise ConfigError("--aux-address is not supported; leave addresses out with --ip-range")
+    if pool.address_space == DOCKERS_SPACE:
+        network = replace(network, dockers_ipam=True)
+        if not is_served(subnet, addresses):
+            return network
+    if pool.address_space in SPACES:  # any other IPAM makes up a gateway
+        network = _with_gateway(network, subnet, pool.gateway or "")
+        if is_placeholder(subnet):
+            return network
+    numbers = str(numbers_of(subnet, addresses))
+    if network.subnet not in ("", numbers):
+        mapped = addresses.plan.mapped(IPv4Network(network.subnet))
+        raise ConfigError(f"--subnet: {subnet} does not match the IPv4 subnet; give {mapped}")
+    return replace(network, subnet=numbers)
+
+
+def _with_gateway(network: Network, subnet: ip.Network, text: str) -> Network:
+    gateway = parsed(ip_interface, text or str(subnet), "--gateway").ip
+    if gateway not in subnet:
+        raise ConfigError(f"--gateway: {gateway} is outside the subnet {subnet}")
+    if is_placeholder(subnet):
+        return replace(network, tokens=(*network.tokens, str(gateway)))
+    if gateway == subnet.network_address:
+        return network
+    given = (f"{gateway}/{subnet.prefixlen}",)
+    if subnet.version == 4:
+        return replace(network, gateways=network.gateways + given)
+    return replace(network, gateways6=network.gateways6 + given)
+
+
+def _recovered(info: NetworkInfo, addresses: Addresses) -> Network:
+    """Return the settings of a network without a record; only a placeholder shows that it is new.
+
+    The others keep the defaults, with which Weave Net's networks have always been served.
+    """
+    subnets = info.subnets()
+    if info.ipam.driver not in DRIVERS or not any(map(is_placeholder, subnets)):
+        return Network()
+    options = info.options or {}
+    network = Network(_multicast(options), _mtu(options), ipv6=info.ipv6, inherited=False)
+    for subnet, config in subnets.items():
+        network = _with_gateway(network, subnet, config.gateway)
+    # containers that still run have the subnet, which the nodes need not choose again
+    for member in (info.containers or {}).values():
+        with contextlib.suppress(ValueError, ConfigError):
+            used = ip_interface(member.address6 or member.address).network
+            return replace(network, subnet=str(numbers_of(used, addresses)))
+    return network
+
+
+def _check_options(options: dict[str, str], request: NetworkRequest, *, internal: bool) -> None:
+    fixed = _FIXED | {
+        f"{_DOCKER}enable_ipv4": str(bool(request.ipv4)).lower(),
+        f"{_DOCKER}enable_ipv6": str(bool(request.ipv6)).lower(),
+    }
+    for key, value in options.items():
+        if key in _HONOURED or (internal and key == _MASQUERADE):
+            continue
+        if key not in fixed:
+            raise ConfigError(
+                f"the option {key} is not supported; leave it out, the driver has {MULTICAST} "
+                f"and {MTU}"
+            )
+        if _canonical(value) != fixed[key]:
+            raise ConfigError(f"{key}={value} is not supported; leave it out, or give {fixed[key]}")
+
+
+def _canonical(value: str) -> str:
+    return _BOOLEANS.get(value.lower(), value.lower())
+
+
+def _multicast(options: dict[str, str]) -> bool:
+    text = options.get(MULTICAST) or "true"
+    if _canonical(text) not in ("true", "false"):
+        raise ConfigError(f'{MULTICAST}: "{text}" is neither true nor false')
+    return _canonical(text) == "true"
+
+
+def _mtu(options: dict[str, str]) -> int | None:
+    if (text := options.get(MTU)) is None:
+        return None
+    if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 68 <= int(text) < 1 << 16):
+        raise ConfigError(f'{MTU}: "{text}" is not a number from 68 to 65535')
+    return int(text)

@@ -1,0 +1,66 @@
+"""The networks that the node creates in Docker: "weave", and replacements with the node's IPAM.
+
+Source of truth: docs/protocol/docker.md#networks.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from weftnet.base.ip import Family
+from weftnet.contract.networks import DEFAULT_NETWORK
+from weftnet.docker.engine import Ipam, NetworkInfo, NetworkSpec, Subnet
+from weftnet.docker.messages import DRIVERS
+from weftnet.docker.settings import MULTICAST
+from weftnet.docker.subnets import is_placeholder, is_served
+from weftnet.ipam.addresses import Addresses
+
+
+def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
+    """Return the network "weave". ``needs_ipv4``: this Docker has no networks without it."""
+    plan, numbers = addresses.plan, addresses.default_subnet
+    subnets = dict.fromkeys((*([numbers] if needs_ipv4 else ()), *plan.networks(numbers)))
+    return NetworkSpec(
+        DEFAULT_NETWORK,
+        DRIVERS[1],
+        Ipam(DRIVERS[1], [Subnet(str(each)) for each in subnets]),
+        options={MULTICAST: "true"},
+        ipv4=numbers in subnets,
+        ipv6=Family.IPV6 in plan.families,
+    )
+
+
+def with_our_ipam(found: NetworkInfo, addresses: Addresses) -> NetworkSpec:
+    """Return a network that has Docker's IPAM as it would be with ours.
+
+    A subnet outside the range is Docker's choice, since the user's has been refused.
+    """
+    config = {
+        # the first address is what Docker makes up if the user names no gateway
+        subnet: replace(each, gateway="") if each.gateway == str(subnet[0] + 1) else each
+        for subnet, each in found.subnets().items()
+        if is_served(subnet, addresses)
+    }
+    for numbers in filter(None, map(addresses.plan.number, [*config])):
+        if found.ipv4:
+            config.setdefault(numbers, Subnet(str(numbers)))
+        if found.ipv6:
+            mapped = addresses.plan.mapped(numbers)
+            config.setdefault(mapped, Subnet(str(mapped)))
+    kept = (found.internal, found.attachable, found.options, found.labels, found.ipv4, found.ipv6)
+    return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)
+
+
+def defect(found: NetworkInfo, addresses: Addresses) -> str:
+    """Return why a network cannot serve as the network "weave"; "" if it can."""
+    if found.driver not in DRIVERS:
+        return f'has the driver "{found.driver}"'
+    served = {each: is_placeholder(each) or is_served(each, addresses) for each in found.subnets()}
+    for each, is_ours in served.items():
+        if each.version == 6 and not is_ours:
+            return f"has the subnet {each}, in which the node has no addresses"
+    if not any(served.values()):
+        return f"is outside the address range {addresses.universe}"
+    if not found.ipv4 and Family.IPV4 in addresses.plan.families:
+        return "has no IPv4"
+    return ""
