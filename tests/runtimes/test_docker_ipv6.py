@@ -60,9 +60,9 @@ async def test_from_ipv4_to_both_to_ipv6() -> None:
         await _a_network_that_is_older_than_the_prefix(first, second)
         await _networks_with_ipv6(first, second)
         await remove_all(first, second)
+        await relaunch(second, first, "--ip-families=ipv6")
         for docker in (first, second):
             await docker("network", "rm", "weave")
-        await relaunch(second, first, "--ip-families=ipv6")
         await _only_ipv6(first, second)
         await remove_all(first, second)
 
@@ -111,7 +111,9 @@ async def _networks_with_ipv6(first: Docker, second: Docker) -> None:
 async def _only_ipv6(first: Docker, second: Docker) -> None:
     await until_network(second)
     await second(*OURS, "--subnet=10.40.4.0/24", "plain")
-    for network, length in (("weave", 108), ("plain", 120)):
+    major = int((await second("version", "--format={{.Server.Version}}")).split(".")[0])
+    await second(*OURS, "--ipv6", *(["--ipv4=false"] if major >= 28 else []), "chosen")
+    for network, length in (("weave", 108), ("plain", 120), ("chosen", 118)):
         name = f"on-{network}"
         await second("run", "-d", f"--net={network}", f"--name={name}", *SERVER)
         mapped = await ipv6_of(second, name, network)

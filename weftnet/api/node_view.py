@@ -12,6 +12,7 @@ import msgspec
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView
+from weftnet.contract.docker import DriverView
 from weftnet.contract.ipc import (
     PathMtuChanged,
     RouterReady,
@@ -163,6 +164,7 @@ class NodeView(msgspec.Struct, frozen=True):
     names: NamesView | None = None
     policy: PolicyView | None = None
     floods: FloodsView | None = None
+    docker: DriverView | None = None
     plan: AddressPlan = IPV4_ONLY
     remedies: Remedies = Remedies()
     http_warnings: tuple[NodeWarning, ...] = ()

@@ -201,6 +201,7 @@ class MeshControl(Control):
             ipam=None if self.ipam is None else self.ipam.view(),
             plan=self.plan,
             floods=self._floods.view(),
+            docker=None if self._docker is None else self._docker.view(),
             host=replace(host, warnings=(*host.warnings, *docker)),
             containers=self.containers.view(),
             names=None if self.names is None else self.names.view(),

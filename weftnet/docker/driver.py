@@ -28,6 +28,7 @@ from weftnet.base.log import kv
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.containers.service import ContainerService
+from weftnet.contract.docker import DriverView
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import Engine
@@ -134,6 +135,13 @@ class DockerDriver:
             self._server.stop()
             with anyio.move_on_after(_STOP_S):
                 await self._stopped.wait()
+
+    def view(self) -> DriverView | None:
+        """Return the state of the driver; None on a host without Docker."""
+        if self._sync is None and self._listen_failure is None:
+            return None
+        connected = self._sync is not None and self._sync.is_connected
+        return DriverView(self._sync is not None, connected, self._networks.names())
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield why the driver does not run, or what is wrong with its networks and containers."""

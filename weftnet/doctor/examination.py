@@ -23,6 +23,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.contract import flow_cache
+from weftnet.contract.docker import DriverView
 from weftnet.contract.offloads import refusals
 from weftnet.contract.warnings import Severity, WarningCode, from_report
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
@@ -113,6 +114,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     node = options.node
     if await _is_before_launch(options):
         checks = [each.before_launch() for each in checks]
+    checks += _docker_driver(node or {})
     checks += _node_warnings(node, checks)
     return [*checks, *_offloads(node), *_fast_path(node), *_flow_cache(node)]
 
@@ -435,6 +437,18 @@ def _node_warnings(node: dict[str, Any] | None, checks: list[Check]) -> list[Che
         for each in from_report(node or {})
         if each.code not in found and each.code.severity is not Severity.INFO
     ]
+
+
+def _docker_driver(node: dict[str, Any]) -> list[Check]:
+    """Report the driver of a running node on a host with Docker."""
+    name, codes = "Docker driver", (WarningCode.DOCKER_DRIVER, WarningCode.DOCKER_NETWORK)
+    faults = [Check.of(name, each) for each in from_report(node) if each.code in codes]
+    try:
+        driver = msgspec.convert(node.get("DockerDriver"), DriverView)
+    except msgspec.ValidationError:  # no driver, or an earlier release
+        return faults
+    remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
+    return faults or [either(driver.connected, name, driver.summary, driver.summary, WARN, remedy)]
 
 
 def _offloads(node: dict[str, Any] | None) -> list[Check]:

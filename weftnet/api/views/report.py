@@ -18,6 +18,8 @@ from collections import Counter
 from ipaddress import IPv4Network
 from typing import Any, Final
 
+import msgspec
+
 from weftnet.api import names
 from weftnet.api.node_view import LinkView, NodeView
 from weftnet.api.views.connections import (
@@ -37,7 +39,7 @@ from weftnet.contract.offloads import degradation
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, State
 
-_PARTS: Final = frozenset(("IPAM", "DNS", "Proxy", "Plugin"))
+_PARTS: Final = frozenset(("IPAM", "DNS", "DockerDriver", "Proxy", "Plugin"))
 
 
 def build(view: NodeView) -> dict[str, Any]:
@@ -58,6 +60,7 @@ def build(view: NodeView) -> dict[str, Any]:
         "Router": _router(view),
         **({} if view.ipam is None else {"IPAM": _ipam(view.ipam.status, view.plan)}),
         **({} if view.names is None else {"DNS": names.report(view.names)}),
+        **({} if view.docker is None else {"DockerDriver": msgspec.to_builtins(view.docker)}),
         **_warnings(view),
         "Pids": {"Control": view.control_pid, "Router": view.router_pid},
         "UptimeSeconds": report.uptime_s if report else None,
@@ -104,6 +107,7 @@ def summary(view: NodeView) -> dict[str, Any]:
         },
         **({} if view.ipam is None else {"IPAM": _ipam_summary(view.ipam.status, view.plan)}),
         **({} if view.names is None else {"DNS": names.summary(view.names)}),
+        **({} if view.docker is None else {"DockerDriver": msgspec.to_builtins(view.docker)}),
         **_warnings(view),
     }
 

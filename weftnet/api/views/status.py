@@ -66,6 +66,7 @@ def summary(view: NodeView) -> str:
         + (_line("Floods", floods) if view.floods and (floods := view.floods.summary) else "")
         + (_line("Offloads", offloads.summary(view.report)) if view.report else "")
         + (_line("FlowCache", printable(flow_cache.summary(cache))) if cache else "")
+        + (_line("DockerDriver", view.docker.summary) if view.docker else "")
         + "".join(_line("Warning", printable(warning.line)) for warning in warnings(view))
         + (_ipam_summary(view.ipam.status, view.plan) if view.ipam is not None else "")
         + (_names_summary(view.names) if view.names is not None else "")
