@@ -15,6 +15,7 @@ class MemoryStore:
         self._entries: dict[int, Entry] = {}
         self._holdings: dict[int, Allocation] = {}
         self._drained = False
+        self._fixed: tuple[int, ...] | None = None
 
     def load(self) -> Stored:
         """Return a copy of the stored state."""
@@ -24,6 +25,7 @@ class MemoryStore:
             tuple(self._entries[token] for token in sorted(self._entries)),
             tuple(self._holdings.values()),
             self._drained,
+            self._fixed,
         )
 
     def commit(self, change: Change) -> None:
@@ -42,5 +44,7 @@ class MemoryStore:
         for addr in change.addrs_gone:
             self._holdings.pop(addr, None)
         self._holdings.update((holding.addr, holding) for holding in change.allocations)
+        if change.fixed is not None or change.reset:
+            self._fixed = change.fixed
         if change.drained is not None:
             self._drained = change.drained

@@ -287,6 +287,7 @@ class Attaching:
         if spec.subnet is not None:
             subnet = mapping.subnet(spec.subnet)
             mapping.check_family(spec.subnet)
+            allocator.check_subnet(self.ident, subnet)
         timeout_s = self._request.timeout_s
         found = await allocator.allocate(self.ident, spec.pool or subnet, timeout_s=timeout_s)
         given = self._with_mapped(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))

@@ -12,10 +12,12 @@ Source of truth: docs/protocol/addresses.md#requests.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final, Protocol
 
 from weftnet.base.address_plan import AddressPlan
+from weftnet.contract.networks import NamedNetwork
 
 #: The ident of the bridge's own addresses.
 EXPOSE_IDENT: Final = "weave:expose"
@@ -25,6 +27,15 @@ GATEWAY_IDENT: Final = "weave:gateway"
 NETWORK_IDENT: Final = "weave:network"
 #: The ident for an anonymous request.
 ANONYMOUS_IDENT: Final = "_"
+#: A smaller ``ip_range`` is left to the containers.
+_RANGE_MIN: Final = 32
+
+
+def host_pool(subnet: IPv4Network, ip_range: IPv4Network | None) -> IPv4Network:
+    """Return the part of a network's subnet from which a host takes its own address."""
+    if ip_range is None or ip_range.num_addresses >= _RANGE_MIN:
+        return ip_range or subnet
+    return next((half for half in subnet.subnets() if not half.overlaps(ip_range)), subnet)
 
 
 def expose_ident(bridge: str = "") -> str:
@@ -97,6 +108,19 @@ class Addresses(Protocol):
                 owner.
             NoAddressError: the address's owner is unreachable.
             RequestCancelledError: as for :meth:`allocate`.
+        """
+
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks of all hosts, whose gateways and isolated subnets are then kept free."""
+
+    async def take_share(self, subnet: IPv4Network, ip_range: IPv4Network | None = None) -> None:
+        """Get a fair part of an isolated network; after 2 s that continues in the background."""
+
+    def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
+        """Check the subnet of an interface, since :meth:`allocate` takes it for an ``ip_range``.
+
+        Raises:
+            OutOfBoundsError: it is a part of an isolated network, and new to ``ident``.
         """
 
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:

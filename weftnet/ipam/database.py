@@ -26,6 +26,7 @@ from weftnet.state.store import SET_SETTING, StateStore
 _NAME: Final = "ipam_name"
 _RANGE: Final = "ipam_range"
 _DRAINED: Final = "ipam_drained"
+_FIXED: Final = "ipam_fixed"
 
 # All rows of a change go in as one JSON parameter. executemany would take the GIL once per row, and
 # each time wait for the event loop, which is busy with the next requests. (The operator ->> is
@@ -101,7 +102,14 @@ class IpamStore:
                 )
             ),
             drained=state.setting(_DRAINED) is not None,
+            fixed=self._fixed(),
         )
+
+    def _fixed(self) -> tuple[int, ...] | None:
+        try:
+            return msgspec.json.decode(self._state.setting(_FIXED) or "", type=tuple[int, ...])
+        except msgspec.DecodeError:
+            return None  # the list is only a hint
 
     def ident_at(self, addr: int) -> str | None:
         """Return the ident that an address is allocated to, as of the last commit.
@@ -148,8 +156,8 @@ class IpamStore:
             if change.reset:
                 for table in ("ipam_ring", "ipam_seed", "ipam_owned"):
                     connection.execute(f"DELETE FROM {table}")
-                keys = (_NAME, _RANGE, _DRAINED)
-                connection.execute("DELETE FROM setting WHERE key IN (?, ?, ?)", keys)
+                keys = (_NAME, _RANGE, _DRAINED, _FIXED)
+                connection.execute("DELETE FROM setting WHERE key IN (?, ?, ?, ?)", keys)
             if change.identity is not None:
                 _set_identity(connection, change.identity)
             if change.seeds is not None:
@@ -169,6 +177,9 @@ class IpamStore:
                 connection.execute(SET_SETTING, (_DRAINED, "yes"))
             elif change.drained is False:
                 connection.execute("DELETE FROM setting WHERE key = ?", (_DRAINED,))
+            if change.fixed is not None:
+                listed = msgspec.json.encode(change.fixed).decode()
+                connection.execute(SET_SETTING, (_FIXED, listed))
             write_more(connection)
         self._position = position + len(change.allocations)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.addresses import host_pool
 from weftnet.ipam.service import IpamService
 
 
@@ -57,6 +59,19 @@ class IpamAddresses:
             no_error_on_unknown=no_error_on_unknown,
         )
 
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks of all hosts."""
+        self._service.allocator.set_networks(networks)
+
+    async def take_share(self, subnet: IPv4Network, ip_range: IPv4Network | None = None) -> None:
+        """Get a fair part of an isolated network, for containers and for the host itself."""
+        pools = {ip_range or subnet, host_pool(subnet, ip_range)}
+        await self._service.take_shares([_cidr(each) for each in pools])
+
+    def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
+        """Refuse a subnet that is a part of an isolated network."""
+        self._service.check_subnet(ident, _cidr(subnet))
+
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
         """List the addresses of ``ident`` in the subnet."""
         found = await self._service.lookup(ident, _subnet(subnet))
@@ -90,4 +105,8 @@ def owned_by(service: IpamService) -> Iterator[tuple[str, tuple[IPv4Interface, .
 
 
 def _subnet(subnet: IPv4Network | None) -> Cidr | None:
-    return None if subnet is None else Cidr(int(subnet.network_address), subnet.prefixlen)
+    return None if subnet is None else _cidr(subnet)
+
+
+def _cidr(subnet: IPv4Network) -> Cidr:
+    return Cidr(int(subnet.network_address), subnet.prefixlen)

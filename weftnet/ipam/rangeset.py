@@ -72,6 +72,14 @@ class RangeSet:
             new.append(end)
         bounds[low:high] = new
 
+    def joined(self, ranges: Iterable[Range]) -> RangeSet:
+        """Return a copy that also has ``ranges``."""
+        copy = RangeSet()
+        copy._bounds = self._bounds[:]
+        for one in ranges:
+            copy.add(*one)
+        return copy
+
     def clear(self) -> None:
         """Remove all addresses."""
         self._bounds = array("I")

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from ipaddress import IPv6Address
 from typing import Final
@@ -37,12 +37,13 @@ from weftnet.base.errors import (
     ConfigError,
     NoAddressError,
     NotStoredError,
+    OutOfBoundsError,
     WeftError,
 )
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
-from weftnet.base.trigger import Trigger
+from weftnet.base.trigger import Notification, Trigger
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.addresses import GATEWAY_IDENT
@@ -64,6 +65,7 @@ log = logging.getLogger(__name__)
 IDENT_LEN_MAX: Final = 1024
 #: The time after which the log says what a request waits for.
 EXPLAIN_AFTER_S: Final = 1.0
+_SHARE_S: Final = 2.0
 
 
 class _Request(msgspec.Struct):
@@ -136,6 +138,7 @@ class IpamService:
         self._fixed_ipv6: Mapping[IPv6Address, str] = {}
         self._number = 0
         self._work = Trigger()
+        self._worked = Notification()
         self._channel = None if mesh is None else MeshChannel(mesh, self.allocator, self._work.set)
         #: A thread of our own: name lookups share the default threads and may be slow.
         self._threads = anyio.CapacityLimiter(1)
@@ -226,6 +229,27 @@ class IpamService:
     async def prime(self, timeout_s: float | None = None) -> None:
         """Wait until there is a ring; start its initialisation if necessary."""
         await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
+
+    async def take_shares(self, subnets: Collection[Cidr]) -> None:
+        """Request a fair part of each subnet, and wait briefly; the requests outlast the wait."""
+        for one in subnets:
+            self.allocator.take_share(one, time.monotonic())
+        self._work.set()
+        is_expected = self.allocator.shares.is_expected
+        with anyio.move_on_after(_SHARE_S):
+            while any(is_expected(one.range, time.monotonic()) for one in subnets):
+                await self._worked.wait()
+
+    def check_subnet(self, ident: str, subnet: Cidr) -> None:
+        """See :meth:`weftnet.ipam.addresses.Addresses.check_subnet`."""
+        network = self.allocator.network_around(subnet)
+        if network is None or network.subnet.prefixlen == subnet.prefix_len:
+            return
+        if not any(subnet.range.contains(one.addr) for one in self.allocator.held(ident)):
+            raise OutOfBoundsError(
+                f'{subnet} is a part of the network "{network.name}" ({network.subnet}); '
+                "choose a subnet outside of it, or join that network"
+            )
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
@@ -391,6 +415,7 @@ class IpamService:
                 if self._owned.apply(change):
                     self.ranges_changed.emit(self._owned.ranges())
         self._release()
+        self._worked.notify_all()
 
     def _not_stored(self, reason: str) -> None:
         self.failures += 1

@@ -60,7 +60,8 @@ class Stored(msgspec.Struct, frozen=True):
     """The whole content of a store; ``identity`` is None before the first commit.
 
     ``allocations`` come in the order in which they were first committed, and can be read only once.
-    ``drained``: the node allocates no addresses until it is resumed.
+    ``drained``: the node allocates no addresses until it is resumed. ``fixed`` are the addresses
+    that were last claimed, the oldest first; None if no list has been stored.
     """
 
     identity: Identity | None = None
@@ -68,13 +69,14 @@ class Stored(msgspec.Struct, frozen=True):
     entries: tuple[Entry, ...] = ()
     allocations: Iterable[Allocation] = ()
     drained: bool = False
+    fixed: tuple[int, ...] | None = None
 
 
 class Change(msgspec.Struct, frozen=True):
     """The content of one transaction, applied in the order of the fields.
 
     - ``reset``: delete everything first.
-    - ``identity``, ``seeds``, ``drained``: set each unless it is None.
+    - ``identity``, ``seeds``, ``drained``, ``fixed``: set each unless it is None.
     - ``tokens_gone``: delete these entries. ``entries``: insert or replace these.
     - ``addrs_gone``: delete the allocations of these. ``allocations``: insert or replace these.
     """
@@ -87,6 +89,7 @@ class Change(msgspec.Struct, frozen=True):
     addrs_gone: tuple[int, ...] = ()
     allocations: tuple[Allocation, ...] = ()
     drained: bool | None = None
+    fixed: tuple[int, ...] | None = None
 
 
 class Store(Protocol):

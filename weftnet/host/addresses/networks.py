@@ -26,7 +26,7 @@ from weftnet.base.names import Mac
 from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Ports
-from weftnet.ipam.addresses import NETWORK_IDENT, Addresses
+from weftnet.ipam.addresses import NETWORK_IDENT, Addresses, host_pool
 from weftnet.ipam.mapping import AddressMapping, number_of
 from weftnet.linux import network_addresses as kernel
 from weftnet.linux.devices import index_of
@@ -36,8 +36,6 @@ from weftnet.linux.settings.ipv6 import ipv6_problem
 log = logging.getLogger(__name__)
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
-#: A smaller ``ip_range`` is left to the containers.
-_RANGE_MIN: Final = 32
 #: The pauses before each attempt to resolve the new holder of a gateway address.
 _RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
 
@@ -106,7 +104,7 @@ class NetworkAddresses:
             raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
         subnet = self._networks.setdefault(name, network).subnet
         if not (held := await allocator.lookup(NETWORK_IDENT, subnet)):
-            pool = ip_range if ip_range and ip_range.num_addresses >= _RANGE_MIN else subnet
+            pool = host_pool(subnet, ip_range)
             held = [await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)]
         async with self._lock:
             latest = self._networks.get(name)

@@ -304,6 +304,7 @@ class BridgeAddresses:
             case do.IsOwned(number) if allocator:
                 return allocator.owns(number)
             case do.Allocate(ident, subnet, timeout_s) if allocator:
+                allocator.check_subnet(ident, subnet)
                 return await allocator.allocate(ident, subnet, timeout_s=timeout_s)
             case do.Claim(cidr, confirmed) if allocator:
                 await allocator.claim(EXPOSE_IDENT, cidr, no_error_on_unknown=not confirmed)

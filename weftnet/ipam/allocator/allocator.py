@@ -20,6 +20,7 @@ from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
 from weftnet.base.names import PeerName
+from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocation_table import cidr_of
@@ -34,7 +35,9 @@ from weftnet.ipam.allocator.peer_states import PeerStates
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.requests import AddressRequest, Requests
 from weftnet.ipam.allocator.reservations import AddressState, Reservations, address_state
+from weftnet.ipam.allocator.shares import Shares
 from weftnet.ipam.allocator.state import LocalState
+from weftnet.ipam.allocator.subnets import NamedSubnets
 from weftnet.ipam.allocator.waiting import list_waiting
 from weftnet.ipam.events import Event
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
@@ -80,6 +83,7 @@ class Allocator:
         self._donations = Donations(self._context, self.counters)
         self._peer_states = PeerStates(self._context, self._donations, self.counters)
         self._requests = Requests(self._context, self._donations)
+        self.shares = Shares(self._context, self._donations)
         self._lifecycle = Lifecycle(self._context, self._requests, self._donations)
         self._encoded: bytes | None = None
         self._tick_at = now + TICK_S
@@ -277,6 +281,20 @@ class Allocator:
         """Replace the reserved ranges; waiting requests notice that at the next tick."""
         self._requests.reservations = Reservations(ranges)
 
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Replace the named networks; waiting requests notice that at the next tick."""
+        self._context.subnets = NamedSubnets(networks)
+
+    def network_around(self, subnet: Cidr) -> NamedNetwork | None:
+        """Return the isolated network that contains a subnet."""
+        return self._context.subnets.around(subnet.range)
+
+    def take_share(self, subnet: Cidr, now: float) -> None:
+        """Begin to request a fair part of a subnet, which is or lies in an isolated network's."""
+        self.shares.wanted.setdefault(subnet.range, 0)
+        self._context.establish(now)
+        self._retry(now)
+
     def set_duplicate_name(self, now: float, *, exists: bool) -> None:
         """Record whether another host has the same name as this node.
 
@@ -313,6 +331,7 @@ class Allocator:
             if self._donations.on_denied(int(source), where, now):
                 self._requests.denied(where.start, int(source))
             self._requests.retry_waiting(now)
+            self.shares.request(now)
         else:
             # Weave Net crashes or hangs on these; a later protocol may have more kinds
             self.counters["unicasts of unknown kind" if data else "empty unicasts"] += 1
@@ -350,7 +369,7 @@ class Allocator:
         ]
         if not self._context.stopped:
             moments.append(self._context.election.next_at)
-            if self._requests.waiting or self._context.state.unconfirmed:
+            if self._requests.waiting or self._context.state.unconfirmed or self.shares.wanted:
                 moments.append(self._tick_at)
         return min((moment for moment in moments if moment is not None), default=None)
 
@@ -509,3 +528,4 @@ class Allocator:
             self._context.establish(now)
         self._requests.claim_unconfirmed(now)
         self._requests.retry_waiting(now)
+        self.shares.request(now)

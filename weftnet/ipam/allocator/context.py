@@ -7,13 +7,16 @@ from collections.abc import Callable
 
 import msgspec
 
+from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.election import Election
 from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import NEW_RING_S, HoldDown
 from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.state import LocalState
+from weftnet.ipam.allocator.subnets import NamedSubnets
 from weftnet.ipam.options import AllocatorOptions, Mode
+from weftnet.ipam.rangeset import RangeSet
 
 
 class Context(msgspec.Struct):
@@ -33,6 +36,39 @@ class Context(msgspec.Struct):
     hold_down: HoldDown
     gossip_changed: Callable[[], None]
     stopped: bool = False
+    subnets: NamedSubnets = msgspec.field(default_factory=NamedSubnets)
+
+    def excluded_from(self, subnet: Range) -> RangeSet:
+        """Return what is never allocated in a subnet: edges, gateways and other networks."""
+        edges = Range(subnet.start, subnet.start + 1), Range(subnet.end - 1, subnet.end)
+        return self.subnets.others_in(subnet).joined(
+            (*edges, *self.subnets.gateways.clipped(subnet))
+        )
+
+    def usable_in(self, subnet: Range) -> int:
+        """Count this node's free addresses of a subnet that are neither excluded nor fixed."""
+        avoided = self.excluded_from(subnet).joined(self.state.fixed.ranges.clipped(subnet))
+        free_in = self.state.space.free_in
+        return free_in(subnet) - sum(map(free_in, avoided.clipped(subnet)))
+
+    def free_of_peers(self, subnet: Range) -> dict[int, int]:
+        """Count the addresses that each other peer can allocate in a subnet.
+
+        The ring has one count for each piece, so for a part of a piece this is an upper limit.
+        """
+        ring, excluded = self.state.ring, self.excluded_from(subnet)
+        others = self.subnets.others_in(subnet)
+        found: dict[int, int] = {}
+        for index in ring.touching(subnet):
+            _, peer, _, free = ring.entries[index]
+            for start, end in ring.pieces(index) if peer != ring.peer else ():
+                part = Range(max(start, subnet.start), min(end, subnet.end))
+                unusable = excluded.count_in(part)
+                # edges and gateways count as free; addresses of other networks may be in use
+                count = min(part.size, free + others.count_in(part)) - unusable
+                if count > 0:
+                    found[peer] = found.get(peer, 0) + count
+        return found
 
     def establish(self, now: float) -> bool:
         """Start initialising the ring if there is none; return whether there is a new ring."""

@@ -10,6 +10,7 @@ Source of truth: docs/protocol/addresses.md#donation, docs/protocol/addresses.md
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Container
 from typing import Final
 
 import msgspec
@@ -28,6 +29,10 @@ REFILL_S: Final = 0.5
 REFILL_SINGLE_S: Final = 0.02
 #: The minimum interval between log lines saying that no peer has free addresses.
 LOG_INTERVAL_S: Final = 60.0
+#: The free addresses of each of its networks that a node keeps while another peer has more.
+RESERVE: Final = 4
+#: A peer that repeats a denied request within this time has found no other donor.
+_REPEAT_S: Final = 3 * REQUEST_TIMEOUT_S
 
 
 class _SpaceRequest(msgspec.Struct):
@@ -45,33 +50,51 @@ class Donations:
         self._refused: dict[tuple[Range, int], float] = {}
         #: Address → the owner that denied our claim for it.
         self.denied: dict[int, int] = {}
+        #: The requests that were denied to keep a reserve, each until it no longer counts.
+        self._deferred: dict[tuple[int, Range], float] = {}
         self._buckets: dict[tuple[int, bool], float] = {}
         self._logged_no_donor: dict[Range, float] = {}
 
     # --- requesting ------------------------------------------------------------------------------
 
-    def request_space(self, where: Range, parts: list[Range], now: float) -> None:
-        """Request free addresses of a subnet from a peer, unless a request is in flight.
+    def request_space(self, parts: list[Range], now: float) -> bool:
+        """Request free addresses from a peer if necessary; return whether a request is in flight.
 
-        ``parts`` are those of the subnet ``where`` that are not reserved; larger ones come first.
+        ``parts`` are those of a subnet that are not reserved; larger ones come first.
         """
-        if any(self._in_flight(part, now) for part in parts):
-            return
+        return any(self.in_flight(part, now) for part in parts) or any(
+            self.request_part(part, now) for part in sorted(parts, key=lambda one: -one.size)
+        )
+
+    def request_part(self, where: Range, now: float, among: Container[int] | None = None) -> bool:
+        """Request free addresses from the best donor; return False if there is none."""
+        for peer in self._donors(where):
+            is_fit = (among is None or peer in among) and self._context.peers.reachable(peer)
+            if is_fit and self._refused.get((where, peer), 0.0) <= now:
+                self._send_request(where, peer, now)
+                return True
+        return False
+
+    def _donors(self, where: Range) -> list[int]:
+        """List the donors, in an isolated network by the size of the expected donation."""
         context = self._context
-        for part in sorted(parts, key=lambda one: -one.size):
-            for peer in context.state.ring.donors(part, context.rng.random):
-                if context.peers.reachable(peer) and self._refused.get((part, peer), 0.0) <= now:
-                    self._send_request(part, peer, now)
-                    return
+        donors = context.state.ring.donors(where, context.rng.random)
+        if (network := context.subnets.around(where)) is not None:
+            free, hosts = context.free_of_peers(where), set(map(int, network.hosts))
+            donors.sort(key=lambda peer: -free.get(peer, 0) / (3 if peer in hosts else 1))
+        return donors
+
+    def log_no_donor(self, where: Range, now: float) -> None:
+        """Warn that no peer has free addresses of a subnet, unless that was done recently."""
         if self._logged_no_donor.get(where, 0.0) <= now:
             self._logged_no_donor[where] = now + LOG_INTERVAL_S
             text = f"no reachable peer has free addresses in {where.as_cidr_text()}"
-            context.out.notice(text, warning=True)
+            self._context.out.notice(text, warning=True)
 
     def request_address(self, addr: int, owner: int, now: float) -> bool:
         """Request one address from its owner if necessary; return False if it is unreachable."""
         where = Range(addr, addr + 1)
-        if self._in_flight(where, now):
+        if self.in_flight(where, now):
             return True
         if not self._context.peers.reachable(owner):
             return False
@@ -86,7 +109,8 @@ class Donations:
         )
         self._context.out.send(PeerName.from_int(peer), data)
 
-    def _in_flight(self, where: Range, now: float) -> bool:
+    def in_flight(self, where: Range, now: float) -> bool:
+        """Return whether a request for exactly this range awaits its response."""
         request = self._requests.get(where)
         return request is not None and request.until > now
 
@@ -164,8 +188,10 @@ class Donations:
             if wanted.size == 1 and state.ring.owner(wanted.start) == source:
                 out.send_state(name)  # a duplicate request
                 return
-            if self._within_rate(source, wanted.size == 1, now):
-                chunk = self._chunk_for(source, wanted)
+            # a host may create hundreds of networks at once
+            is_small = wanted.size == 1 or context.subnets.around(wanted) is not None
+            if self._within_rate(source, is_small, now):
+                chunk = self._chunk_for(source, wanted, now)
             if chunk is None and context.hold_down.covers(wanted):
                 context.hold_down.postpone(source, where)
                 return
@@ -176,17 +202,46 @@ class Donations:
             out.broadcast()
         out.send_state(name)
 
-    def _chunk_for(self, source: int, wanted: Range) -> Range | None:
+    def _chunk_for(self, source: int, wanted: Range, now: float) -> Range | None:
         """Return the range to donate to a peer, or None.
 
         A single address that the peer already uses, and no other peer does, is donated although it
         is withheld, unless it is held down.
         """
+        if wanted.size > 1:
+            return self._block_for(source, wanted, now)
         context = self._context
-        users = context.outside.users(wanted.start) if wanted.size == 1 else []
+        users = context.outside.users(wanted.start)
         if users == [source] and not context.hold_down.covers(wanted):
             return wanted if context.state.space.is_free(wanted.start) else None
         return context.state.chunk_for(source, wanted)
+
+    def _block_for(self, source: int, wanted: Range, now: float) -> Range | None:
+        """Choose a donation outside of other networks; fixed addresses and the reserve go last."""
+        context, state = self._context, self._context.state
+        others, network = context.subnets.others_in(wanted), context.subnets.around(wanted)
+        kept = others.joined(state.fixed.ranges.clipped(wanted))
+        is_member = network is not None and state.name in network.hosts
+        if network is not None and not is_member and state.space.first_used([wanted]) is None:
+            # whole pieces need no new tokens when a subnet is used again, by other hosts
+            runs = state.space.spare_runs(wanted, kept)
+            block = max(runs, key=lambda run: run.size, default=None)
+        else:
+            block = state.chunk_for(source, wanted, kept)
+        if block is not None and not (is_member and context.usable_in(wanted) <= RESERVE):
+            return block
+        block = block or state.chunk_for(source, wanted, others)
+        return None if block is None or self._defer(source, wanted, now) else block
+
+    def _defer(self, source: int, wanted: Range, now: float) -> bool:
+        """Return whether a peer should first try a third one, which reports more free addresses."""
+        self._deferred = {key: until for key, until in self._deferred.items() if until > now}
+        if self._deferred.pop((source, wanted), None) is not None:
+            return False
+        usable, free = self._context.usable_in(wanted), self._context.free_of_peers(wanted)
+        if any(count > usable for peer, count in free.items() if peer != source):
+            self._deferred[source, wanted] = now + _REPEAT_S
+        return (source, wanted) in self._deferred
 
     def _within_rate(self, source: int, single: bool, now: float) -> bool:
         """Return whether a peer's request is within its rate limit, and count it.

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -27,13 +28,16 @@ from weftnet.base.errors import (
 )
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, format_address, subtract
+from weftnet.ipam.addresses import NETWORK_IDENT
 from weftnet.ipam.allocator.allocation_table import IDENT_LEN_MAX, cidr_of
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import REQUEST_TIMEOUT_S, Donations
 from weftnet.ipam.allocator.event_buffer import Redo
 from weftnet.ipam.allocator.previous_addresses import PreviousAddresses
 from weftnet.ipam.allocator.reservations import Reservations
+from weftnet.ipam.allocator.subnets import subnet_of, unlikely_fixed
 from weftnet.ipam.events import RequestResult
+from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
 
 #: The ident of anonymous requests; these are recorded with the address as their ident.
@@ -110,8 +114,9 @@ class Requests:
 
     def _already(self, one: AddressRequest, subnet: Cidr) -> bool:
         """Respond with the ident's address in the subnet, edges included, if it has one."""
+        network_of = self._context.subnets.allocated_for
         for held in self._context.state.allocations.of(one.ident):
-            if subnet.range.contains(held.addr):
+            if subnet.range.contains(held.addr) and network_of(cidr_of(held)) is network_of(subnet):
                 self.dead.pop(one.ident, None)
                 result = Cidr(held.addr, subnet.prefix_len)
                 redo = self._redo(one, self.allocates, RequestResult(one.request, result), held)
@@ -126,21 +131,53 @@ class Requests:
         if not state.ring:
             one.waits_for = "the ring to be initialised"
             return False
-        where = subnet.host_range
-        skipped = self.reservations.skipped_in(subnet.range)
-        addr = state.allocate(where, now, self._previous.inside(one.ident, where), skipped)
+        reserved = self.reservations.skipped_in(subnet.range)
+        if others := self._context.subnets.others_in(subnet.range):
+            reserved = others.joined(reserved)
+        skipped = reserved
+        if gateways := self._context.subnets.gateways:
+            skipped = reserved.joined(gateways.clipped(subnet.range))
+        addr = self._take_free(one.ident, subnet, skipped, now)
         if addr is None:
             one.waits_for = f"a free address in {subnet}"
             if self._context.hold_down.covers(subnet.range):
                 one.waits_for += ": the free ones are in hold-down for a few seconds"
-            else:
-                parts = subtract([where], skipped) if skipped else [subnet.range]
-                self._donations.request_space(subnet.range, parts, now)
-            return False
+                return False
+            parts = subtract([subnet.host_range], reserved) if reserved else [subnet.range]
+            if self._donations.request_space(parts, now):
+                return False
+            if (addr := self._take_fixed(subnet, skipped, now)) is None:
+                self._donations.log_no_donor(subnet.range, now)
+                return False
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
         state.hold_allocated(Allocation(addr, subnet.prefix_len, ident, one.is_container))
         self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
+
+    def _take_free(self, ident: str, subnet: Cidr, skipped: RangeSet, now: float) -> int | None:
+        """Take the ident's previous address, or else one that is not fixed."""
+        state, where = self._context.state, subnet.host_range
+        fixed = state.fixed.ranges
+        avoided = skipped.joined(fixed.clipped(where)) if fixed else skipped
+        preferred: Iterable[int] = [
+            addr
+            for addr in self._previous.inside(ident, where)
+            if addr not in skipped and (addr not in fixed or state.fixed.by_age[addr] == ident)
+        ]
+        if (network := self._context.subnets.around(where)) is not None:
+            whole = subnet_of(network)
+            if subnet == whole or ident == NETWORK_IDENT:  # an ip_range is for automatic addresses
+                free = state.space.fresh_runs(where, now, avoided)
+                preferred = chain(preferred, unlikely_fixed(free, whole.range))
+        return state.allocate(where, now, preferred, avoided)
+
+    def _take_fixed(self, subnet: Cidr, skipped: RangeSet, now: float) -> int | None:
+        """Take the fixed address that was claimed longest ago, unless a lost peer has space."""
+        context, where = self._context, subnet.host_range
+        if not all(map(context.peers.reachable, context.free_of_peers(subnet.range))):
+            return None
+        fixed = (one for one in context.state.fixed.by_age if where.contains(one))
+        return context.state.allocate(where, now, (a for a in fixed if a not in skipped), skipped)
 
     # --- claim -----------------------------------------------------------------------------------
 
@@ -170,6 +207,13 @@ class Requests:
         inside = self._universe.contains(cidr.addr)
         if held is not None:
             self._claim_held(one, cidr, held, inside)
+            return True
+        if (network := self._context.subnets.intruded_by(cidr)) is not None:
+            text = (
+                f'address {cidr} belongs to the network "{network.name}" ({network.subnet}); '
+                "choose one outside of it, or join that network"
+            )
+            self._fail(one, ClaimConflictError(text))
             return True
         if not inside or state.is_mine(cidr.addr):
             self._record(one, cidr)

@@ -92,6 +92,11 @@ class Space:
             self._take(addr)
         return addr
 
+    def fresh_runs(self, where: Range, now: float, skipped: RangeSet) -> list[Range]:
+        """List the free runs in ``where`` that are not quarantined, withheld or ``skipped``."""
+        self._end_quarantine(now)
+        return list(self._fresh.clipped_except(where, skipped.joined(self.withheld.clipped(where))))
+
     def claim(self, addr: int) -> None:
         """Allocate a specific address. Raises LocalProtocolError if it is not free."""
         if addr not in self._free:
@@ -172,7 +177,12 @@ class Space:
         for addr in [one for one in self._quarantined if lost.contains(one)]:
             del self._quarantined[addr]
 
-    def biggest_to_donate(self, where: Range) -> Range | None:
+    def spare_runs(self, where: Range, kept: RangeSet | None) -> Iterator[Range]:
+        """Yield the free runs inside ``where`` that are neither withheld nor ``kept``."""
+        withheld = kept.joined(self.withheld.clipped(where)) if kept else self.withheld
+        return self._free.clipped_except(where, withheld)
+
+    def biggest_to_donate(self, where: Range, kept: RangeSet | None = None) -> Range | None:
         """Return the block to donate to a peer that requests ``where``; None if nothing is free.
 
         The block is free and aligned, holds at most half of the free addresses there (rounded up),
@@ -180,7 +190,7 @@ class Space:
         """
         best: Range | None = None
         count = 0
-        for run in self._free.clipped_except(where, self.withheld):
+        for run in self.spare_runs(where, kept):
             count += run.size
             if best is None or run.size >= best.size:
                 block = biggest_aligned(run)
@@ -192,12 +202,12 @@ class Space:
             return Range(best.start + best.size // 2, best.end)
         return best
 
-    def blocks(self, where: Range, size: int) -> Iterator[Range]:
+    def blocks(self, where: Range, size: int, kept: RangeSet | None = None) -> Iterator[Range]:
         """Yield free, aligned blocks of ``size``, a power of two, inside ``where``.
 
         They are the first and the last block of each free run.
         """
-        for start, end in self._free.clipped_except(where, self.withheld):
+        for start, end in self.spare_runs(where, kept):
             first = (start + size - 1) // size * size
             last = (end - size) // size * size
             if start <= first <= last:

@@ -22,6 +22,7 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address
 from weftnet.ipam.allocator.allocation_table import AllocationTable
+from weftnet.ipam.allocator.fixed_addresses import FixedAddresses
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.rangeset import RangeSet
@@ -55,6 +56,7 @@ class LocalState:
         self.ring = Ring(universe, self.peer)
         self.space = Space(self._journal)
         self.allocations = AllocationTable(self._journal)
+        self.fixed = FixedAddresses()
         #: Addresses of the range that are in use here but not ours; the order is irrelevant.
         self.unconfirmed: dict[int, None] = {}
         #: Addresses in use outside the range.
@@ -99,6 +101,10 @@ class LocalState:
         self.shown = Shown(tuple(ring.entries), seeds)
         for piece in ring.owned_joined(self.peer):
             self.space.add(piece)
+        if stored.fixed is None:  # earlier releases kept no list, but a claim moves one address
+            self.fixed = FixedAddresses(one.start for one in ring.owned(self.peer) if one.size == 1)
+        else:
+            self.fixed = FixedAddresses(filter(self.universe.contains, stored.fixed))
         for allocation in stored.allocations:
             self._hold(allocation)
         self._checkpoint()
@@ -142,16 +148,14 @@ class LocalState:
         self,
         where: Range,
         now: float,
-        previous: Iterable[int] = (),
+        preferred: Iterable[int] = (),
         skipped: RangeSet | None = None,
     ) -> int | None:
-        """Take a free address of ours inside ``where``, if possible one of ``previous``.
+        """Take a free address of ours inside ``where``, if possible one of ``preferred``.
 
-        No address in ``skipped`` is taken. The caller records the allocation next.
+        No other address in ``skipped`` is taken. The caller records the allocation next.
         """
-        for addr in previous:
-            if skipped and addr in skipped:
-                continue
+        for addr in preferred:
             if self.space.is_free(addr) and addr not in self.space.withheld:
                 self.space.claim(addr)
                 return addr
@@ -159,11 +163,14 @@ class LocalState:
 
     def hold_allocated(self, allocation: Allocation) -> None:
         """Record the allocation of an address that :meth:`allocate` returned."""
+        self.fixed.discard(allocation.addr)
         self.allocations.add(allocation)
         self._touch(allocation.addr, -1)
 
     def hold(self, allocation: Allocation) -> None:
-        """Record the allocation of an address that has none on this host, ours or not."""
+        """Record the claim of an address that has no allocation on this host, ours or not."""
+        if self.universe.contains(allocation.addr):
+            self.fixed.add(allocation.addr, allocation.ident, self.space.is_ours)
         if self.space.is_free(allocation.addr):
             self._touch(allocation.addr, -1)
         self._hold(allocation)
@@ -237,14 +244,14 @@ class LocalState:
             self._own(piece)
         self._ring_changed()
 
-    def chunk_for(self, peer: int, where: Range) -> Range | None:
-        """Return the range to donate to a peer that requests ``where``.
+    def chunk_for(self, peer: int, where: Range, kept: RangeSet | None = None) -> Range | None:
+        """Return the range to donate to a peer that requests ``where``, without ``kept``.
 
         This is the block that Weave Net would donate, or one of the same size next to a range that
         the peer owns. The block that adds the fewest tokens is chosen, because tokens are never
         removed.
         """
-        biggest = self.space.biggest_to_donate(where)
+        biggest = self.space.biggest_to_donate(where, kept)
         if biggest is None:
             return None
         ring, universe = self.ring, self.universe
@@ -257,7 +264,7 @@ class LocalState:
         def cost(block: Range) -> tuple[int, bool]:
             return (block.start not in tokens) + (block.end not in tokens), block != biggest
 
-        others = islice(self.space.blocks(where, biggest.size), _BLOCKS_MAX)
+        others = islice(self.space.blocks(where, biggest.size, kept), _BLOCKS_MAX)
         return min(filter(is_adjacent, [biggest, *others]), key=cost, default=biggest)
 
     def grant(self, where: Range, peer: int) -> None:
@@ -360,6 +367,9 @@ class LocalState:
         if change == _NO_CHANGE:
             self._journal.commit()
             return None
+        if not self.fixed.is_stored:
+            change = msgspec.structs.replace(change, fixed=tuple(self.fixed.by_age))
+            self.fixed.is_stored = True
         self._sealed = Shown(tuple(ring.entries), ring.seeds) if entries or seeds else self.shown
         return change
 
@@ -376,6 +386,7 @@ class LocalState:
     def rollback(self) -> None:
         """Return to the state of the last commit."""
         self._journal.rollback()
+        self.fixed.is_stored = False
         self.ring = Ring(self.universe, self.peer, self.shown.entries, self.shown.seeds)
         self._sealed = None
         self.allocations.touched.clear()

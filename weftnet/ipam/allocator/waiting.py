@@ -90,7 +90,7 @@ def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
     if context.hold_down.covers(subnet.range):
         text = "the free ones are in hold-down for a few seconds, since other hosts may claim them"
         return text, WaitReason.HOLD_DOWN
-    free = _free(context, subnet)
+    free = context.free_of_peers(subnet.range)
     unreachable = sorted(peer for peer in free if not context.peers.reachable(peer))
     if unreachable:
         count = sum(free[peer] for peer in unreachable)
@@ -104,19 +104,6 @@ def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
             WaitReason.RESPONSE,
         )
     return "all are in use: detach containers, or use another subnet", WaitReason.EXHAUSTED
-
-
-def _free(context: Context, subnet: Cidr) -> dict[int, int]:
-    """Count the free addresses that other peers report for the subnet, without its edges."""
-    ring, where = context.state.ring, subnet.range
-    edges = (where.start, where.end - 1)
-    found: dict[int, int] = {}
-    for index, entry in enumerate(ring.entries):
-        pieces = ring.pieces(index)
-        if entry.peer != ring.peer and any(piece.overlaps(where) for piece in pieces):
-            unusable = sum(piece.contains(edge) for piece in pieces for edge in edges)
-            found[entry.peer] = found.get(entry.peer, 0) + max(0, entry.free - unusable)
-    return {peer: free for peer, free in found.items() if free}
 
 
 def _lost(context: Context, peers: list[int]) -> str:

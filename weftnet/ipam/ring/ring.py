@@ -167,18 +167,19 @@ class Ring:
         """Return the first other owner in token order that ``valid`` accepts, or 0."""
         return next((e.peer for e in self.entries if e.peer != self.peer and valid(e.peer)), 0)
 
+    def touching(self, where: Range) -> range:
+        """Return the indexes of the entries whose pieces touch ``where``, without wrapping."""
+        first = bisect_right(self.entries, where.start, key=_token) - 1
+        return range(max(first, 0), bisect_right(self.entries, where.end - 1, key=_token))
+
     def donors(self, where: Range, chance: Callable[[], float]) -> list[int]:
         """List the other peers that report free addresses in pieces touching ``where``, best first.
 
         The order is by all free addresses in these pieces times ``chance()``, a number in [0, 1).
         """
         weights: dict[int, int] = {}
-        last = len(self.entries) - 1
-        for index, (token, peer, _, free) in enumerate(self.entries):
-            if index < last and self.entries[index + 1].token <= where.start:
-                continue
-            if token >= where.end:
-                break
+        for index in self.touching(where):
+            _, peer, _, free = self.entries[index]
             if peer != self.peer and free > 0:
                 weights[peer] = weights.get(peer, 0) + free
         weighted = sorted(((weight * chance(), peer) for peer, weight in weights.items()))

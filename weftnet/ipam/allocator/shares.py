@@ -1,0 +1,45 @@
+"""This node's shares of the subnets of its networks, requested before any container needs one.
+
+Source of truth: docs/protocol/addresses.md#named-networks.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from weftnet.ipam.address import Range
+from weftnet.ipam.allocator.context import Context
+from weftnet.ipam.allocator.donations import Donations
+
+#: A share is fair if no peer has this many times as much. Each donation may cost two tokens.
+_FACTOR: Final = 4
+_REQUESTS_MAX: Final = 4
+
+
+class Shares:
+    """The ranges of which this node still wants a share."""
+
+    def __init__(self, context: Context, donations: Donations) -> None:
+        self._context = context
+        self._donations = donations
+        #: The number of requests that were sent for each.
+        self.wanted: dict[Range, int] = {}
+
+    def request(self, now: float) -> None:
+        """Request what is missing; forget shares that are fair, or whose network is gone."""
+        context = self._context
+        for where, sent in list(self.wanted.items()):
+            if context.stopped or context.subnets.around(where) is None:
+                del self.wanted[where]
+            elif context.state.ring and not self._donations.in_flight(where, now):
+                limit = max(context.usable_in(where) * _FACTOR, 1)
+                rich = {peer for peer, free in context.free_of_peers(where).items() if free > limit}
+                if not rich or sent == _REQUESTS_MAX:
+                    del self.wanted[where]
+                elif self._donations.request_part(where, now, among=rich):
+                    self.wanted[where] += 1
+
+    def is_expected(self, where: Range, now: float) -> bool:
+        """Return whether a share may arrive soon: from a peer, or with the first ring."""
+        is_requested = not self._context.state.ring or self._donations.in_flight(where, now)
+        return where in self.wanted and is_requested

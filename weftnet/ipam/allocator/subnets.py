@@ -1,0 +1,97 @@
+"""The subnets and gateways of named networks, as far as allocation has to respect them.
+
+Source of truth: docs/protocol/addresses.md#named-networks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from weftnet.contract.networks import NamedNetwork
+from weftnet.ipam.address import Cidr, Range
+from weftnet.ipam.rangeset import RangeSet
+
+#: Last octets that people like to give to a container.
+_POPULAR: Final = frozenset(
+    (
+        *range(36),
+        42,
+        *range(50, 56),
+        *range(100, 116),
+        *range(127, 131),
+        *range(200, 211),
+        *range(240, 256),
+        *range(0, 256, 5),
+        *range(0, 256, 11),
+    )
+)
+_CACHED_MAX: Final = 64
+
+
+def subnet_of(network: NamedNetwork) -> Cidr:
+    """Return a network's subnet in the allocator's form."""
+    return Cidr(int(network.subnet.network_address), network.subnet.prefixlen)
+
+
+class NamedSubnets:
+    """An index of the networks of all hosts. Isolated ones overlap only after a partition."""
+
+    def __init__(self, networks: Iterable[NamedNetwork] = ()) -> None:
+        self._isolated: dict[Cidr, NamedNetwork] = {}
+        self.gateways = RangeSet()
+        for one in networks:
+            if one.isolated and not (one.conflict and subnet_of(one) in self._isolated):
+                self._isolated[subnet_of(one)] = one
+            if one.gateway is not None:
+                self.gateways.add(int(one.gateway), int(one.gateway) + 1)
+        self._lengths = sorted({one.prefix_len for one in self._isolated}, reverse=True)
+        self._others: dict[Range, RangeSet] = {}
+
+    def around(self, where: Range) -> NamedNetwork | None:
+        """Return the smallest isolated network that contains all of ``where``."""
+        for length in self._lengths:
+            subnet = _widened(where.start, length)
+            if subnet in self._isolated and subnet.range.covers(where):
+                return self._isolated[subnet]
+        return None
+
+    def allocated_for(self, address: Cidr) -> NamedNetwork | None:
+        """Return the isolated network in whose subnet or ``ip_range`` an address was allocated."""
+        return self.around(_widened(*address).range) if self._isolated else None
+
+    def others_in(self, where: Range) -> RangeSet:
+        """Return the isolated subnets that a request for ``where`` must stay out of."""
+        if (found := self._others.get(where)) is None:
+            if len(self._others) >= _CACHED_MAX:
+                self._others.clear()
+            subnets = (one.range for one in self._isolated)
+            inside = RangeSet(
+                one for one in subnets if one.overlaps(where) and not one.covers(where)
+            )
+            found = self._others[where] = inside
+        return found
+
+    def intruded_by(self, address: Cidr) -> NamedNetwork | None:
+        """Return the isolated network that has an address, but another prefix length."""
+        if _widened(*address) in self._isolated:
+            return None
+        return self.around(Range(address.addr, address.addr + 1))
+
+
+def unlikely_fixed(free: list[Range], subnet: Range) -> Iterator[int]:
+    """Yield the addresses of ``free`` that a Compose file is unlikely to fix, the best first.
+
+    Its containers start in any order, and each host allocates from another part of the subnet.
+    """
+    middle = Range(subnet.start + min(16, subnet.size // 2), subnet.end - 3)
+    for run in free:
+        yield from (
+            one for one in range(*run) if one % 256 not in _POPULAR and middle.contains(one)
+        )
+    for run in reversed(free):
+        yield from (one for one in reversed(range(*run)) if one % 256 % 5 and one < middle.end)
+
+
+def _widened(addr: int, length: int) -> Cidr:
+    return Cidr(addr >> 32 - length << 32 - length, length)
