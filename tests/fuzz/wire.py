@@ -362,7 +362,7 @@ def peer_info(data: bytes) -> None:
             hashed.set(record.name, None)
             assert hashed.sums() == empty
     if message is not None and len(message.buckets) == len(hashed.sums()):
-        assert not list(hashed.differing(message.buckets))
+        assert not any(records for _, records in hashed.differing(message.buckets))
 
 
 def detour(data: bytes) -> None:

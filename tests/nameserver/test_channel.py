@@ -11,6 +11,7 @@ from tests.golden import load
 from tests.nameserver.world import NOW, ONE, THREE, TWO, US, Clock, Router, entries, said
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import TOMBSTONE_LIFE_S, Name, State, decode, encode
+from weftnet.mesh.topology.departures import LEAVE_S
 from weftnet.nameserver import channel
 from weftnet.nameserver.table import MergeResult
 
@@ -115,7 +116,7 @@ def test_names_go_with_their_router_and_come_back_with_it() -> None:
     ours.lose(ONE)
     assert len(ours.table.lookup(WEB.hostname)) == 2  # it may only be restarting
     settled = [ours.channel.is_settled]
-    ours.clock.now += channel.LEAVE_S
+    ours.clock.now += LEAVE_S
     ours.channel.topology_changed()
     assert ours.table.lookup(WEB.hostname) == [other]
     assert [*settled, ours.channel.is_settled] == [False, True]

@@ -273,6 +273,33 @@ class WarningCode(StrEnum):
         "Restart the containers that still use it, then remove it with `weft hide ADDRESS`.",
     )
 
+    # Networks by name
+
+    NETWORK_CONFLICT = (
+        "network-conflict",
+        _ERROR,
+        (
+            "Hosts that could not reach each other have created networks with overlapping subnets, "
+            "or one network with different settings. The later one takes no new containers."
+        ),
+        "Remove that network on the hosts that the warning names, and create it again.",
+    )
+    NETWORKS_SHARE_SUBNET = (
+        "networks-share-subnet",
+        _WARNING,
+        "Networks that are not isolated share addresses, so their containers reach each other.",
+        "Update all nodes, remove such a network on all hosts, and create it without a subnet.",
+    )
+    ISOLATION_OLD_NODES = (
+        "isolation-old-nodes",
+        _WARNING,
+        (
+            "Some nodes know no networks by name: they run Weave Net or an earlier release, or "
+            "have no address range. Their containers can get into an isolated network."
+        ),
+        "Update those nodes, or remove them with `weft rmpeer`.",
+    )
+
     # The host
 
     PACKET_FILTER_FAILED = (

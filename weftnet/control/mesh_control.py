@@ -49,7 +49,7 @@ from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.migration.leftovers import clean_up
-from weftnet.networks.service import NetworkService
+from weftnet.networks.service import NetworkService, Node
 from weftnet.options.node import ControlOptions
 
 log = logging.getLogger(__name__)
@@ -77,7 +77,10 @@ class MeshControl(Control):
         ipam = self.ipam = make_ipam(
             allocation, plan, node, store, found.addresses_in_use, on_bridge
         )
-        self.networks = None if ipam is None else NetworkService(name, IpamAddresses(ipam, plan))
+        self.networks: NetworkService | None = None
+        if ipam is not None:
+            shared = None if options.kubernetes else Node(node, ipam, store)
+            self.networks = NetworkService(name, IpamAddresses(ipam, plan), shared)
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(
@@ -118,6 +121,8 @@ class MeshControl(Control):
             self.link.router_linked.connect(lambda _: self._path_keeper.router_linked())
         if self.mesh.streams is not None:
             self.mesh.streams.opened.connect(self.link.send_stream)
+        if self.networks is not None and not self.options.kubernetes:
+            self._connect_networks(self.networks, signals)
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
@@ -129,11 +134,27 @@ class MeshControl(Control):
             networks.changed.connect(list_own_networks)
             list_own_networks()
 
+    def _connect_networks(self, networks: NetworkService, signals: MeshSignals) -> None:
+        registry = self.containers.attachments.registry
+
+        def attachment_changed(key: tuple[str, str]) -> None:
+            record = registry.get(*key)
+            networks.set_interface(key, () if record is None else record.addresses)
+
+        registry.changed.connect(attachment_changed)
+        signals.started.connect(networks.mesh_started)
+        signals.topology_changed.connect(lambda _: networks.peers_changed())
+        signals.directory_changed.connect(networks.peers_changed)
+        signals.peer_timed_out.connect(networks.peer_timed_out)
+        networks.keep_endpoints_of(self._path_keeper.reaches)
+
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""
         ipam, docker = self.ipam, self._docker
+        networks = None if self.options.kubernetes else self.networks
         return [
             *([] if ipam is None else [Part(ipam.run, awaited=True, stop=ipam.stop)]),
+            *([] if networks is None else [Part(networks.run, stop=networks.stop)]),
             Part(self.host.run, awaited=True),
             Part(self._floods.run),
             Part(self._ping_queries.run),
@@ -196,13 +217,14 @@ class MeshControl(Control):
         view = await super().observe(macs_max)
         host = self.host.view()
         docker = () if self._docker is None else self._docker.warnings()
+        networks = () if self.networks is None else self.networks.warnings()
         return replace(
             view,
             ipam=None if self.ipam is None else self.ipam.view(),
             plan=self.plan,
             floods=self._floods.view(),
             docker=None if self._docker is None else self._docker.view(),
-            host=replace(host, warnings=(*host.warnings, *docker)),
+            host=replace(host, warnings=(*host.warnings, *networks, *docker)),
             containers=self.containers.view(),
             names=None if self.names is None else self.names.view(),
         )

@@ -131,6 +131,10 @@ class IpamService:
         self.committed = Signal[[Change]]()
         #: An ident allocates or claims an address, maybe one that it has already.
         self.requested = Signal[[str]]()
+        #: The user has removed the peer with this name or nickname.
+        self.peer_removed = Signal[[str]]()
+        #: This node begins to leave the network (True), or takes part again (False).
+        self.leaving = Signal[[bool]]()
         self._requests: dict[int, _Request] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
@@ -261,6 +265,7 @@ class IpamService:
         value = await self._submit(partial(self.allocator.take_over, force=force), peer)
         if not isinstance(value, int):
             raise AssertionError("take_over returns a number")
+        self.peer_removed.emit(peer)
         return value
 
     async def shutdown(self, *, persistent: bool = False) -> None:
@@ -268,11 +273,13 @@ class IpamService:
 
         ``persistent``: also after a restart, until :meth:`resume`.
         """
+        self.leaving.emit(True)
         await self._submit(partial(self.allocator.shutdown, persistent=persistent))
 
     async def resume(self) -> None:
         """Allocate addresses again after :meth:`shutdown`."""
         await self._submit(self.allocator.resume)
+        self.leaving.emit(False)
 
     def container_died(self, ident: str) -> None:
         """Release the addresses of a container, unless it starts again soon."""

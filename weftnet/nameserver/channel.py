@@ -32,6 +32,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import CLOCK_SKEW_MAX_S, Name, State
 from weftnet.mesh.gossip.gossip import GossipData
+from weftnet.mesh.topology.departures import Departures
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import PEERS_MAX
 from weftnet.nameserver.table import MergeResult, NameTable
@@ -44,8 +45,6 @@ PART_ENTRIES: Final = 1000
 #: Time for which entries of unknown routers are kept, and how many of them.
 EARLY_S: Final = 60
 EARLY_MAX: Final = 10_000
-#: Time for which the names of a router stay after it has left the mesh.
-LEAVE_S: Final = 10
 #: One part for each router.
 _DIGESTS_MAX: Final = PEERS_MAX
 
@@ -124,10 +123,7 @@ class NameChannel:
         self._wake = wake
         self._changed: set[Name] = set()
         self._to_relay: set[Name] = set()
-        #: Routers that have left, with the time at which their names expire.
-        self._leaving: dict[int, float] = {}
-        #: Neighbours that have timed out; the others may learn of it a little later.
-        self._silent: dict[int, float] = {}
+        self._departures = Departures[int]()
         self._early: dict[int, tuple[int, dict[Name, State]]] = {}
         self._merged: dict[bytes, None] = {}
         #: Encoded entries of each origin, while they do not change.
@@ -177,21 +173,18 @@ class NameChannel:
     @property
     def is_settled(self) -> bool:
         """False while :meth:`topology_changed` has to be called again, in a few seconds."""
-        return not self._leaving
+        return not self._departures.leaving
 
     def fell_silent(self, peer: PeerName) -> None:
         """Record that a router has timed out, so that its names expire without delay."""
-        self._silent[int(peer)] = self._clock() + LEAVE_S
+        self._departures.timed_out(int(peer), self._clock())
 
     def topology_changed(self) -> None:
         """Drop the names of routers that have left, and merge those of new ones."""
-        now = self._clock()
-        self._silent = {origin: until for origin, until in self._silent.items() if until > now}
         departed = {origin for origin in self.table.origins() if not self._is_peer(origin)}
-        leaving = {origin: self._leaving.get(origin, now + LEAVE_S) for origin in departed}
-        gone = {origin for origin in departed if leaving[origin] <= now or origin in self._silent}
-        gone = {origin for origin in gone if not self.has_path(PeerName.from_int(origin))}
-        self._leaving = {origin: leaving[origin] for origin in departed - gone}
+        gone = self._departures.expired(
+            departed, lambda origin: self.has_path(PeerName.from_int(origin)), self._clock()
+        )
         if gone:
             self.table.forget(gone)
             self._merged.clear()

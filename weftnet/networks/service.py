@@ -1,104 +1,311 @@
-"""The networks of a node, and the endpoints on them."""
+"""The networks of a node, and the endpoints on them: the shell around :class:`NetworkCore`."""
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable, Mapping
-from ipaddress import IPv4Network
+import logging
+import math
+import random
+import time
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
 
-from weftnet.base.errors import ConfigError
+import anyio
+import anyio.to_thread
+
+from weftnet.base.errors import AllocationError, ConfigError
 from weftnet.base.ip import Interface
+from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
+from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.store import Allocation, Change
+from weftnet.mesh.core import MeshCore
+from weftnet.mesh.interface import Mesh
+from weftnet.mesh.options import MeshOptions
+from weftnet.networks import status
+from weftnet.networks.core import Changes, NetworkCore, Stored
+from weftnet.networks.store import NetworkStore
+from weftnet.networks.subnets import Space, cidr_of
+from weftnet.networks.wire import Settings, is_name
+from weftnet.state.store import StateStore
+
+log = logging.getLogger(__name__)
+
+#: Longest waits before a network is created: for first connections, and for the ring.
+CONNECT_S: Final = 4.0
+RING_S: Final = 2.0
+#: Pause before received records are stored, and before a failed write is repeated.
+SAVE_S: Final = 0.2
+SAVE_RETRY_S: Final = 5.0
+_POLL_S: Final = 0.01
+
+
+class Node(NamedTuple):
+    """The services through which networks are shared and stored."""
+
+    mesh: Mesh
+    ipam: IpamService
+    state: StateStore
 
 
 class NetworkService:
     """The networks that the node ``name`` knows. For the event loop's thread.
 
     The host has a network while a *user* has acquired it: ``docker:ID``, ``podman``, ``cni`` or
-    ``attach``.
+    ``attach``. Without a ``node``, as on Kubernetes, nothing is sent or stored, and the service
+    need not run.
+
+    Raises:
+        ConfigError: the stored networks cannot be read.
     """
 
-    def __init__(self, name: PeerName, addresses: Addresses) -> None:
+    def __init__(self, name: PeerName, addresses: Addresses, node: Node | None = None) -> None:
         self.name = name
         self._addresses = addresses
-        self._networks: dict[str, NamedNetwork] = {}
-        self._users: dict[str, set[str]] = {}
-        self._endpoints: dict[PeerName, tuple[Endpoint, ...]] = {}
+        self._node = node
+        self._mesh = _without_peers(name) if node is None else node.mesh
+        self._store = None if node is None else NetworkStore(node.state)
+        stored = Stored() if self._store is None else self._store.load()
+        self._work, self._unsaved = Trigger(), Trigger()
+        self._names, self._writing = KeyedLocks(), anyio.Lock()
+        self._saved_old = stored.old
+        self._has_mesh_started = False
+        #: The owner of each token of the ring.
+        self._tokens: dict[int, int] = {}
+        space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
+        core = self._core = NetworkCore(self._mesh, space, stored, time.time, self._work.set)
         #: The result of :meth:`networks` has changed.
-        self.changed = Signal[[]]()
+        self.changed = core.changed
         #: The endpoints of the peer with this name have changed.
-        self.endpoints_changed = Signal[[PeerName]]()
+        self.endpoints_changed = core.endpoints_changed
+        self.changed.connect(lambda: addresses.set_networks(self.networks()))
+        if node is not None:
+            self._follow(node.ipam)
+        core.refresh()
+
+    # --- networks --------------------------------------------------------------------------------
 
     async def acquire(self, request: NetworkRequest, user: str) -> NamedNetwork:
         """Create or join a network, durably. Call it before each attach; a repetition is cheap.
 
         Raises:
-            ConfigError: the request is invalid, or contradicts a network of any host.
+            ConfigError: the request is invalid, contradicts a network of any host, or is for the
+                loser of a conflict; or the network cannot be stored.
         """
-        if request.name == DEFAULT_NETWORK:
+        name, core = request.name, self._core
+        if name == DEFAULT_NETWORK or not (request.isolated or is_name(name)):
             subnet = request.subnet or self._addresses.default_subnet
-            return NamedNetwork(request.name, subnet, request.gateway, isolated=False)
-        if (found := self._networks.get(request.name)) is None:
-            found = self._networks[request.name] = NamedNetwork(
-                request.name,
-                request.subnet or self._subnet_for(request),
-                request.gateway,
-                bool(request.internal),
-                request.isolated,
-                hosts=frozenset({self.name}),
-            )
-            self.changed.emit()
-        if request.subnet not in (None, found.subnet):
-            raise ConfigError(f'the network "{found.name}" has the subnet {found.subnet}')
-        self._users.setdefault(request.name, set()).add(user)
-        return found
+            return NamedNetwork(name, subnet, request.gateway, isolated=False)
+        async with self._names.hold(name):
+            is_new = (known := core.get(name)) is None or self.name not in known.hosts
+            if is_new and request.isolated and self._node is not None:
+                await self._catch_up(self._node)
+            network = await self._acquire(request, user)
+            if is_new and network in core.catalogue.lost_to:  # another host was a moment earlier
+                await self._change(lambda: core.release(name, user))
+                network = await self._acquire(request, user)
+            return core.networks[network]
 
     async def release(self, name: str, user: str) -> None:
-        """Note that a user no longer has a network; an unknown one is no error."""
-        self._users.get(name, set()).discard(user)
-        if not self._users.get(name) and name in self._networks:
-            del self._networks[name]
-            self.changed.emit()
+        """Note that a user no longer has a network; an unknown one is no error.
+
+        Raises:
+            ConfigError: the change cannot be stored.
+        """
+        async with self._names.hold(name):
+            await self._change(lambda: self._core.release(name, user))
+
+    async def forget(self, name: str) -> None:
+        """Drop the claims of unreachable hosts to a network, on all nodes.
+
+        A host that returns announces its claim again. Raises as :meth:`release`.
+        """
+        self._core.forget(name)
+        await self._change(lambda: self._core.remembered(name))
 
     def users(self) -> Mapping[str, frozenset[str]]:
         """Return the users of each network of this host."""
-        return {name: frozenset(users) for name, users in self._users.items() if users}
+        found: dict[str, frozenset[str]] = {}
+        for network, users in self._core.own.items():
+            found[network.name] = users.union(found.get(network.name, ()))
+        return found
 
     def networks(self) -> list[NamedNetwork]:
-        """List the networks of all hosts, without the default one."""
-        return list(self._networks.values())
+        """List the networks of all hosts, without the default one.
+
+        A name appears more than once if hosts have it with different settings.
+        """
+        return list(self._core.networks.values())
+
+    def own(self) -> list[NamedNetwork]:
+        """List the networks that this host has."""
+        return [self._core.networks[each] for each in self._core.own]
 
     def enforced(self) -> list[NamedNetwork]:
         """List the networks that this host isolates. Their subnets do not overlap."""
-        return [one for one in self._networks.values() if one.isolated]
+        return [self._core.networks[each] for each in self._core.catalogue.enforced.values()]
 
     def get(self, name: str) -> NamedNetwork | None:
-        """Return the network with this name."""
-        return self._networks.get(name)
+        """Return the network with this name; of several this host's, or else the winner."""
+        return self._core.get(name)
 
     def network_of(self, address: Interface) -> NamedNetwork | None:
-        """Return the isolated network of an interface with this address."""
+        """Return the isolated network of an interface of this host with this address."""
         subnet = self._addresses.plan.number(address.network)
-        return next((one for one in self.networks() if one.isolated and one.subnet == subnet), None)
+        found = None if subnet is None else self._core.catalogue.enforced.get(cidr_of(subnet))
+        return None if found is None else self._core.networks[found]
 
     def old_peers(self) -> frozenset[PeerName]:
         """Return the names of the peers that know no networks."""
-        return frozenset()
+        self._core.replication.survey()
+        return frozenset((*self._core.replication.old, *self._core.old))
+
+    def warnings(self) -> list[NodeWarning]:
+        """List conflicts, networks that share a subnet, and nodes that cannot isolate."""
+        self._core.refresh()
+        return list(status.warnings(self._core.catalogue, self._core.old))
+
+    # --- endpoints -------------------------------------------------------------------------------
 
     def set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
         """Announce the endpoints of this host."""
-        self._endpoints[self.name] = tuple(endpoints)
-        self.endpoints_changed.emit(self.name)
+        self._core.set_endpoints(endpoints)
 
     def endpoints(self) -> Mapping[PeerName, tuple[Endpoint, ...]]:
         """Return the endpoints of all hosts, by peer name."""
-        return self._endpoints
+        return self._core.endpoints
 
-    def _subnet_for(self, request: NetworkRequest) -> IPv4Network:
-        if not request.isolated:
-            return self._addresses.default_subnet
-        slots = list(self._addresses.universe.subnets(new_prefix=22))
-        return slots[int.from_bytes(hashlib.sha256(request.name.encode()).digest()) % len(slots)]
+    # --- for control -----------------------------------------------------------------------------
+
+    def set_interface(self, key: object, addresses: Iterable[Interface]) -> None:
+        """Set the addresses of a container's interface; none once it is detached."""
+        numbers = filter(None, map(self._addresses.plan.number, addresses))
+        self._core.set_interface(key, [(int(each), each.network.prefixlen) for each in numbers])
+
+    def peers_changed(self) -> None:
+        """Handle a change of the topology, or of what peers say about themselves."""
+        self._core.replication.peers_changed()
+
+    def peer_timed_out(self, peer: PeerName) -> None:
+        """Handle a peer whose connection has timed out."""
+        self._core.replication.peer_timed_out(peer)
+
+    def keep_endpoints_of(self, has_path: Callable[[PeerName], bool]) -> None:
+        """Keep the endpoints of a peer that has left the mesh while frames still reach it."""
+        self._core.replication.has_path = has_path
+
+    def mesh_started(self) -> None:
+        """Note that the mesh has its peers to dial."""
+        self._has_mesh_started = True
+
+    async def run(self) -> None:
+        """Exchange and store records until cancelled."""
+        core = self._core
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._save)
+            while True:
+                deadline = core.poll()
+                if self._is_unsaved() or core.obsolete():
+                    self._unsaved.set()
+                wait_s = None if deadline == math.inf else deadline - self._mesh.now()
+                await self._work.wait(wait_s)
+
+    async def stop(self) -> None:
+        """Store what has been received."""
+        with suppress(ConfigError):
+            await self._change(dict)
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    def _follow(self, ipam: IpamService) -> None:
+        def committed(change: Change) -> None:
+            self._core.allocated(change.addrs_gone, change.allocations)
+            is_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
+            if is_moved or change.tokens_gone or change.reset:
+                ring = ipam.allocator.durable_ring
+                self._tokens = {each.token: each.peer for each in ring}
+                self._core.set_ring(ring)
+            self._core.refresh()
+
+        held = (Allocation(*each, ident, False) for ident, cidrs in ipam.owned() for each in cidrs)
+        committed(Change(reset=True, allocations=tuple(held)))
+        ipam.committed.connect(committed)
+        ipam.peer_removed.connect(self._core.remove_peer)
+        ipam.leaving.connect(self._core.set_leaving)
+
+    async def _catch_up(self, node: Node) -> None:
+        """Wait a limited time for the ring and for the networks of all reachable peers."""
+        with anyio.move_on_after(CONNECT_S):
+            while not self._has_mesh_started or self._is_connecting():  # noqa: ASYNC110
+                await anyio.sleep(_POLL_S)
+        if not node.ipam.allocator.durable_ring:
+            with suppress(AllocationError):
+                await node.ipam.prime(RING_S)
+        self._core.replication.catch_up()
+        while self._core.replication.is_catching_up:  # noqa: ASYNC110
+            await anyio.sleep(_POLL_S)
+
+    def _is_connecting(self) -> bool:
+        """Return whether a node without neighbours has yet to try one of its peers."""
+        mesh = self._mesh
+        if mesh.connection_count:
+            return False
+        if targets := mesh.targets():
+            return any(each.last_error is None for each in targets)
+        return mesh.count_other_configured_peers() > 0
+
+    async def _acquire(self, request: NetworkRequest, user: str) -> Settings:
+        network, changes = self._core.acquire(request, user)
+        if not changes:
+            return network
+        async with self._writing:
+            # another name may have got the subnet meanwhile
+            network, changes = self._core.acquire(request, user)
+            is_new = network not in self._core.own
+            await self._commit(changes)
+        if is_new and network.isolated:
+            await self._addresses.take_share(self._core.networks[network].subnet, request.ip_range)
+        return network
+
+    async def _change(self, decide: Callable[[], Changes]) -> None:
+        async with self._writing:
+            await self._commit(decide())
+
+    def _is_unsaved(self) -> bool:
+        return bool(self._core.table.unsaved) or self._core.old != self._saved_old
+
+    async def _commit(self, changes: Changes) -> None:
+        """Store changes together with all received records, and then apply them."""
+        table, old = self._core.table, self._core.old
+        if self._store is not None and (changes or self._is_unsaved()):
+            records, table.unsaved = table.unsaved, {}
+            try:
+                await anyio.to_thread.run_sync(self._store.save, changes, records, old)
+            except BaseException:
+                table.unsaved = records | table.unsaved
+                raise
+            self._saved_old = old
+        if changes:
+            self._core.apply(changes)
+
+    async def _save(self) -> None:
+        reason = ""
+        while True:
+            await self._unsaved.wait(SAVE_RETRY_S if reason else None, debounce_s=SAVE_S)
+            try:
+                await self._change(self._core.obsolete)
+                reason = ""
+            except ConfigError as err:
+                if str(err) != reason:
+                    log.error("networks cannot be recorded", extra=kv(reason=str(err)))
+                reason = str(err)
+
+
+def _without_peers(name: PeerName) -> Mesh:
+    core = MeshCore(MeshOptions(name=name, nick="", uid=1), time.monotonic(), random.Random())
+    return Mesh(core, time.monotonic, lambda: None)

@@ -120,6 +120,8 @@ class MeshSignals:
     """The signals that :class:`MeshService` emits."""
 
     def __init__(self) -> None:
+        #: The mesh has begun to dial its peers.
+        self.started = Signal[[]]()
         #: Peers, routes or targets have changed; with the peers that were removed.
         self.topology_changed = Signal[[tuple[PeerName, ...]]]()
         #: What a peer says about itself has changed, or the list of old routers.
@@ -285,6 +287,7 @@ class MeshService:
             self.node.add(peers)
             self._peers_known = True
             self._emit_topology()
+            self.signals.started.emit()
             await self._check_name(peers)
             self._store.begin_run(self._settings.peers or ())
             self._store.set_peers(peer.text for peer in peers)

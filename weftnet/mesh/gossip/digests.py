@@ -15,7 +15,7 @@ import random
 import struct
 import zlib
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
@@ -29,28 +29,31 @@ from weftnet.mesh.topology.routes import NAME_ORDER
 
 BUCKETS: Final = 256
 _SUMS: Final = struct.Struct(f"!{BUCKETS}I")
+SUMS_LEN: Final = _SUMS.size
 #: A comparison has at least so many partners, since one may be the host that has just died.
 _PARTNERS_MIN: Final = 2
 #: With more partners the mesh is so dense that a few random ones show a loss.
 _SPARSE_MAX: Final = 16
 
+_Record = TypeVar("_Record")
 
-class HashedRecords:
-    """One record for each peer, in buckets whose sums follow each change."""
+
+class Buckets(Generic[_Record]):
+    """Records by key, in buckets whose sums follow each change."""
 
     def __init__(self) -> None:
         self._sums = [0] * BUCKETS
-        self._buckets: dict[int, dict[PeerName, Record]] = {}
+        self._buckets: dict[int, dict[bytes, tuple[_Record, int]]] = {}
 
-    def set(self, name: PeerName, record: Record | None) -> None:
-        """Replace the record of a peer, or remove it."""
-        index = zlib.crc32(name.octets) % BUCKETS
+    def put(self, key: bytes, record: _Record | None, hashed: int = 0) -> None:
+        """Replace or remove a record; ``hashed`` is its part of the sum, of 32 bits."""
+        index = zlib.crc32(key) % BUCKETS
         bucket = self._buckets.setdefault(index, {})
-        if (before := bucket.pop(name, None)) is not None:
-            self._sums[index] ^= _hash(before)
+        if (before := bucket.pop(key, None)) is not None:
+            self._sums[index] ^= before[1]
         if record is not None:
-            bucket[name] = record
-            self._sums[index] ^= _hash(record)
+            bucket[key] = record, hashed
+            self._sums[index] ^= hashed
 
     def sums(self) -> bytes:
         """Encode the sums of all buckets."""
@@ -60,11 +63,19 @@ class HashedRecords:
         """Return the digest of all records."""
         return hashlib.sha256(self.sums()).digest()[:8]
 
-    def differing(self, sums: bytes) -> Iterator[Record]:
-        """Yield the records of the buckets that have another sum in ``sums``."""
-        for index, theirs in enumerate(_SUMS.unpack(sums)):
+    def differing(self, sums: bytes, start: int = 0) -> Iterator[tuple[int, list[_Record]]]:
+        """Yield index and records of the buckets from ``start`` on that differ in ``sums``."""
+        for index, theirs in enumerate(_SUMS.unpack(sums)[start:], start):
             if theirs != self._sums[index]:
-                yield from self._buckets.get(index, {}).values()
+                yield index, [record for record, _ in self._buckets.get(index, {}).values()]
+
+
+class HashedRecords(Buckets[Record]):
+    """One record for each peer."""
+
+    def set(self, name: PeerName, record: Record | None) -> None:
+        """Replace the record of a peer, or remove it."""
+        self.put(name.octets, record, 0 if record is None else _hash(record))
 
 
 def _hash(record: Record) -> int:
@@ -119,8 +130,8 @@ class Digests:
             return
         if message.digest:
             response = Message(buckets=self.hashed.sums())
-        elif len(message.buckets) == _SUMS.size and message.buckets != self.hashed.sums():
-            records = list(self.hashed.differing(message.buckets))
+        elif len(message.buckets) == SUMS_LEN and message.buckets != self.hashed.sums():
+            records = [one for _, some in self.hashed.differing(message.buckets) for one in some]
             if len(records) > RECORDS_MAX:  # a node that learns from these compares again
                 records = self._rng.sample(records, RECORDS_MAX)
             response = Message(

@@ -1,0 +1,219 @@
+"""Subnets, refusals, members and conflicts, on simulated hosts."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv4Network
+
+import pytest
+
+from tests.sim.mesh.net import Net
+from tests.sim.mesh.networks import RANGE, Node, ring_of, start
+from weftnet.base.errors import ConfigError
+from weftnet.base.ip import Family
+from weftnet.ipam.address import Cidr
+from weftnet.ipam.store import Allocation
+from weftnet.networks.subnets import Space
+
+SUBNET = "10.40.0.0/24"
+#: Both hosts own a half of SUBNET.
+RING = ring_of({"10.32.0.0": 1, "10.40.0.128": 2})
+GATEWAY = IPv4Address("10.40.0.1")
+
+
+def join(first: Node, second: Node) -> None:
+    second.host.connect(first.host.number)
+    first.net.run(5)
+
+
+def test_two_hosts_choose_one_subnet_without_a_message():
+    first, second = start(Net(), 2, RING)
+    made = first.acquire("front").subnet
+    assert made.prefixlen == 22
+    owner = 1 if made[0] < GATEWAY else 2
+    share = ring_of({str(made[256]): 3 - owner, str(made[512]): owner})
+    second.core.set_ring(sorted(RING + share))
+    assert second.acquire("front").subnet == made
+
+
+def test_the_choice_avoids_what_other_hosts_use():
+    net = Net()
+    first, second = start(net, 2)
+    seen = set()
+    for occupy in (
+        lambda subnet: second.acquire("other", str(subnet)),
+        lambda subnet: second.acquire("open", str(subnet), isolated=False),
+        lambda subnet: second.attach(f"{subnet[1]}/24"),
+        lambda subnet: first.core.set_ring(ring_of({"10.32.0.0": 1, str(subnet[0]): 2})),
+        lambda subnet: None,
+    ):
+        subnet = first.acquire("front").subnet
+        assert subnet not in seen
+        seen.add(subnet)
+        first.release("front")
+        net.run(0.1)
+        occupy(subnet)
+        net.run(0.1)
+
+
+@pytest.mark.parametrize("other", ["down", "old", "default subnet"])
+def test_the_choice_avoids_the_space_of(other):
+    net, upper = Net(), "10.40.0.0/13"
+    if other == "default subnet":
+        (node,) = start(net, 1, space=Space(RANGE, Cidr.parse(upper)))
+    else:
+        (node,) = start(net, 1, RING)
+    if other == "old":
+        net.add(2).connect(1)
+        net.run(1)
+    assert not any(node.acquire(name).subnet.overlaps(IPv4Network(upper)) for name in "abcdefghij")
+
+
+def test_a_small_range_keeps_addresses_for_the_default_network():
+    small = Cidr.parse(SUBNET)
+    (node,) = start(Net(), 1, space=Space(small, small))
+    assert {node.acquire(f"n{each}").subnet.prefixlen for each in range(14)} == {28}
+    with pytest.raises(ConfigError, match=f"no subnet of {SUBNET} is left"):
+        node.acquire("more")
+    with pytest.raises(ConfigError, match='too few addresses for the network "weave"'):
+        node.acquire("more", "10.40.0.0/28")
+    node.release("n3")
+    assert node.acquire("more").isolated
+
+
+@pytest.mark.parametrize(
+    ("name", "subnet", "more", "error"),
+    [
+        ("front", "10.41.0.0/24", {}, f"has the subnet {SUBNET} on host1"),
+        ("front", "10.32.0.0/12", {}, f"has the subnet {SUBNET} on host1"),
+        ("front", SUBNET, {"gateway": GATEWAY + 1}, f"has the gateway {GATEWAY} on host1"),
+        ("front", "", {"internal": True}, "has internal=false on host1"),
+        ("front", "", {"ip_range": IPv4Network("10.41.0.0/25")}, "IP range"),
+        ("back", "10.40.0.0/16", {}, 'of the network "front" on host1'),
+        ("back", "10.42.0.0/25", {}, 'of the network "open" on host1'),
+        ("back", "10.41.0.0/24", {"gateway": GATEWAY}, "not a host address"),
+        ("back", "", {"gateway": GATEWAY}, "give a subnet too"),
+        ("back", "10.41.0.0/31", {}, "too small"),
+        ("a\nb", "", {}, "cannot name a network"),
+        ("", "", {}, "cannot name a network"),
+    ],
+)
+def test_refusals(name, subnet, more, error):
+    first, second = start(Net(), 2)
+    first.acquire("front", SUBNET, gateway=GATEWAY)
+    first.acquire("open", "10.42.0.0/24", isolated=False)
+    first.net.run(0.1)
+    with pytest.raises(ConfigError, match=error):
+        second.acquire(name, subnet, **more)
+    assert not second.core.own
+    assert second.acquire("front").gateway == GATEWAY
+
+
+def test_open_networks_are_never_refused_and_are_named_if_they_share_a_subnet():
+    first, second = start(Net(), 2)
+    first.acquire("a", SUBNET, isolated=False)
+    first.acquire("wide", isolated=False)
+    first.net.run(0.1)
+    assert str(second.acquire("a", "10.41.0.0/24", isolated=False).subnet) == "10.41.0.0/24"
+    assert str(second.acquire("a").subnet) == "10.41.0.0/24"
+    second.acquire("b", SUBNET, isolated=False)
+    assert second.acquire("b", SUBNET, "podman", isolated=False, internal=True).internal
+    second.release("b", "podman")
+    assert not second.acquire("wide").isolated
+    assert f"a, b share {SUBNET}" in second.warnings()
+    assert "weave, wide share 10.32.0.0/12" in second.warnings()
+    assert "conflict" not in second.warnings()
+
+
+def test_an_open_network_is_remembered_until_the_last_node_is_updated():
+    net = Net()
+    (node,) = start(net, 1, RING)
+    net.add(2, families=[Family.IPV4]).connect(1)
+    net.run(2)
+    node.acquire("shop", isolated=False)
+    node.release("shop")
+    assert not node.core.networks
+    net.stop(net.hosts[2])
+    node = Node(net, 1, before=node)
+    node.core.set_ring(RING)
+    net.run(30)
+    assert not node.acquire("shop").isolated
+    node.release("shop")
+    Node(net, 2, 1)
+    net.run(5)
+    assert node.acquire("shop").isolated
+
+
+def test_outsiders_members_and_the_gateway_of_a_host_without_the_network():
+    net = Net()
+    first, second = start(net, 2, RING)
+    second.attach("10.40.0.200/12")
+    second.core.allocated((), [Allocation(int(GATEWAY) + 200, 25, "weave:expose", False)])
+    second.acquire("other")
+    first.acquire("front", SUBNET, gateway=IPv4Address("10.40.0.254"))
+    first.core.allocated((), [Allocation(int(GATEWAY), 28, "from an IP range", False)])
+    net.run(0.1)
+    assert set(map(str, first.core.get("front").outsiders)) == {"10.40.0.200", "10.40.0.201"}
+    assert first.is_member("front", "10.40.0.254")
+    assert not first.is_member("front", "10.40.0.130")
+    assert not first.core.get("front").gateway_held
+    second.attach("10.40.0.254/24")
+    second.core.set_interface("10.40.0.200/12", [])
+    net.run(0.1)
+    assert first.core.get("front").gateway_held
+    assert first.is_member("front", "10.40.0.200")
+
+
+def test_two_names_with_one_subnet_are_apart_at_every_moment_of_healing():
+    net = Net()
+    first, second = start(net, 2, RING, connected=False)
+    first.acquire("red", SUBNET)
+    net.run(1)
+    second.acquire("blue", SUBNET)
+
+    def leaks() -> bool:
+        return first.is_member("red", "10.40.0.130") or second.is_member("blue", "10.40.0.2")
+
+    second.host.connect(1)
+    assert net.run_until(leaks, 5) == 5
+    assert second.is_member("blue", "10.40.0.130")
+    assert not first.acquire("red").conflict
+    assert 'remove "blue" on host2' in first.warnings()
+    for node, name in ((first, "blue"), (second, "blue"), (second, "red")):
+        with pytest.raises(ConfigError, match='remove "blue" on host2'):
+            node.acquire(name)
+    second.release("blue")
+    second.acquire("red")
+    net.run(0.1)
+    assert first.is_member("red", "10.40.0.130")
+    assert not first.warnings()
+
+
+def test_new_containers_move_to_the_winner_of_a_name():
+    net = Net()
+    first, second = start(net, 2, RING, connected=False)
+    winner = first.acquire("front").subnet
+    net.run(1)
+    loser = second.acquire("front").subnet
+    second.attach(f"{loser[1]}/22")
+    join(first, second)
+    with pytest.raises(ConfigError, match=f"has the subnet {winner} on host1"):
+        second.acquire("front", str(loser))
+    assert second.acquire("front").subnet == winner
+    net.run(1)
+    assert len(second.core.catalogue.enforced) == 2
+    second.core.set_interface(f"{loser[1]}/22", [])
+    net.run(1)
+    assert not first.warnings()
+
+
+@pytest.mark.parametrize("name", ["shop", "other"])
+def test_an_updated_host_keeps_its_open_network_next_to_an_isolated_one(name):
+    first, second = start(Net(), 2, RING, connected=False)
+    first.acquire("shop", SUBNET)
+    second.acquire(name, SUBNET, isolated=False)
+    second.attach("10.40.0.130/24")
+    join(first, second)
+    assert not second.core.catalogue.enforced
+    assert first.core.get("shop").isolated
+    assert first.is_member("shop", "10.40.0.130") is (name == "shop")
+    assert bool(first.core.get("shop").conflict) is (name != "shop")

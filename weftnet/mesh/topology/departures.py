@@ -1,0 +1,38 @@
+"""The time for which a peer's DNS names and endpoints stay after it has left the topology.
+
+Its frames still arrive while its control restarts, and for as long as a direct path works.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+LEAVE_S: Final = 10
+
+_Peer = TypeVar("_Peer")
+
+
+class Departures(Generic[_Peer]):
+    """The peers that have left, and whose entries have not expired yet."""
+
+    def __init__(self) -> None:
+        #: These peers, each with the end of its grace period.
+        self.leaving: dict[_Peer, float] = {}
+        #: Neighbours that have timed out; the others may learn of it a little later.
+        self._silent: dict[_Peer, float] = {}
+
+    def timed_out(self, peer: _Peer, now: float) -> None:
+        """Give a peer no grace period, since its connection has timed out."""
+        self._silent[peer] = now + LEAVE_S
+
+    def expired(
+        self, absent: set[_Peer], has_path: Callable[[_Peer], bool], now: float
+    ) -> set[_Peer]:
+        """Return those of the ``absent`` peers whose entries expire now."""
+        self._silent = {peer: until for peer, until in self._silent.items() if until > now}
+        ends = {peer: self.leaving.get(peer, now + LEAVE_S) for peer in absent}
+        due = (peer for peer in absent if ends[peer] <= now or peer in self._silent)
+        gone = {peer for peer in due if not has_path(peer)}
+        self.leaving = {peer: ends[peer] for peer in absent - gone}
+        return gone

@@ -1,0 +1,196 @@
+"""The networks that follow from the records of all hosts, and the winners of conflicts. Sans-IO.
+
+Source of truth: docs/protocol/networks.md#conflicts.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Collection, Iterator
+from ipaddress import IPv4Address, IPv4Network
+from typing import TypeVar
+
+from weftnet.base.names import PeerName
+from weftnet.base.text import list_some
+from weftnet.contract.networks import NamedNetwork
+from weftnet.ipam.address import Cidr, Range, format_address
+from weftnet.ipam.rangeset import RangeSet
+from weftnet.networks.subnets import Space, subnet_of
+from weftnet.networks.wire import Claim, Settings, Usage, Value
+
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+
+class _Disjoint:
+    """Networks whose subnets do not overlap."""
+
+    def __init__(self) -> None:
+        self.networks: list[Settings] = []
+        self._starts: list[int] = []
+
+    def add(self, network: Settings) -> Settings | None:
+        """Add a network, or return one that it overlaps."""
+        start, end = network.subnet.range
+        index = bisect.bisect_left(self._starts, end)
+        if index and self.networks[index - 1].subnet.range.end > start:
+            return self.networks[index - 1]
+        self._starts.insert(index, start)
+        self.networks.insert(index, network)
+        return None
+
+
+class Catalogue:
+    """The claims and usages of all hosts. The attributes are read-only."""
+
+    def __init__(self, space: Space) -> None:
+        self.space = space
+        self.claims: dict[Settings, dict[PeerName, Claim]] = {}
+        #: Open networks that hosts have released while old nodes may still have them.
+        self.remembered: dict[Settings, dict[PeerName, Claim]] = {}
+        self.usages: dict[Cidr, dict[PeerName, Usage]] = {}
+        #: The results of :meth:`rank`: the networks of each name with the winner first, the winner
+        #: over each loser, and the networks that this host isolates.
+        self.by_name: dict[str, list[Settings]] = {}
+        self.lost_to: dict[Settings, Settings] = {}
+        self.enforced: dict[Cidr, Settings] = {}
+        self._isolated: dict[int, set[Cidr]] = {}
+
+    def update(self, host: PeerName, value: Value | None, *, exists: bool) -> Cidr | None:
+        """Add or remove the value of a record; return the subnet that it concerns."""
+        if isinstance(value, Usage):
+            _set(self.usages, value.subnet, host, value if exists else None)
+            return value.subnet
+        if isinstance(value, Claim) and self.is_valid(value):
+            table = self.remembered if value.released else self.claims
+            _set(table, value.settings, host, value if exists else None)
+            return value.settings.subnet
+        return None
+
+    def is_valid(self, claim: Claim) -> bool:
+        """Return whether a claim counts. It may have been made for another address range."""
+        network = claim.settings
+        return not network.isolated or (self.space.is_own(network.subnet) and not claim.released)
+
+    def created(self, network: Settings) -> int:
+        """Return the time at which the first host created a network."""
+        return min(claim.created for claim in self.claims[network].values())
+
+    def rank(self, own: Collection[Settings]) -> None:
+        """Settle all conflicts: open networks win, then older ones. This host has ``own``."""
+        ranked = sorted(self.claims, key=lambda one: (one.isolated, self.created(one), one))
+        isolated = [one for one in ranked if one.isolated]
+        self._isolated, self.lost_to, self.by_name = {}, {}, {}
+        for one in isolated:
+            self._isolated.setdefault(one.subnet.prefix_len, set()).add(one.subnet)
+        open_within: dict[Cidr, list[Settings]] = {}
+        winners = _Disjoint()
+        for one in ranked:
+            named = self.by_name.setdefault(one.name, [])
+            if not one.isolated:
+                for subnet in self.around(one.subnet):
+                    open_within.setdefault(subnet, []).append(one)
+            elif rival := _rival(one, named, open_within.get(one.subnet, [])) or winners.add(one):
+                self.lost_to[one] = rival
+                continue
+            named.append(one)
+        for one in self.lost_to:
+            self.by_name[one.name].append(one)
+        kept_open = {one.subnet for one in own if not one.isolated}
+        enforced = _Disjoint()
+        for one in sorted(isolated, key=lambda one: (one not in own, one in self.lost_to)):
+            if one in own or one.subnet not in kept_open:
+                enforced.add(one)
+        self.enforced = {one.subnet: one for one in enforced.networks}
+
+    def around(self, inner: Cidr) -> Iterator[Cidr]:
+        """Yield the subnets of isolated networks that contain ``inner``."""
+        for length, subnets in self._isolated.items():
+            if length <= inner.prefix_len and (subnet := subnet_of(inner.addr, length)) in subnets:
+                yield subnet
+
+    def hosts(self, network: Settings) -> str:
+        """Name the hosts of a network for people."""
+        claims = self.claims[network]
+        return list_some(sorted(claim.nick or str(host) for host, claim in claims.items()))
+
+    def conflict(self, network: Settings) -> str:
+        """Explain why a network takes no new containers; "" if it does."""
+        if (winner := self.lost_to.get(network)) is None:
+            return ""
+        if winner.name != network.name:
+            return self.overlap(network, winner)
+        return f"{self.difference(network, winner)} as on {self.hosts(network)}"
+
+    def overlap(self, network: Settings, first: Settings) -> str:
+        """Explain that a network overlaps an existing one."""
+        return (
+            f'the subnet {network.subnet} of the network "{network.name}" overlaps {first.subnet} '
+            f'of the network "{first.name}" on {self.hosts(first)}'
+        )
+
+    def difference(self, network: Settings, first: Settings) -> str:
+        """Explain how a network differs from the existing one of its name."""
+        pairs = zip(_described(first), _described(network), strict=True)
+        has, other = next(pair for pair in pairs if pair[0] != pair[1])
+        return f'the network "{first.name}" has {has} on {self.hosts(first)}, not {other}'
+
+    def merged(self, network: Settings, ourself: PeerName, of_old: RangeSet) -> NamedNetwork:
+        """Describe a network for this host. ``of_old`` are the addresses that old nodes own."""
+        usages = self.usages.get(network.subnet, {}) if network.isolated else {}
+        members = {host: each for host, each in usages.items() if each.member == network.name}
+        is_held = any(each.gateway for each in members.values())
+        foreign = RangeSet()
+        if ourself in members:
+            foreign.add(*network.subnet.range)
+            # an old node cannot say which networks it has
+            known = list(of_old.clipped(network.subnet.range))
+            known += [Range(a, b + 1) for each in members.values() for a, b in each.ranges]
+            if network.gateway and not is_held:
+                known.append(Range(network.gateway, network.gateway + 1))
+            # the broadcast address is no host's
+            known.append(Range(network.subnet.range.end - 1, network.subnet.range.end))
+            for start, end in known:
+                foreign.remove(start, min(end, network.subnet.range.end))
+        return NamedNetwork(
+            network.name,
+            IPv4Network(network.subnet),
+            IPv4Address(network.gateway) if network.gateway else None,
+            network.internal,
+            network.isolated,
+            is_held,
+            frozenset(IPv4Address(addr) for each in usages.values() for addr in each.outsiders),
+            frozenset(self.claims.get(network, ())),
+            self.conflict(network),
+            tuple((IPv4Address(start), IPv4Address(end - 1)) for start, end in foreign),
+        )
+
+
+def _rival(network: Settings, named: list[Settings], within: list[Settings]) -> Settings | None:
+    """Find what beats an isolated network: a winner of its name, or an open network within it."""
+    for other in (*named, *within):
+        if other.isolated or (other.name, other.subnet) != (network.name, network.subnet):
+            return other
+    return None
+
+
+def _described(network: Settings) -> tuple[str, ...]:
+    return (
+        f"the subnet {network.subnet}",
+        f"the gateway {format_address(network.gateway)}"
+        if network.gateway
+        else "an automatic gateway",
+        f"internal={str(network.internal).lower()}",
+    )
+
+
+def _set(
+    table: dict[_Key, dict[PeerName, _Value]], key: _Key, host: PeerName, value: _Value | None
+) -> None:
+    by_host = table.setdefault(key, {})
+    if value is None:
+        by_host.pop(host, None)
+    else:
+        by_host[host] = value
+    if not by_host:
+        del table[key]

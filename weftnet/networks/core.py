@@ -1,0 +1,366 @@
+"""All decisions of one node about networks, without sockets, files and tasks.
+
+    own claims, addresses, endpoints ─▶ Table ◀─▶ Replication ◀─▶ peers
+                                          └─▶ Catalogue ─▶ networks, signals
+
+A change on this host is applied before the call returns, so that the packet filter has it before a
+container's first packet. Received records are applied in batches, by :meth:`NetworkCore.poll`.
+
+Source of truth: docs/protocol/networks.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.names import PeerName
+from weftnet.base.signals import Signal
+from weftnet.contract.networks import Endpoint, NamedNetwork, NetworkRequest
+from weftnet.ipam.address import Cidr
+from weftnet.ipam.rangeset import RangeSet
+from weftnet.ipam.ring.ring import Ring
+from weftnet.ipam.store import Allocation, Entry
+from weftnet.mesh.interface import Mesh
+from weftnet.networks.admission import admit
+from weftnet.networks.catalogue import Catalogue
+from weftnet.networks.replication import Replication
+from weftnet.networks.subnets import Space, choose, owned_by
+from weftnet.networks.table import Table
+from weftnet.networks.usage import LocalUsage
+from weftnet.networks.wire import (
+    NAME_LEN_MAX,
+    Claim,
+    Kind,
+    Record,
+    Settings,
+    Usage,
+    Value,
+    printable,
+)
+
+
+class Holding(msgspec.Struct, frozen=True):
+    """A claim of this host, and the users for which it has the network."""
+
+    claim: Claim
+    users: frozenset[str] = frozenset()
+
+
+#: New holdings by the keys of their claims, and None for those that end.
+Changes = dict[str, Holding | None]
+
+
+class Stored(msgspec.Struct, frozen=True):
+    """What a node keeps across a restart. ``old`` has the nicknames of old nodes."""
+
+    holdings: list[Holding] = []
+    records: list[Record] = []
+    old: dict[PeerName, str] = {}
+
+
+class NetworkCore:
+    """The networks as one node knows them. ``clock`` returns the seconds since 1970.
+
+    Call :meth:`poll` after ``wake``, and at the time that it returns. Methods that return
+    :data:`Changes` change nothing: store the result, and then :meth:`apply` it.
+    """
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        space: Space,
+        stored: Stored,
+        clock: Callable[[], float],
+        wake: Callable[[], None],
+    ) -> None:
+        self.name = mesh.options.name
+        self.changed = Signal[[]]()
+        self.endpoints_changed = Signal[[PeerName]]()
+        self.catalogue = Catalogue(space)
+        self.networks: dict[Settings, NamedNetwork] = {}
+        self.endpoints: dict[PeerName, tuple[Endpoint, ...]] = {}
+        #: The users of this host's networks.
+        self.own: dict[Settings, frozenset[str]] = {}
+        #: The nicknames of the peers that know no networks, also while these are down.
+        self.old = dict(stored.old)
+        self._mesh = mesh
+        self._clock = clock
+        self._wake = wake
+        self._holdings: dict[str, Holding] = {}
+        self._usage = LocalUsage(self.catalogue)
+        self._usages: dict[str, Usage] = {}
+        self._ring = Ring(space.universe.range, int(self.name))
+        self._owners: set[int] = set()
+        self._of_old = RangeSet()
+        #: Peers that have lost all their space in the ring, and still have records.
+        self._dispossessed: set[PeerName] = set()
+        self._is_leaving = False
+        self._needs_ranking = self._needs_usages = True
+        self._stale_subnets: set[Cidr] = set()
+        self._stale_endpoints: set[PeerName] = set()
+        self.table = Table(self.name, clock, self._record_changed)
+        self.table.load(stored.records)
+        self.replication = Replication(mesh, self.table, wake)
+        valid = (each for each in stored.holdings if self.catalogue.is_valid(each.claim))
+        self._hold({each.claim.key: each for each in valid})
+
+    # --- this host's networks --------------------------------------------------------------------
+
+    def acquire(self, request: NetworkRequest, user: str) -> tuple[Settings, Changes]:
+        """Decide which network a user gets. Raises ConfigError as :func:`admit`."""
+        self.refresh()
+        network = admit(request, self.catalogue, self.own, self._choose)
+        if user in self.own.get(network, ()):
+            return network, {}
+        is_known = network in self.catalogue.claims
+        created = self.catalogue.created(network) if is_known else int(self._clock() * 1000)
+        claim = Claim(network, created, printable(self._mesh.options.nick).strip()[:NAME_LEN_MAX])
+        users = self._holdings.get(claim.key, Holding(claim)).users
+        return network, {claim.key: Holding(claim, users | {user})}
+
+    def release(self, name: str, user: str) -> Changes:
+        """End a user's hold. An open network is remembered while an old node may have it."""
+        changes: Changes = {}
+        self.replication.survey()
+        self._follow_peers()
+        for key, holding in self._holdings.items():
+            claim = holding.claim
+            if claim.settings.name != name or user not in holding.users:
+                continue
+            if users := holding.users - {user}:
+                changes[key] = Holding(claim, users)
+            elif not claim.settings.isolated and self._may_have_old_peers():
+                changes[key] = Holding(replace(claim, released=True))
+            else:
+                changes[key] = None
+        return changes
+
+    def remembered(self, name: str | None = None) -> Changes:
+        """End the memory of the open networks with this name, or of all."""
+        return {
+            claims[self.name].key: None
+            for network, claims in self.catalogue.remembered.items()
+            if self.name in claims and name in (None, network.name)
+        }
+
+    def obsolete(self) -> Changes:
+        """End memories that no old node needs, and losers whose containers have all moved."""
+        self.refresh()
+        changes = self.remembered()
+        if changes and self._may_have_old_peers():
+            changes = {}
+        for loser in filter(self.own.__contains__, self.catalogue.lost_to):
+            winner = self.catalogue.by_name[loser.name][0]
+            has_moved = winner != loser and self.own[loser] <= self.own.get(winner, frozenset())
+            if has_moved and not self._usage.has_containers(loser.subnet):
+                changes[self.catalogue.claims[loser][self.name].key] = None
+        return changes
+
+    def apply(self, changes: Changes) -> None:
+        """Apply changes that are stored, and announce them."""
+        self._hold(changes)
+        self.refresh()
+
+    def get(self, name: str) -> NamedNetwork | None:
+        """Return the network that a name means on this host."""
+        named = self.catalogue.by_name.get(name)
+        return self.networks[min(named, key=lambda one: one not in self.own)] if named else None
+
+    def _hold(self, changes: Changes) -> None:
+        for key, holding in changes.items():
+            if (before := self._holdings.pop(key, None)) is not None:
+                self.own.pop(before.claim.settings, None)
+            if holding is not None:
+                self._holdings[key] = holding
+                if holding.users:
+                    self.own[holding.claim.settings] = holding.users
+            old, new = (each.claim if each else None for each in (before, holding))
+            self._update(self.name, old, new)
+        self._announce(Kind.CLAIM, {key: each.claim for key, each in self._holdings.items()})
+
+    def _choose(self, name: str, taken: RangeSet) -> Cidr | None:
+        peers, usages = self.replication, self.catalogue.usages
+        peers.survey()
+        unnamed = [one for one in usages if any(each.unnamed for each in usages[one].values())]
+        old = set(map(int, (*peers.old, *peers.unknown)))
+        reachable = old.union(map(int, (self.name, *peers.capable)))
+        return choose(name, self.catalogue.space, taken, unnamed, self._ring, reachable, old)
+
+    # --- this host's addresses and endpoints -----------------------------------------------------
+
+    def set_ring(self, entries: Iterable[Entry]) -> None:
+        """Follow a change of the owners in the ring; call :meth:`refresh` afterwards."""
+        self._ring = Ring(self._ring.universe, self._ring.peer, entries)
+        before, self._owners = self._owners, self._ring.peers()
+        self._dispossessed.update(map(PeerName.from_int, before - self._owners))
+        if (owned := owned_by(self._ring, {self._ring.peer})) != self._usage.owned:
+            self._usage.owned = owned
+            self._needs_ranking = True
+        self._old_ranges_changed()
+        self._wake()
+
+    def allocated(self, gone: Collection[int], new: Collection[Allocation]) -> None:
+        """Follow the allocator; call :meth:`refresh` afterwards."""
+        self._needs_usages |= self._usage.allocated(gone, new)
+
+    def set_interface(self, key: object, addresses: list[tuple[int, int]]) -> None:
+        """Set the addresses of a container's interface, each with its prefix length."""
+        self._needs_usages |= self._usage.set_interface(key, addresses)
+        self.refresh()
+        if self.catalogue.lost_to:
+            self._wake()
+
+    def set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
+        """Announce the endpoints of this host."""
+        own = tuple(endpoints)
+        if own == self.endpoints.get(self.name):
+            return
+        by_key: dict[str, Endpoint] = {}
+        for each in own:
+            key = printable(f"{each.container[:12]} {each.network}")
+            if key in by_key:
+                key = printable(f"{each.container} {each.network} {each.addresses[:1]}")
+            by_key[key] = each
+        self.table.announce(Kind.ENDPOINT, by_key)
+        self.endpoints[self.name] = own
+        self.endpoints_changed.emit(self.name)
+
+    # --- hosts that go ---------------------------------------------------------------------------
+
+    def set_leaving(self, is_leaving: bool) -> None:
+        """Withdraw this host's networks from the peers, or announce them again.
+
+        The host itself keeps them, so that containers which are left stay isolated.
+        """
+        self._is_leaving = is_leaving
+        self._needs_usages = True
+        self.apply({})
+
+    def forget(self, name: str) -> None:
+        """Delete the claims to a name of all hosts that cannot do so themselves."""
+        self.replication.survey()
+        for host in self._unreachable():
+            for record in self.table.of(host):
+                match record.value:
+                    case Claim(Settings(named)) | Usage(member=named) if named == name:
+                        self.table.delete(record)
+        self.refresh()
+
+    def remove_peer(self, text: str) -> None:
+        """Delete the networks of the unreachable host with this name or nickname."""
+        self.replication.survey()
+        every = (*self.catalogue.claims.values(), *self.catalogue.remembered.values())
+        named = {host for claims in every for host, claim in claims.items() if claim.nick == text}
+        with suppress(ValueError):
+            named = {PeerName.parse(text)}
+        named = {host for host in named & self._unreachable() if int(host) not in self._owners}
+        self._delete_hosts(named)
+        self.refresh()
+
+    def _unreachable(self) -> set[PeerName]:
+        peers = self.replication
+        return self.table.origins(durable=True).difference(
+            peers.capable, peers.unknown, [self.name]
+        )
+
+    def _delete_hosts(self, hosts: set[PeerName]) -> None:
+        for host in sorted(hosts):
+            for record in self.table.of(host):
+                if record.is_durable:
+                    self.table.delete(record)
+
+    # --- peers -----------------------------------------------------------------------------------
+
+    def poll(self) -> float:
+        """Apply received records, and send what is due; return the time of the next call."""
+        deadline = self.replication.poll()
+        self._follow_peers()
+        self.refresh()
+        return deadline
+
+    def _may_have_old_peers(self) -> bool:
+        """Return whether any peer is old, or an owner in the ring has not said what it is."""
+        peers = self.replication
+        known = (self.name, *peers.capable, *self.table.origins(durable=True))
+        return bool(self.old or peers.unknown or self._owners.difference(map(int, known)))
+
+    def _follow_peers(self) -> None:
+        peers = self.replication
+        old = {
+            peer: nick
+            for peer, nick in self.old.items()
+            if peer not in peers.capable and int(peer) in self._owners
+        }
+        old |= {each.name: each.nick for each in map(self._mesh.peers.get, peers.old) if each}
+        if old != self.old:
+            self.old = old
+            self._old_ranges_changed()
+        if self._dispossessed:  # an old node may have run weft rmpeer
+            self._dispossessed = {
+                peer
+                for peer in self._dispossessed & self.table.origins(durable=True)
+                if int(peer) not in self._owners
+            }
+            self._delete_hosts(self._dispossessed & self._unreachable())
+
+    def _old_ranges_changed(self) -> None:
+        if (of_old := owned_by(self._ring, set(map(int, self.old)))) != self._of_old:
+            self._of_old = of_old
+            self._stale_subnets.update(self.catalogue.enforced)
+
+    # --- from records to networks ----------------------------------------------------------------
+
+    def refresh(self) -> None:
+        """Bring networks and endpoints up to date with all inputs, and emit the signals."""
+        catalogue = self.catalogue
+        if self._needs_ranking:
+            self._stale_subnets.update(one.subnet for one in catalogue.lost_to)
+            catalogue.rank(self.own)
+            self._stale_subnets.update(one.subnet for one in catalogue.lost_to)
+            self._usage.reclassify(self.own)
+        if self._needs_ranking or self._needs_usages:
+            self._needs_ranking = self._needs_usages = False
+            before, self._usages = self._usages, self._usage.usages()
+            for key in before.keys() | self._usages.keys():
+                self._update(self.name, before.get(key), self._usages.get(key))
+            self._announce(Kind.USAGE, self._usages)
+        if stale := self._stale_subnets:
+            known, self._stale_subnets = self.networks, set()
+            self.networks = {
+                one: catalogue.merged(one, self.name, self._of_old)
+                if one.subnet in stale
+                else known[one]
+                for named in catalogue.by_name.values()
+                for one in named
+            }
+            if self.networks != known:
+                self.changed.emit()
+        while self._stale_endpoints:
+            peer = self._stale_endpoints.pop()
+            values = (record.value for record in self.table.of(peer))
+            self.endpoints[peer] = tuple(each for each in values if isinstance(each, Endpoint))
+            if not self.endpoints[peer]:
+                del self.endpoints[peer]
+            self.endpoints_changed.emit(peer)
+
+    def _announce(self, kind: Kind, values: Mapping[str, Value]) -> None:
+        self.table.announce(kind, {} if self._is_leaving else values)
+
+    def _record_changed(self, before: Record | None, record: Record) -> None:
+        if record.origin != self.name:
+            self._update(record.origin, before.value if before else None, record.value)
+        self._wake()
+
+    def _update(self, host: PeerName, before: Value | None, value: Value | None) -> None:
+        if before == value:
+            return
+        for each, exists in ((before, False), (value, True)):
+            if isinstance(each, Endpoint):
+                self._stale_endpoints.add(host)
+            elif (subnet := self.catalogue.update(host, each, exists=exists)) is not None:
+                self._stale_subnets.add(subnet)
+                self._needs_ranking |= isinstance(each, Claim)

@@ -1,0 +1,55 @@
+"""The warnings about networks."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from weftnet.base.names import PeerName, format_peer
+from weftnet.base.text import list_some
+from weftnet.contract.networks import DEFAULT_NETWORK
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.ipam.address import Cidr
+from weftnet.networks.admission import remedy
+from weftnet.networks.catalogue import Catalogue
+
+#: Most warnings of one kind, and most names in one.
+_SHOWN_MAX: Final = 10
+
+
+def warnings(catalogue: Catalogue, old: Mapping[PeerName, str]) -> Iterator[NodeWarning]:
+    """Yield the warnings about the networks of all hosts; ``old`` has old nodes' nicknames."""
+    for loser in itertools.islice(catalogue.lost_to, _SHOWN_MAX):
+        text = f'"{loser.name}" takes no new containers: {catalogue.conflict(loser)}'
+        yield NodeWarning(WarningCode.NETWORK_CONFLICT, text, remedy(catalogue, loser), loser.name)
+    for subnet, names in _sharing(catalogue)[:_SHOWN_MAX]:
+        yield NodeWarning(
+            WarningCode.NETWORKS_SHARE_SUBNET,
+            f"the networks {list_some(names, _SHOWN_MAX)} share {subnet}, and are not isolated",
+            "once all nodes are updated, remove such a network on all hosts, and create it again "
+            "without a subnet",
+            str(subnet),
+        )
+    if old and any(one.isolated for one in catalogue.claims):
+        nodes = sorted(itertools.starmap(format_peer, old.items()))
+        yield NodeWarning(
+            WarningCode.ISOLATION_OLD_NODES,
+            f"these nodes cannot enforce the isolation of networks: {list_some(nodes, _SHOWN_MAX)}",
+            "update them",
+        )
+
+
+def _sharing(catalogue: Catalogue) -> list[tuple[Cidr, list[str]]]:
+    """Group the open networks that have the default subnet, or whose own subnets overlap."""
+    default = catalogue.space.default
+    groups = {default: {DEFAULT_NETWORK}}
+    widest: Cidr | None = None
+    for subnet, name in sorted((n.subnet, n.name) for n in catalogue.claims if not n.isolated):
+        if subnet.range.covers(default.range):
+            groups[default].add(name)
+            continue
+        if widest is None or not widest.range.covers(subnet.range):
+            widest = subnet
+        groups.setdefault(widest, set()).add(name)
+    return [(subnet, sorted(names)) for subnet, names in groups.items() if len(names) > 1]

@@ -1,0 +1,133 @@
+"""The choice of a subnet for a name.
+
+It depends only on what all nodes know, so two that create one name at once agree without a message.
+
+Source of truth: docs/protocol/networks.md#choice-of-a-subnet.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import IPv4Network
+from typing import Final, NamedTuple
+
+from weftnet.ipam.address import Cidr, Range, merge_adjacent
+from weftnet.ipam.rangeset import RangeSet
+from weftnet.ipam.ring.ring import Ring
+
+PREFIX_LEN: Final = 22
+#: A small range has 16 subnets, but none smaller than a /29.
+_SLOT_BITS: Final = 4
+_PREFIX_LEN_MAX: Final = 29
+#: Isolated networks leave one in so many addresses of the default subnet to the default network.
+DEFAULT_SHARE: Final = 8
+
+
+class Space(NamedTuple):
+    """The address range, and the default subnet."""
+
+    universe: Cidr
+    default: Cidr
+
+    def is_own(self, subnet: Cidr) -> bool:
+        """Return whether a network can have a subnet to itself."""
+        where = subnet.range
+        return self.universe.range.covers(where) and not where.covers(self.default.range)
+
+    def spare(self, taken: RangeSet) -> int:
+        """Count the addresses of the default subnet that further networks may take."""
+        size = self.default.size
+        return size - size // DEFAULT_SHARE - taken.count_in(self.default.range)
+
+
+def cidr_of(subnet: IPv4Network) -> Cidr:
+    """Convert a subnet to the allocator's form."""
+    return Cidr(int(subnet.network_address), subnet.prefixlen)
+
+
+def subnet_of(addr: int, prefix_len: int) -> Cidr:
+    """Return the subnet of an address."""
+    return Cidr(addr & -(1 << 32 - prefix_len), prefix_len)
+
+
+def union(ranges: Iterable[Range]) -> RangeSet:
+    """Return the addresses of ranges, which may overlap."""
+    found = RangeSet()
+    for each in ranges:
+        found.add(*each)
+    return found
+
+
+def owned_by(ring: Ring, peers: Collection[int]) -> RangeSet:
+    """Return the addresses that these peers own."""
+    return union(piece for entry, piece in ring.all_pieces() if entry.peer in peers)
+
+
+def choose(
+    name: str,
+    space: Space,
+    taken: RangeSet,
+    unnamed: Collection[Cidr],
+    ring: Ring,
+    reachable: Collection[int],
+    old: Collection[int],
+) -> Cidr | None:
+    """Return the best free subnet, and of equally good ones the first from the name's hash on.
+
+    ``taken`` are the addresses of other networks, and ``unnamed`` the subnets in use without one.
+    """
+    length = min(max(PREFIX_LEN, space.universe.prefix_len + _SLOT_BITS), _PREFIX_LEN_MAX)
+    size, default = 1 << 32 - length, space.default.range
+    small = union(each.range for each in unnamed if each.size <= size)
+    available, of_old = owned_by(ring, reachable), owned_by(ring, old)
+    busy = union((*(each.range for each in unnamed), *_first_allocations(ring, default, size)))
+    has_spare = space.spare(taken) >= size
+
+    def is_free(slot: Cidr) -> bool:
+        where = slot.range
+        if taken.count_in(where) or small.count_in(where) or not space.is_own(slot):
+            return False
+        return has_spare or not default.overlaps(where)
+
+    def drawbacks(slot: Cidr) -> tuple[bool, ...]:
+        where = slot.range
+        return (
+            bool(ring) and available.count_in(where) < size // 2,
+            space.default != space.universe and default.overlaps(where),
+            # an old node allocates there for other networks, and reports no outsiders
+            of_old.count_in(where) > 0,
+            busy.count_in(where) > 0,
+        )
+
+    best: tuple[tuple[bool, ...], Cidr] | None = None
+    for slot in filter(is_free, _slots(name, space.universe, length)):
+        if not any(found := drawbacks(slot)):
+            return slot
+        if best is None or found < best[0]:
+            best = found, slot
+    return None if best is None else best[1]
+
+
+def _slots(name: str, universe: Cidr, length: int) -> Iterator[Cidr]:
+    starts = range(*universe.range, 1 << 32 - length)
+    first = int.from_bytes(hashlib.sha256(name.encode()).digest()) % len(starts)
+    return (Cidr(start, length) for start in itertools.chain(starts[first:], starts[:first]))
+
+
+def _first_allocations(ring: Ring, default: Range, size: int) -> Iterator[Range]:
+    """Yield where each peer allocates for the default network: at the start of its first range.
+
+    Small ranges are shares of networks. They do not count, or the share of the host that is first
+    to create a name would drive the second one to another subnet.
+    """
+    yield Range(default.start, default.start + 1)
+    pieces: dict[int, list[Range]] = {}
+    for entry, piece in ring.all_pieces():
+        if piece.overlaps(default):
+            pieces.setdefault(entry.peer, []).append(piece)
+    for owned in pieces.values():
+        large = (each for each in merge_adjacent(sorted(owned)) if each.size > size)
+        if (first := next(large, None)) is not None:
+            yield Range(first.start, first.start + size // 4)

@@ -1,0 +1,233 @@
+"""The records and messages of the channel ``WeftNetworks``.
+
+Both are MessagePack. A record is stored and passed on in its writer's bytes, so keys and kinds of
+later releases cross this node.
+
+Source of truth: docs/protocol/networks.md#records.
+"""
+
+from __future__ import annotations
+
+import enum
+from ipaddress import IPv4Interface, IPv6Interface
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from weftnet.base.names import PeerName
+from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
+from weftnet.ipam.address import Cidr
+from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
+
+#: The name of the channel, and of the feature in the record of a peer that has it.
+CHANNEL: Final = "WeftNetworks"
+NAME_LEN_MAX: Final = 255
+RECORD_LEN_MAX: Final = 96 * 1024
+MESSAGE_LEN_MAX: Final = 4 * 1024 * 1024
+#: Most outsiders, and most ranges, of one host in one subnet.
+LIST_MAX: Final = 4096
+VERSION_MAX: Final = (1 << 63) - 1
+
+_Address = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+_Number = Annotated[int, msgspec.Meta(ge=0, le=VERSION_MAX)]
+_DAMAGED: Final = (msgspec.DecodeError, ValueError, RecursionError)
+
+
+class Kind(enum.IntEnum):
+    """What a record describes."""
+
+    CLAIM = 1
+    USAGE = 2
+    ENDPOINT = 3
+
+
+def is_name(text: str) -> bool:
+    """Return whether a text can name a network. Docker allows nearly any."""
+    return 0 < len(text) <= NAME_LEN_MAX and text.isprintable() and not text.isspace()
+
+
+def _check_subnet(subnet: Cidr) -> None:
+    if not (0 <= subnet.addr < 1 << 32 and 0 <= subnet.prefix_len <= 32 and subnet.is_subnet):
+        raise ValueError("not a subnet")
+
+
+class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cache_hash=True):
+    """What the hosts of a network have to agree on. ``gateway`` is 0 if none was given."""
+
+    name: str
+    subnet: Cidr
+    gateway: _Address = 0
+    internal: bool = False
+    isolated: bool = True
+
+    def __post_init__(self) -> None:
+        _check_subnet(self.subnet)
+
+
+class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A network that the host ``nick`` has, or with ``released`` only remembers.
+
+    ``created`` is the time at which the first host created it, in milliseconds since 1970.
+    """
+
+    settings: Settings
+    created: _Number
+    nick: str = ""
+    released: bool = False
+
+    def __post_init__(self) -> None:
+        name = self.settings.name
+        if not is_name(name) or name == DEFAULT_NETWORK or (self.nick and not is_name(self.nick)):
+            raise ValueError("not a name")
+
+    @property
+    def key(self) -> str:
+        """The key of the record."""
+        return f"{self.settings.subnet} {self.settings.name}"
+
+
+class Usage(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A host's addresses in a subnet.
+
+    ``member`` is the isolated network that has this subnet on the host, if the host is on it.
+    ``ranges`` are then the first and last addresses that its members may have there, and
+    ``gateway`` says that one has the gateway address. ``unnamed``: no network has the subnet.
+    """
+
+    subnet: Cidr
+    member: str = ""
+    ranges: tuple[tuple[_Address, _Address], ...] = ()
+    gateway: bool = False
+    outsiders: tuple[_Address, ...] = ()
+    unnamed: bool = False
+
+    def __post_init__(self) -> None:
+        _check_subnet(self.subnet)
+        if not all(map(self.subnet.range.contains, self.outsiders)):
+            raise ValueError("an outsider is not in the subnet")
+
+    @property
+    def key(self) -> str:
+        """The key of the record."""
+        return str(self.subnet)
+
+
+class _Endpoint(msgspec.Struct, frozen=True):
+    network: str
+    container: str
+    label: str
+    addresses: tuple[tuple[bytes, int], ...]
+    names: tuple[str, ...]
+
+
+class _Record(msgspec.Struct, frozen=True, array_like=True):
+    origin: bytes
+    kind: Annotated[int, msgspec.Meta(ge=0, le=255)]
+    key: Annotated[str, msgspec.Meta(max_length=2048)]
+    version: _Number
+    body: bytes
+
+
+Value = Claim | Usage | Endpoint
+
+
+class Record(NamedTuple):
+    """One statement about the peer ``origin``. A record without a ``body`` is a tombstone.
+
+    ``value`` is the decoded body; None also for a kind of a later release.
+    """
+
+    origin: PeerName
+    kind: int
+    key: str
+    version: int
+    body: bytes = b""
+    value: Value | None = None
+
+    @property
+    def ident(self) -> bytes:
+        """What all versions of the record have in common."""
+        return self.origin.octets + bytes((self.kind,)) + self.key.encode()
+
+    @property
+    def is_durable(self) -> bool:
+        """True if the record is stored, and stays while its origin is unreachable."""
+        return self.kind in (Kind.CLAIM, Kind.USAGE)
+
+    def encode(self) -> bytes:
+        """Encode the record."""
+        return msgspec.msgpack.encode((self.origin.octets, *self[1:5]))
+
+    @classmethod
+    def decode(cls, data: bytes) -> Record | None:
+        """Decode a record; return None if it is damaged or too long."""
+        if len(data) > RECORD_LEN_MAX:
+            return None
+        try:
+            raw = msgspec.msgpack.decode(data, type=_Record)
+            value = _decode_value(raw.kind, raw.body) if raw.body else None
+            record = cls(PeerName(raw.origin), raw.kind, raw.key, raw.version, raw.body, value)
+        except _DAMAGED:
+            return None
+        return None if isinstance(value, Claim | Usage) and value.key != raw.key else record
+
+
+def encode_value(value: Value) -> bytes:
+    """Encode the body of a record."""
+    if not isinstance(value, Endpoint):
+        return msgspec.msgpack.encode(value)
+    addresses = tuple((each.packed, each.network.prefixlen) for each in value.addresses)
+    texts = map(printable, (value.network, value.container, value.label))
+    network, container, label = texts
+    names = tuple(filter(str.isprintable, value.names))
+    return msgspec.msgpack.encode(_Endpoint(network, container, label, addresses, names))
+
+
+def printable(text: str) -> str:
+    """Replace the characters for which other nodes would drop a record."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else "?" for c in text)
+
+
+def _decode_value(kind: int, body: bytes) -> Value | None:
+    if kind == Kind.CLAIM:
+        return msgspec.msgpack.decode(body, type=Claim)
+    if kind == Kind.USAGE:
+        return msgspec.msgpack.decode(body, type=Usage)
+    if kind != Kind.ENDPOINT:
+        return None
+    raw = msgspec.msgpack.decode(body, type=_Endpoint)
+    if not all(map(str.isprintable, (raw.network, raw.container, raw.label, *raw.names))):
+        raise ValueError("not printable")
+    addresses = tuple(
+        IPv4Interface(each) if len(each[0]) == 4 else IPv6Interface(each) for each in raw.addresses
+    )
+    return Endpoint(raw.network, raw.container, raw.label, addresses, raw.names)
+
+
+class Message(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A broadcast of ``records``, or a step of a repair (:mod:`weftnet.networks.replication`).
+
+    ``ask`` requests the receiver's digest, and ``buckets`` the records that differ, from the bucket
+    ``start`` on. The response to that has all buckets before ``end``.
+    """
+
+    records: tuple[bytes, ...] = ()
+    digest: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
+    ask: bool = False
+    buckets: Annotated[bytes, msgspec.Meta(min_length=SUMS_LEN, max_length=SUMS_LEN)] = b""
+    start: Annotated[int, msgspec.Meta(ge=0, lt=BUCKETS)] = 0
+    end: Annotated[int, msgspec.Meta(ge=0, le=BUCKETS)] = 0
+
+    def encode(self) -> bytes:
+        """Encode the message."""
+        return msgspec.msgpack.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Message | None:
+        """Decode a message, but not its records; return None if it is damaged or too long."""
+        if len(data) > MESSAGE_LEN_MAX:
+            return None
+        try:
+            return msgspec.msgpack.decode(data, type=cls)
+        except _DAMAGED:
+            return None
