@@ -123,6 +123,8 @@ class WeaveIpam:
                 self._check_unused(ident, address)
         if not wanted:
             subnet, limit_s = subnet_of(config, mapping), allocation_timeout(config.timeout_s)
+            if subnet is not None:
+                self._addresses.check_subnet(ident, subnet)
             wanted = [await self._addresses.allocate(ident, subnet, timeout_s=limit_s)]
         return mapping.of_all(wanted)
 

@@ -115,6 +115,8 @@ class _Handlers:
         form = await _form(request)
         show = self._notation(request, form)
         subnet, timeout_s = self._subnet(request), _timeout_s(form)
+        if subnet is not None:
+            self._ipam.check_subnet(request.path_params["id"], subnet)
         if bridge := self._bridge_of(request):
             await bridge.reclaim(IPv4Network(tuple(subnet or self._ipam.default_subnet)))
         with caller_of(request).while_present():

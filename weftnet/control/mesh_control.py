@@ -45,7 +45,7 @@ from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.service import make_host, numbers_on_bridge
-from weftnet.ipam.node_addresses import IpamAddresses, owned_by
+from weftnet.ipam.node_addresses import IpamAddresses, container_at, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.migration.leftovers import clean_up
@@ -126,7 +126,8 @@ class MeshControl(Control):
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
-        if (networks := self.networks) is not None:
+        if ipam is not None and (networks := self.networks) is not None:
+            ipam.allocator.set_container_names(partial(container_at, networks.endpoints))
 
             def list_own_networks() -> None:
                 self.host.addresses.set_networks(filter(None, map(networks.get, networks.users())))

@@ -106,7 +106,7 @@ class Endpoints:
                 for each in dict.fromkeys(filter(None, map(self._plan.number, addresses))):
                     if each != number:  # by --ip6, or from a pool of its own
                         await self._pools.end_lease(self._pools.ident_for(each), is_attached=False)
-                    await self._claim(ident, each)
+                    await self._claim(ident, each, network)
                 record = await self._attachments.attach(
                     AttachRequest(
                         container=endpoint,
@@ -154,7 +154,7 @@ class Endpoints:
             raise ConfigError("the node has only IPv6, which is off in this container or network")
         return number, (ipv6,)
 
-    async def _claim(self, ident: str, address: IPv4Interface) -> None:
+    async def _claim(self, ident: str, address: IPv4Interface, network: Network) -> None:
         try:
             with anyio.fail_after(WAIT_S):
                 await self._pools.addresses.claim(ident, address)
@@ -162,9 +162,10 @@ class Endpoints:
             raise ConfigError(f"{address} was not granted in time; see 'weft status ipam'") from err
         except ClaimConflictError as err:
             options = "--ip6 or --ip" if Family.IPV6 in self._plan.families else "--ip"
-            raise ClaimConflictError(
-                f"{err}; give another {options}, or create the network with --ipam-driver weave"
-            ) from err
+            remedy = f"give another {options}"
+            if network.dockers_ipam:
+                remedy += ", or create the network with --ipam-driver weave"
+            raise ClaimConflictError(f"{err}; {remedy}") from err
 
     async def delete(self, request: EndpointRequest) -> Reply:
         """Begin to detach an endpoint; one that is unknown is no error.

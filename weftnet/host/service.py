@@ -30,6 +30,7 @@ from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
+from weftnet.host.addresses.networks import numbers_in_networks
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
@@ -550,4 +551,4 @@ def numbers_on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[A
         Allocation(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
         for each in found
         if each.network.prefixlen
-    ]
+    ] + numbers_in_networks(bridge, plan, universe)

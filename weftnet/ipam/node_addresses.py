@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.contract.networks import NamedNetwork
+from weftnet.base.names import PeerName
+from weftnet.contract.networks import Endpoint, NamedNetwork
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.addresses import host_pool
+from weftnet.ipam.mapping import numbers_of
 from weftnet.ipam.service import IpamService
 
 
@@ -102,6 +104,16 @@ def owned_by(service: IpamService) -> Iterator[tuple[str, tuple[IPv4Interface, .
     """Iterate over all idents and their addresses, as they are at the time of the call."""
     held = list(service.owned())
     return ((ident, tuple(IPv4Interface(tuple(each)) for each in cidrs)) for ident, cidrs in held)
+
+
+def container_at(
+    endpoints: Callable[[], Mapping[PeerName, Iterable[Endpoint]]], peer: PeerName, addr: int
+) -> str:
+    """Return the name of a peer's container that has a number, or ""."""
+    for each in endpoints().get(peer, ()):
+        if IPv4Address(addr) in numbers_of(each.addresses):
+            return each.label or each.container[:12]
+    return ""
 
 
 def _subnet(subnet: IPv4Network | None) -> Cidr | None:

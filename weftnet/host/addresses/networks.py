@@ -26,8 +26,10 @@ from weftnet.base.names import Mac
 from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Ports
+from weftnet.ipam.address import Range
 from weftnet.ipam.addresses import NETWORK_IDENT, Addresses, host_pool
 from weftnet.ipam.mapping import AddressMapping, number_of
+from weftnet.ipam.store import Allocation
 from weftnet.linux import network_addresses as kernel
 from weftnet.linux.devices import index_of
 from weftnet.linux.settings import forwarding
@@ -93,7 +95,7 @@ class NetworkAddresses:
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Set the networks that the host has, for the next round."""
-        self._networks = {each.name: each for each in networks if each.isolated}
+        self._networks = {each.name: _settings(each) for each in networks if each.isolated}
 
     async def join(
         self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
@@ -102,7 +104,7 @@ class NetworkAddresses:
         name, allocator = network.name, self._allocator
         if allocator is None or not network.isolated:
             raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
-        subnet = self._networks.setdefault(name, network).subnet
+        subnet = self._networks.setdefault(name, _settings(network)).subnet
         if not (held := await allocator.lookup(NETWORK_IDENT, subnet)):
             pool = host_pool(subnet, ip_range)
             held = [await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)]
@@ -228,3 +230,18 @@ class NetworkAddresses:
             with suppress(OSError):  # status warns while forwarding is off
                 if changes := forwarding.enable_if_safe(family, self._bridge):
                     log.info("forwarding enabled", extra=kv(reason=", ".join(changes)))
+
+
+def _settings(network: NamedNetwork) -> NamedNetwork:
+    """Leave out what changes with other hosts, and does not concern this one's addresses."""
+    return msgspec.structs.replace(network, outsiders=frozenset(), hosts=frozenset(), foreign=())
+
+
+def numbers_in_networks(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
+    """Read the host's own numbers from the bridge, in case that the state file was lost."""
+    own = (each for each in kernel.read(bridge) if not kernel.is_anycast(each))
+    return [
+        Allocation(int(each), each.network.prefixlen, NETWORK_IDENT, is_container=False)
+        for each in filter(None, map(plan.number, own))
+        if universe.contains(int(each))
+    ]

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
@@ -284,6 +284,10 @@ class Allocator:
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Replace the named networks; waiting requests notice that at the next tick."""
         self._context.subnets = NamedSubnets(networks)
+
+    def set_container_names(self, container_at: Callable[[PeerName, int], str]) -> None:
+        """Set the look-up of a peer's container by address, for errors; "" means unknown."""
+        self._requests.container_at = container_at
 
     def network_around(self, subnet: Cidr) -> NamedNetwork | None:
         """Return the isolated network that contains a subnet."""

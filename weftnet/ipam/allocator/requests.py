@@ -82,6 +82,7 @@ class Requests:
         self.allocates: dict[int, AddressRequest] = {}
         self.dead: dict[str, float] = {}
         self.reservations = Reservations()
+        self.container_at: Callable[[PeerName, int], str] = lambda _peer, _addr: ""
         self._deadlines: list[tuple[float, int]] = []
         self._previous = PreviousAddresses()
         self._universe = options.universe.range
@@ -210,8 +211,8 @@ class Requests:
             return True
         if (network := self._context.subnets.intruded_by(cidr)) is not None:
             text = (
-                f'address {cidr} belongs to the network "{network.name}" ({network.subnet}); '
-                "choose one outside of it, or join that network"
+                f'address {cidr} belongs to the network "{network.name}" ({network.subnet}), '
+                "and is only for its containers"
             )
             self._fail(one, ClaimConflictError(text))
             return True
@@ -254,11 +255,24 @@ class Requests:
             )
             out.respond(one.request)
         elif not inside:
-            self._fail(one, ClaimConflictError(f"address {cidr} already in use by {held.ident}"))
+            text = f"address {cidr} already in use by {self._holder(held)}"
+            self._fail(one, ClaimConflictError(text))
         elif held.ident == format_address(cidr.addr):
             self._fail(one, ClaimConflictError(f"address {cidr} already in use"))
         else:
-            self._fail(one, ClaimConflictError(f"address {cidr} is already owned by {held.ident}"))
+            text = f"address {cidr} is already owned by {self._holder(held)}"
+            self._fail(one, ClaimConflictError(text))
+
+    def _holder(self, held: Allocation) -> str:
+        """Describe the holder of an address. Idents with a colon are the node's own invention."""
+        options = self._context.options
+        if held.ident == NETWORK_IDENT:
+            return f"the host {options.nick}, as the gateway of its containers on that network"
+        name = self.container_at(options.name, held.addr)
+        if not name or held.ident.startswith(name):
+            return held.ident
+        container = f"container {name} on {options.nick}"
+        return container if ":" in held.ident else f"{held.ident} ({container})"
 
     def _record(self, one: AddressRequest, cidr: Cidr) -> None:
         ident = format_address(cidr.addr) if one.ident == ANONYMOUS else one.ident
@@ -272,6 +286,8 @@ class Requests:
             if one.cidr is not None and one.cidr.addr == addr:
                 del self.claims[one.request]
                 text = f"{self._owned_by(one.cidr, source)} - it is in use there"
+                if name := self.container_at(PeerName.from_int(source), addr):
+                    text += f" by container {name}"
                 self._fail(one, ClaimConflictError(text))
 
     # --- other requests --------------------------------------------------------------------------

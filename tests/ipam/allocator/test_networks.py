@@ -1,0 +1,199 @@
+"""Allocation around and inside of named networks, and of addresses that were claimed before."""
+
+from __future__ import annotations
+
+import random
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from pathlib import Path
+
+import pytest
+
+from tests.ipam.cluster import Cluster, Host, alone, text_of
+from weftnet.contract.networks import NamedNetwork
+from weftnet.ipam.address import Cidr, parse_address
+from weftnet.ipam.addresses import NETWORK_IDENT, host_pool
+from weftnet.ipam.allocator.fixed_addresses import FIXED_MAX, FixedAddresses
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.store import Allocation, Change
+from weftnet.state.store import StateStore
+
+RANGE, SHOP = "10.32.0.0/12", "10.33.1.0/24"
+
+
+def primed(count: int, universe: str = RANGE) -> Cluster:
+    cluster = Cluster(count, universe)
+    cluster.hosts[0].ask("prime")
+    return cluster
+
+
+def create(hosts: list[Host], subnet: str = SHOP, gateway: str = "") -> None:
+    """Have the hosts create a network one by one; it replaces all others."""
+    cluster = hosts[0].cluster
+    for count, host in enumerate(hosts, 1):
+        members = frozenset(each.name for each in hosts[:count])
+        address = IPv4Address(gateway) if gateway else None
+        network = NamedNetwork("shop", IPv4Network(subnet), address, hosts=members)
+        for each in cluster.hosts:
+            each.core.set_networks([network])
+        host.core.take_share(Cidr.parse(subnet), cluster.now)
+        cluster.settle()
+
+
+def exhaust(host: Host, subnet: str | None) -> list[int]:
+    """Allocate until a request waits for good; return the last octets."""
+    found = []
+    while True:
+        if not host.allocate("_", subnet):
+            host.cluster.pass_time(11)
+        if not (text := text_of(host.results.get(host.last()))):
+            host.core.cancel(host.last(), host.cluster.now)
+            return found
+        found.append(IPv4Interface(text).packed[3])
+
+
+def share(host: Host, subnet: str = SHOP) -> int:
+    return sum(map(host.core.owns, range(*Cidr.parse(subnet).range)))
+
+
+def stop_fixed(host: Host, address: str) -> None:
+    assert host.claim("fixed", address) == "ok"
+    host.ask("delete", "fixed")
+
+
+@pytest.mark.parametrize("old", [None, 0, 1])
+def test_other_subnets_get_all_but_the_isolated_one(old: int | None) -> None:
+    cluster = primed(2, "10.32.0.0/26")
+    one, two = cluster.hosts
+    create([two], "10.32.0.32/28", "10.32.0.33")
+    if old is not None:  # the requester or the donor knows no networks
+        cluster.hosts[old].core.set_networks([])
+    assert sorted(exhaust(one, None)) == [*range(1, 32), *range(48, 63)]
+    assert share(one, "10.32.0.32/28") == 0
+    assert len(cluster.messages) < 80
+    create([one], "10.32.0.32/28", "10.32.0.33")
+    assert sorted(exhaust(one, "10.32.0.32/28")) == [*range(34, 47)]
+    assert two.claim("router", "10.32.0.33/28") == "ok"
+
+
+def test_an_open_network_reserves_only_its_gateway() -> None:
+    host = alone("10.32.0.0/29")
+    subnet = IPv4Network("10.32.0.0/30")
+    host.core.set_networks([NamedNetwork("old", subnet, subnet[1], isolated=False)])
+    assert exhaust(host, None) == [2, 3, 4, 5, 6]
+
+
+def test_members_and_outsiders_are_told_apart() -> None:
+    host = alone(RANGE)
+    host.restart(Allocation(parse_address("10.33.1.9"), 12, "old", False))
+    create([host])
+    assert host.claim("old", "10.33.1.9/12") == "ok"
+    assert host.allocate("old") == "10.33.1.9/12"
+    assert host.allocate("old", SHOP) == "10.33.1.36/24"
+    for length in (12, 25):
+        assert 'belongs to the network "shop"' in host.claim("new", f"10.33.1.8/{length}")
+    assert host.allocate("new", "10.33.1.0/28") == "10.33.1.1/28"
+    assert host.allocate("new") == "10.32.0.1/12"
+
+
+@pytest.mark.parametrize("count", [2, 3, 8])
+def test_each_host_allocates_alone_and_avoids_popular_addresses(count: int) -> None:
+    cluster = primed(count)
+    create(cluster.hosts[::-1])
+    assert min(map(share, cluster.hosts)) >= 256 // count // 2
+    cluster.lose(*range(1, count + 1))
+    for host in cluster.hosts:
+        for ident in (NETWORK_IDENT, "a", "b"):
+            octet = IPv4Interface(host.allocate(ident, SHOP)).packed[3]
+            assert octet not in (*range(21), 50, 53, 100, 101, 200, *range(248, 256))
+
+
+def test_a_share_arrives_when_its_owner_is_back() -> None:
+    cluster = primed(2)
+    two = cluster.hosts[1]
+    cluster.lose(1)
+    create([two], gateway="10.33.1.1")
+    assert two.allocate("a", SHOP) == ""
+    assert "; 253 of them belong to" in two.core.waiting()[0].cause
+    two.core.cancel(two.last(), cluster.now)
+    cluster.lose()
+    assert share(two) == 256
+    assert not two.core.shares.wanted
+
+
+def test_a_busy_host_leaves_the_others_some_addresses() -> None:
+    cluster = primed(4)
+    create(cluster.hosts)
+    for _ in range(220):
+        assert cluster.hosts[0].allocate("_", SHOP)
+    assert min(map(share, cluster.hosts)) >= 4
+    assert len(exhaust(cluster.hosts[0], SHOP)) == 34
+
+
+def test_the_ring_grows_with_networks_but_not_with_their_churn() -> None:
+    cluster, rng = primed(8), random.Random(1)
+    for _ in range(40):
+        create(rng.sample(cluster.hosts, 2))
+    assert len(cluster.hosts[0].core.durable_ring) <= 8 + 4
+    cluster = primed(2)
+    for number in range(100):  # more than the burst of requests for other subnets
+        create(cluster.hosts, f"10.33.{number * 2}.0/24")
+    assert share(cluster.hosts[1], "10.33.198.0/24") == 128
+    assert len(cluster.hosts[0].core.durable_ring) <= 2 + 200
+
+
+@pytest.mark.parametrize(
+    ("ip_range", "pool"), [("10.33.1.64/27", "10.33.1.64/27"), ("10.33.1.8/29", "10.33.1.128/25")]
+)
+def test_a_host_stays_out_of_a_small_ip_range(ip_range: str, pool: str) -> None:
+    assert str(host_pool(IPv4Network(SHOP), IPv4Network(ip_range))) == pool
+
+
+@pytest.mark.parametrize("user", range(3))
+@pytest.mark.parametrize("claimer", range(2))
+@pytest.mark.parametrize("octet", [1, 14])
+def test_a_fixed_address_is_allocated_last(claimer: int, user: int, octet: int) -> None:
+    cluster = primed(3)
+    stop_fixed(cluster.hosts[claimer], f"10.33.1.{octet}/28")
+    cluster.hosts[claimer].restart()
+    cluster.topology()
+    cluster.gossip()
+    found = exhaust(cluster.hosts[user], "10.33.1.0/28")
+    assert (len(found), found[-1]) == (14, octet)
+
+
+def test_a_fixed_address_is_kept_while_the_subnets_owner_is_down() -> None:
+    cluster = primed(2)
+    two = cluster.hosts[1]
+    stop_fixed(two, "10.33.1.254/24")
+    cluster.lose(1)
+    assert exhaust(two, SHOP) == []
+    assert two.claim("again", "10.33.1.254/24") == "ok"
+
+
+def test_the_claim_of_a_leased_address_does_not_fix_it() -> None:
+    host = alone()
+    leased = host.allocate("fixed")
+    stop_fixed(host, leased)
+    assert host.allocate("next") == leased
+
+
+def test_fixed_addresses_are_bounded_and_stored(tmp_path: Path) -> None:
+    fixed = FixedAddresses(range(FIXED_MAX))
+    fixed.add(FIXED_MAX, "new", is_used=lambda addr: addr == 0)
+    assert list(fixed.by_age) == [0, *range(2, FIXED_MAX + 1)]
+    with StateStore.open(f"{tmp_path}/") as state:
+        store = IpamStore(state)
+        store.commit(Change(fixed=(7, 5)))
+        assert store.load().fixed == (7, 5)
+        store.commit(Change(reset=True))
+        assert store.load().fixed is None
+
+
+def test_a_conflict_names_the_holder() -> None:
+    one, two = primed(2).hosts
+    for each in (one, two):
+        each.core.set_container_names(lambda peer, _: "web" if peer == one.name else "")
+    used = one.allocate("docker:35513b1af79e")
+    assert one.claim("a", used).endswith("already owned by container web on host1")
+    assert two.claim("a", used).endswith("(host1) - it is in use there by container web")
+    assert "by the host host1, as the gateway" in one.claim("a", one.allocate(NETWORK_IDENT))
