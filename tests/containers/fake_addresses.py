@@ -17,6 +17,15 @@ class FakeAddresses:
         self.default_subnet = IPv4Network(default or universe)
         self.held: dict[str, list[IPv4Interface]] = {}
 
+    def set_networks(self, networks: object) -> None:
+        """Ignore named networks."""
+
+    async def take_share(self, *subnets: object) -> None:
+        """Do nothing: there is no peer."""
+
+    def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
+        """Accept every subnet."""
+
     async def allocate(
         self,
         ident: str,

@@ -36,6 +36,15 @@ class FileIpam:
             stored = json.loads((directory / "allocations.json").read_text())
             self._given = {key: [IPv4Interface(one) for one in ips] for key, ips in stored.items()}
 
+    def set_networks(self, networks: object) -> None:
+        """Ignore named networks."""
+
+    async def take_share(self, *subnets: object) -> None:
+        """Do nothing: there is no peer."""
+
+    def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
+        """Accept every subnet."""
+
     async def allocate(
         self,
         ident: str,

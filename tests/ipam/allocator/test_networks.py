@@ -83,7 +83,7 @@ def test_an_open_network_reserves_only_its_gateway() -> None:
 
 
 def test_members_and_outsiders_are_told_apart() -> None:
-    host = alone(RANGE)
+    (host,) = primed(1).hosts
     host.restart(Allocation(parse_address("10.33.1.9"), 12, "old", False))
     create([host])
     assert host.claim("old", "10.33.1.9/12") == "ok"
