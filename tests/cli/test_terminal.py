@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from weftnet.cli import terminal
-from weftnet.cli.commands import attach
+from weftnet.cli.commands import networks
 
 _PAGE = "    Router: ready (pid 1)\n   Warning: no password\n"
 _ROWS: list[dict[str, Any]] = [
@@ -26,7 +26,7 @@ def _terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_scripts_get_plain_lines() -> None:
     assert terminal.highlight(_PAGE) == _PAGE
-    assert attach.format_rows(_ROWS).splitlines()[1] == "c1 02:00:00:00:00:02 10.32.0.2/12"
+    assert networks.format_rows(_ROWS).splitlines()[1] == "c1 02:00:00:00:00:02 10.32.0.2/12"
 
 
 @pytest.mark.usefixtures("_terminal")
@@ -37,7 +37,7 @@ def test_terminals_get_colours_and_a_heading(monkeypatch: pytest.MonkeyPatch) ->
     assert terminal.highlight("fail  nft  missing") == "\x1b[31mfail\x1b[0m  nft  missing"
     monkeypatch.setenv("NO_COLOR", "1")
     assert terminal.highlight(_PAGE) == _PAGE
-    assert attach.format_rows(_ROWS).splitlines() == [
+    assert networks.format_rows(_ROWS).splitlines() == [
         "CONTAINER     NAME        MAC                ADDRESSES",
         "abababababab  shop/web-0  02:00:00:00:00:01",
         "c1                        02:00:00:00:00:02  10.32.0.2/12",
@@ -52,7 +52,7 @@ def test_attachments_as_lines() -> None:
             {"Container": "web1", "Mac": "02:00:00:00:00:02", "Addresses": []},
         ],
     }
-    assert attach.format_rows(attach.rows_of(attached)).splitlines() == [
+    assert networks.format_rows(networks.rows_of(attached)).splitlines() == [
         "weave:expose ce:01:00:00:00:01 10.32.0.1/12",
         "abababababab 02:00:00:00:00:01 10.32.0.2/12",
         "web1 02:00:00:00:00:02",

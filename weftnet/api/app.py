@@ -30,6 +30,7 @@ from weftnet.api import attach as attach_routes
 from weftnet.api import host as host_routes
 from weftnet.api import ipam as ipam_routes
 from weftnet.api import names as names_routes
+from weftnet.api import networks as network_routes
 from weftnet.api import ping as ping_routes
 from weftnet.api import policy as policy_routes
 from weftnet.api import ui
@@ -107,7 +108,7 @@ class Services(msgspec.Struct, frozen=True):
     :func:`weftnet.api.ipam.routes`. ``containers`` None: no containers are attached. ``host`` None:
     no address of this host can be exposed. ``names`` None: names are switched off. ``policy`` and
     ``denials`` None: the node enforces no network policy. ``remove_networks`` None: it is no driver
-    for Docker.
+    for Docker. ``networks`` None: it lists no networks.
     """
 
     commands: Commands | None = None
@@ -122,6 +123,7 @@ class Services(msgspec.Struct, frozen=True):
     remove_networks: Callable[[], Awaitable[None]] | None = None
     plan: AddressPlan = IPV4_ONLY
     ping: ping_routes.Ping | None = None
+    networks: network_routes.NetworkHost | None = None
 
 
 def build_app(observe: Observe, services: Services, group: int | None = None) -> Starlette:
@@ -138,11 +140,12 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             *attach_routes.routes(services.containers),
             *host_routes.routes(bridge),
             *names_routes.routes(services.names),
+            *network_routes.routes(observe, services.networks),
             *ping_routes.routes(services.ping),
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
             *(_absent_routes() if commands is None and services.containers is None else ()),
             *_status_routes(observe),
-            *ui.routes(observe, services.containers, services.denials),
+            *ui.routes(observe, services.containers, services.denials, services.networks),
             route("/metrics", _metrics_handler(observe)),
             route("/connect", _connect(commands), "POST"),
             route("/forget", _forget(commands), "POST"),

@@ -19,7 +19,8 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from weftnet.api.attach import ContainerHost
-from weftnet.api.node_view import Observe
+from weftnet.api.networks import NetworkHost
+from weftnet.api.node_view import NodeView, Observe
 from weftnet.api.policy import DenialAccess
 from weftnet.api.routing import route
 from weftnet.api.views.overview import counts, denial_list, overview
@@ -53,10 +54,13 @@ _CHANGES_MAX: Final = 20
 
 
 def routes(
-    observe: Observe, containers: ContainerHost | None, denials: DenialAccess | None
+    observe: Observe,
+    containers: ContainerHost | None,
+    denials: DenialAccess | None,
+    networks: NetworkHost | None,
 ) -> list[Route]:
     """Return the routes of the web UI, which change nothing."""
-    handlers = _Handlers(observe, containers, denials)
+    handlers = _Handlers(observe, containers, denials, networks)
     return [
         route("/", _redirect),
         route("/ui/", _redirect),
@@ -72,9 +76,14 @@ async def _redirect(_: Request) -> Response:
 
 class _Handlers:
     def __init__(
-        self, observe: Observe, containers: ContainerHost | None, denials: DenialAccess | None
+        self,
+        observe: Observe,
+        containers: ContainerHost | None,
+        denials: DenialAccess | None,
+        networks: NetworkHost | None,
     ) -> None:
         self._denials = denials
+        self._networks = networks
         self._observe = observe
         self._containers = containers
         self._meter = Meter()
@@ -84,9 +93,11 @@ class _Handlers:
     async def page(self, request: Request) -> Response:
         """Return the HTML, or 304 if the client has it already."""
         query = Query(request.query_params.get("host", ""), request.query_params.get("find", ""))
-        view = await self._sample(query.chosen, query.find)
+        node = await self._observe(0)
+        view = self._sample(node, query.chosen, query.find)
+        networks = None if self._networks is None else self._networks.view(node).tables(query)
         denials = self._denial_list(request, query)
-        body = page(view, query, tuple(self._changes), denials).encode()
+        body = page(view, query, tuple(self._changes), denials, networks).encode()
         tag = f'"{hashlib.sha256(body).hexdigest()[:32]}"'
         headers = _HEADERS | {"Content-Security-Policy": _PAGE_POLICY, "ETag": tag}
         if denials is not None and not denials.locked:
@@ -98,9 +109,12 @@ class _Handlers:
     async def picture(self, _: Request) -> Response:
         """Return the picture; without a recent request, traffic takes a second to measure."""
         if not self._meter.is_fresh(time.monotonic()):
-            await self._sample()
+            self._sample(await self._observe(0))
             await anyio.sleep(LEAST_S)
-        body = picture(await self._sample(), time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()))
+        body = picture(
+            self._sample(await self._observe(0)),
+            time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime()),
+        )
         headers = _HEADERS | {"Content-Security-Policy": _PICTURE_POLICY}
         return Response(body, headers=headers, media_type="image/svg+xml")
 
@@ -118,9 +132,8 @@ class _Handlers:
             return DenialList(locked=True)
         return denial_list(self._denials.cluster.recent(), query)
 
-    async def _sample(self, chosen: str = "", find: str = "") -> Overview:
+    def _sample(self, view: NodeView, chosen: str = "", find: str = "") -> Overview:
         """Return the current state, and note what has changed since the last request."""
-        view = await self._observe(0)
         attached = None if self._containers is None else self._containers.running()
         now = time.monotonic()
         watched = self._meter.is_fresh(now)

@@ -43,6 +43,11 @@ def running() -> list[str]:
     return sorted(found)
 
 
+def networks() -> list[str]:
+    """Return the names of the networks of all hosts."""
+    return [str(each["Name"]) for each in _get("/networks", list)]
+
+
 def targets() -> list[str]:
     """Return the node's connection targets."""
     return list(_get("/report").get("Router", {}).get("Targets") or ())
@@ -60,11 +65,10 @@ def unreachable_peers() -> list[str]:
     return sorted({str(each["Nickname"]) for each in entries if not each["IsKnownPeer"]})
 
 
-def _get(path: str) -> dict[str, Any]:
-
+def _get(path: str, kind: type = dict) -> Any:
     where = os.environ.get("WEAVE_HTTP_ADDR", DEFAULT_HTTP_ADDR)
     with suppress(WeftError):
         found = client.call_json(where, "GET", path, timeout_s=client.TIMEOUT_S)
-        if isinstance(found, dict):
+        if isinstance(found, kind):
             return found
-    return {}
+    return kind()

@@ -38,9 +38,9 @@ COMMANDS: Final = {
     "ui": ("ui", _NODE),
     **dict.fromkeys(("report", "connect", "forget"), ("node", _NODE)),
     **dict.fromkeys(("drain", "reset", "hand-back"), ("leave", _NODE)),
-    **dict.fromkeys(
-        ("attach", "detach", "ps", "attach-bridge", "bridge-type"), ("attach", _CONTAINERS)
-    ),
+    **dict.fromkeys(("attach", "detach"), ("attach", _CONTAINERS)),
+    **dict.fromkeys(("ps", "network"), ("networks", _CONTAINERS)),
+    **dict.fromkeys(("attach-bridge", "bridge-type"), ("attach", _CONTAINERS)),
     **dict.fromkeys(("prime", "rmpeer"), ("ipam", _ADDRESSES)),
     **dict.fromkeys(("dns-add", "dns-remove", "dns-lookup", "dns-args"), ("names", _DNS)),
     **dict.fromkeys(("expose", "hide"), ("host", _HOST)),

@@ -236,3 +236,34 @@ class DenialList(msgspec.Struct, frozen=True):
     nodes: int = 0
     gaps: tuple[str, ...] = ()
     locked: bool = False
+
+
+class NetworkRow(msgspec.Struct, frozen=True):
+    """A network with the names of its hosts, and the number of its containers."""
+
+    name: str
+    kind: str
+    subnets: tuple[str, ...]
+    hosts: tuple[str, ...]
+    containers: int
+
+
+class EndpointRow(msgspec.Struct, frozen=True):
+    """A container on a network. ``host`` is the key of its host."""
+
+    ident: str
+    name: str
+    network: str
+    host: str
+    host_name: str
+    addresses: tuple[str, ...]
+
+
+class NetworkList(msgspec.Struct, frozen=True):
+    """Some of the networks and endpoints of all hosts; ``unlisted`` hosts announce none."""
+
+    networks: tuple[NetworkRow, ...]
+    networks_total: int
+    endpoints: tuple[EndpointRow, ...]
+    endpoints_total: int
+    unlisted: tuple[str, ...] = ()

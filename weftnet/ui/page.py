@@ -15,13 +15,23 @@ from weftnet.ui.formatting import count, latency, natural, rate, short_id
 from weftnet.ui.layout import WIDTH
 from weftnet.ui.markup import Element, add, html, new
 from weftnet.ui.mesh_map import Focus, draw_mesh
-from weftnet.ui.overview import Container, DenialList, Host, Level, Overview, State, Traffic
+from weftnet.ui.overview import (
+    Container,
+    DenialList,
+    Host,
+    Level,
+    NetworkList,
+    Overview,
+    State,
+    Traffic,
+)
 from weftnet.ui.range_bar import HEIGHT as RANGE_HEIGHT
 from weftnet.ui.range_bar import draw_range, is_worth_drawing, summary
 
 _COMMAND: Final = re.compile(r"'((?:weft|sysctl|modprobe|ip) [^']+)'")
 #: The pictures' own margins, which the page does not need.
 _MARGIN: Final = 12
+_HOSTS_SHOWN: Final = 6
 _HOST_COLUMNS: Final = (
     "Host",
     "State",
@@ -64,6 +74,7 @@ def page(
     query: Query,
     changes: Iterable[tuple[str, str]] = (),
     denials: DenialList | None = None,
+    networks: NetworkList | None = None,
 ) -> str:
     """Return the page as text. ``changes`` are a time and a sentence each, the last one first."""
     hosts = [host for host in view.hosts if query.matches(host.name, host.key, host.address)]
@@ -81,6 +92,7 @@ def page(
         found |= {view.here.key}
     if found is not None:
         found |= {record.host for record in view.records}
+        found |= {one.host for one in networks.endpoints} if networks else set()
     _add_map(main, view, query, Focus(query.chosen, found))
     _add_chosen(main, view, query)
     _add_changes(main, changes)
@@ -88,6 +100,9 @@ def page(
         _add_denials(main, denials)
     if view.records:
         _add_records(main, view, query)
+    if networks is not None:
+        _add_networks(main, networks, query)
+        _add_endpoints(main, networks, query)
     if view.containers is not None:
         _add_containers(main, view.containers, containers)
     _add_hosts(main, view, query, hosts)
@@ -144,8 +159,8 @@ def _add_top(body: Element, view: Overview, query: Query) -> None:
         id="find",
         name="find",
         value=query.find,
-        placeholder="Find a host, address or container",
-        aria_label="Find a host, address or container",
+        placeholder="Find a host, network or container",
+        aria_label="Find a host, network or container",
         aria_keyshortcuts="/",
         autocomplete="off",
     )
@@ -272,6 +287,42 @@ def _add_denials(main: Element, denials: DenialList) -> None:
             add(row, "td", text)
         add(row, "td", one.verdict, class_="audited" if one.audited else "denied")
         add(row, "td", one.reason, class_="reason")
+
+
+def _add_networks(main: Element, found: NetworkList, query: Query) -> None:
+    share = _share(found.networks, range(found.networks_total))
+    section = _section(main, "networks", f"Networks ({share})")
+    rows = _table(section, ("Network", "Subnets", "Kind", "Containers", "Hosts"))
+    for one in found.networks:
+        level = Level.BAD.value if one.kind == "conflict" else None
+        row = add(rows, "tr", id=f"network-{one.name}-{one.subnets[0]}", class_=level)
+        link = Query(find=one.name).link(query.chosen)
+        add(add(row, "th", scope="row"), "a", one.name, href=link)
+        for text in (", ".join(one.subnets), one.kind, f"{one.containers:,}", _some(one.hosts)):
+            add(row, "td", text)
+
+
+def _add_endpoints(main: Element, found: NetworkList, query: Query) -> None:
+    share = _share(found.endpoints, range(found.endpoints_total))
+    section = _section(main, "endpoints", f"Containers on all hosts ({share})")
+    if found.unlisted:
+        text = f"Not listed: the containers of older nodes ({_some(found.unlisted)})."
+        add(section, "p", text, class_="quiet")
+    if not found.endpoints:
+        add(section, "p", "None matches." if found.endpoints_total else "None yet.", class_="quiet")
+        return
+    rows = _table(section, ("Container", "Network", "Host", "Addresses"))
+    for one in found.endpoints:
+        row = add(rows, "tr", id="-".join(("endpoint", one.host, one.ident, *one.addresses[:1])))
+        add(row, "th", one.name, scope="row", title=one.ident)
+        add(row, "td", one.network)
+        add(add(row, "td"), "a", one.host_name, href=query.link(one.host))
+        add(row, "td", ", ".join(one.addresses))
+
+
+def _some(hosts: Sequence[str]) -> str:
+    more = len(hosts) - _HOSTS_SHOWN
+    return ", ".join(hosts[:_HOSTS_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
 
 
 def _add_containers(main: Element, all_: Sequence[Container], found: Sequence[Container]) -> None:

@@ -1,0 +1,151 @@
+"""The networks and containers of all hosts, as records for the API and the web UI.
+
+Source of truth: docs/reference/http-api.md#networks.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from ipaddress import IPv4Interface, IPv4Network
+from typing import Any, Final
+
+from weftnet.api.node_view import NodeView
+from weftnet.api.views.printable import printable
+from weftnet.base.names import PeerName
+from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
+from weftnet.ui.formatting import natural, short_id
+from weftnet.ui.overview import EndpointRow, NetworkList, NetworkRow
+from weftnet.ui.page import Query
+
+#: Most rows in a table of the web UI, which is rendered every two seconds.
+ROWS_MAX: Final = 200
+
+
+class NetworksView:
+    """What a node knows of ``networks`` and ``endpoints``; ``old_peers`` announce neither."""
+
+    def __init__(
+        self,
+        view: NodeView,
+        networks: Iterable[NamedNetwork],
+        endpoints: Mapping[PeerName, Sequence[Endpoint]],
+        old_peers: Iterable[PeerName],
+    ) -> None:
+        peers = {peer.name: peer.nick for peer in view.membership.peers}
+        self._plan = view.plan
+        self._reachable = frozenset(peers)
+        self._nicks = peers
+        self._networks = sorted(networks, key=lambda one: (natural(one.name), bool(one.conflict)))
+        if view.ipam is not None:
+            status = view.ipam.status
+            self._nicks = {share.peer: share.nick for share in status.shares} | peers
+            subnet = IPv4Network(tuple(status.default_subnet))
+            default = NamedNetwork(DEFAULT_NETWORK, subnet, isolated=False, hosts=self._reachable)
+            self._networks.insert(0, default)
+        self._endpoints = [(peer, one) for peer, found in endpoints.items() for one in found]
+        self._counts = Counter(one.network for _, one in self._endpoints)
+        self._old_peers = old_peers
+
+    def networks(self) -> list[dict[str, Any]]:
+        """Return the records of all networks, the default one first."""
+        return [self._network(one) for one in self._networks]
+
+    def inspect(self, name: str) -> dict[str, Any] | None:
+        """Return the record of a network with its endpoints; None if there is no such network."""
+        if (found := next((one for one in self._networks if one.name == name), None)) is None:
+            return None
+        members = (each for each in self._endpoints if each[1].network == name)
+        return self._network(found) | {"Endpoints": list(self._records(members))}
+
+    def endpoints(self) -> dict[str, Any]:
+        """Return the records of all endpoints, and of the hosts whose endpoints are unknown."""
+        found = list(self._records(self._endpoints))
+        return {"Endpoints": found, "UnlistedHosts": self._hosts(self._old_peers)}
+
+    def tables(self, query: Query) -> NetworkList:
+        """Return the first rows for the web UI that match the search."""
+        networks = (self._network_row(one) for one in self._networks)
+        found = [
+            (peer, one)
+            for peer, one in self._endpoints
+            if not query.find
+            or query.matches(one.network, one.label, one.container, self._nick(peer), *one.names)
+            or query.matches(*map(str, one.addresses))
+        ]
+        shown = [one for one in networks if query.matches(one.name, *one.subnets, *one.hosts)]
+        return NetworkList(
+            networks=tuple(shown[:ROWS_MAX]),
+            networks_total=len(self._networks),
+            endpoints=tuple(
+                EndpointRow(
+                    printable(one.container),
+                    printable(one.label or short_id(one.container)),
+                    printable(one.network),
+                    str(peer),
+                    printable(self._nick(peer)),
+                    tuple(map(str, one.addresses)),
+                )
+                for peer, one in heapq.nsmallest(ROWS_MAX, found, key=self._order)
+            ),
+            endpoints_total=len(self._endpoints),
+            unlisted=tuple(sorted(printable(self._nick(one)) for one in self._old_peers)),
+        )
+
+    def _network(self, network: NamedNetwork) -> dict[str, Any]:
+        gateway = network.gateway
+        gateways = () if gateway is None else self._plan.addresses(IPv4Interface(gateway))
+        return {
+            "Name": network.name,
+            "Kind": _kind(network),
+            "Subnets": [str(one) for one in self._plan.networks(network.subnet)],
+            "Gateways": [str(one.ip) for one in gateways],
+            "Internal": network.internal,
+            "Isolated": network.isolated,
+            "Conflict": network.conflict,
+            "Hosts": self._hosts(network.hosts),
+            "Containers": self._counts[network.name],
+        }
+
+    def _network_row(self, network: NamedNetwork) -> NetworkRow:
+        return NetworkRow(
+            printable(network.name),
+            _kind(network),
+            tuple(map(str, self._plan.networks(network.subnet))),
+            tuple(sorted((printable(self._nick(one)) for one in network.hosts), key=natural)),
+            self._counts[network.name],
+        )
+
+    def _records(self, found: Iterable[tuple[PeerName, Endpoint]]) -> Iterator[dict[str, Any]]:
+        for peer, one in sorted(found, key=self._order):
+            yield {
+                "Network": one.network,
+                "Container": one.container,
+                "Label": one.label,
+                "Host": self._nick(peer),
+                "Peer": str(peer),
+                "Addresses": [str(address) for address in one.addresses],
+                "Names": one.names,
+            }
+
+    def _hosts(self, peers: Iterable[PeerName]) -> list[dict[str, Any]]:
+        return [
+            {"Host": self._nick(one), "Peer": str(one), "Reachable": one in self._reachable}
+            for one in sorted(peers, key=lambda one: (natural(self._nick(one)), one))
+        ]
+
+    def _nick(self, peer: PeerName) -> str:
+        return self._nicks.get(peer) or str(peer)
+
+    def _order(self, found: tuple[PeerName, Endpoint]) -> tuple[str, str, str]:
+        peer, one = found
+        return one.network, one.label or one.container, self._nick(peer)
+
+
+def _kind(network: NamedNetwork) -> str:
+    if network.conflict:
+        return "conflict"
+    if not network.isolated:
+        return "open"
+    return "internal" if network.internal else "isolated"

@@ -1,0 +1,276 @@
+"""Commands that list containers and networks: ps, and network with ls, inspect and rm.
+
+Source of truth: docs/guides/networks.md, docs/reference/scripting.md#output.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterable, Sequence
+from http import HTTPStatus
+from typing import Annotated, Any, Final
+from urllib.parse import quote
+
+import typer
+
+from weftnet.cli import client, completion
+from weftnet.cli import options as opt
+from weftnet.cli.commands.attach import EXPOSE_ID, RUNTIME_ID, matching_ids
+from weftnet.cli.terminal import is_terminal, table
+from weftnet.options.common import DEFAULT_HTTP_ADDR
+
+_ID_SHOWN_LEN: Final = 12
+_HOSTS_SHOWN: Final = 4
+
+network = typer.Typer(
+    name="network", help="List, inspect and remove the networks of all hosts.", no_args_is_help=True
+)
+app = typer.Typer()
+app.add_typer(network)
+
+_PS = """
+List attached containers with their MAC and IP addresses. The first line, weave:expose, is the host
+itself. With --all-hosts, list the containers of all hosts, with a line for each of their networks.
+
+CONTAINER is a prefix of an ID in this list, or a name as for weft attach. With --all-hosts it may
+also be a DNS name, such as that of a Compose service.
+
+Examples:
+
+  weft ps
+
+  weft ps web1 default/web-0
+
+  weft ps --all-hosts db
+
+  weft ps --json | jq '.[].Addresses'
+"""
+
+_LS = """
+List the networks of all hosts. KIND is isolated, internal (isolated, and without outbound access),
+open (not isolated by the packet filter), or conflict (see weft status).
+
+Examples:
+
+  weft network ls
+
+  weft network ls --json | jq -r '.[].Name'
+"""
+
+_INSPECT = """
+Show a network with its hosts and containers. Exits with 4 if no host has the network.
+
+Examples:
+
+  weft network inspect shop_back
+
+  weft network inspect --json shop_back | jq '.Endpoints[].Addresses'
+"""
+
+_RM = """
+Remove networks from this host. A network must have no containers here. Its subnet is free once no
+host has the network; the command names those that still do.
+
+Examples:
+
+  weft network rm shop_back
+
+  weft network rm --force shop_back
+"""
+
+_Row = dict[str, Any]
+
+
+@app.command(help=_PS)
+def ps(
+    containers: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[CONTAINER]...", show_default="all", autocompletion=completion.attached
+        ),
+    ] = None,
+    *,
+    all_hosts: Annotated[
+        bool,
+        typer.Option("--all-hosts", "-A", help="List the containers of all hosts, with networks."),
+    ] = False,
+    as_json: opt.AsJson = False,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
+) -> None:
+    """List all attachments."""
+    if all_hosts:
+        found = _call(http_addr, "GET", "/endpoints")
+        rows, matching, formatted = found["Endpoints"], _matching_endpoints, _format_endpoints
+        if hosts := found["UnlistedHosts"]:
+            _note(f"not listed: the containers of older nodes ({_hosts(hosts, _HOSTS_SHOWN)})")
+    else:
+        rows = rows_of(client.call_json(http_addr, "GET", "/attach"))
+        matching, formatted = matching_ids, format_rows
+    unknown: list[str] = []
+    if containers:
+        wanted = {text: matching(text, rows) for text in containers}
+        unknown = [text for text, idents in wanted.items() if not idents]
+        rows = [row for row in rows if any(row["Container"] in each for each in wanted.values())]
+    if as_json:
+        print(json.dumps(rows, indent=4))
+    else:
+        sys.stdout.write(formatted(rows))
+    if unknown:  # no error, since scripts test by this whether a container is attached
+        _note(f"not attached {'on any host' if all_hosts else 'here'}: {', '.join(unknown)}")
+
+
+@network.command(help=_LS)
+def ls(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> None:
+    """List the networks."""
+    found = _call(http_addr, "GET", "/networks")
+    if as_json:
+        print(json.dumps(found, indent=4))
+        return
+    rows = [
+        (
+            *(one["Name"], ",".join(one["Subnets"]), one["Kind"], str(one["Containers"])),
+            _hosts(one["Hosts"], _HOSTS_SHOWN),
+        )
+        for one in found
+    ]
+    sys.stdout.write(_table(("NETWORK", "SUBNETS", "KIND", "CONTAINERS", "HOSTS"), rows))
+
+
+@network.command(help=_INSPECT)
+def inspect(
+    name: Annotated[str, typer.Argument(metavar="NETWORK", autocompletion=completion.networks)],
+    as_json: opt.AsJson = False,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
+) -> None:
+    """Show one network."""
+    found = _call(http_addr, "GET", _path(name))
+    if as_json:
+        print(json.dumps(found, indent=4))
+        return
+    lines = {
+        "Network": found["Name"],
+        "Kind": found["Kind"],
+        "Conflict": found["Conflict"],
+        "Subnets": " ".join(found["Subnets"]),
+        "Gateway": " ".join(found["Gateways"]),
+        "Hosts": _hosts(found["Hosts"]),
+    }
+    for title, text in lines.items():
+        if text:
+            print(f"{title + ':':<9} {_printable(text)}")
+    if found["Endpoints"]:
+        sys.stdout.write("\n" + _format_endpoints(found["Endpoints"]))
+
+
+@network.command(help=_RM)
+def rm(
+    names: Annotated[
+        list[str], typer.Argument(metavar="NETWORK...", autocompletion=completion.networks)
+    ],
+    *,
+    force: Annotated[
+        bool,
+        typer.Option(
+            "--force",
+            help="Also give up the network for unreachable hosts. If one returns and the subnet "
+            "has been reused, the two networks conflict.",
+        ),
+    ] = False,
+    as_json: opt.AsJson = False,
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
+) -> None:
+    """Remove networks, also after one has failed."""
+    removed, code = [], 0
+    for name in dict.fromkeys(names):
+        try:
+            left = _call(http_addr, "DELETE", _path(name), [("force", "true")] if force else ())
+        except client.ApiError as err:
+            _note(str(err))
+            code = err.exit_code
+            continue
+        removed.append(left)
+        if not as_json:
+            print(name)
+        if hosts := left["Hosts"]:
+            remedy = "" if all(one["Reachable"] for one in hosts) else ", or add --force"
+            _note(f"{name} is still on {_hosts(hosts)}; remove it there to free its subnet{remedy}")
+    if as_json:
+        print(json.dumps(removed, indent=4))
+    raise typer.Exit(code)
+
+
+def rows_of(attached: dict[str, Any]) -> list[_Row]:
+    """Return the attachments in the node's response, with the host's own first."""
+    own = [{"Container": EXPOSE_ID, **attached["Expose"]}] if attached["Expose"]["Mac"] else []
+    return own + list(attached["Attachments"])
+
+
+def format_rows(rows: list[_Row]) -> str:
+    """Return the attachments as ``weft ps`` prints them: a line for each, on terminals a table."""
+    if not is_terminal():
+        return "".join(
+            f"{_shown(row)} {' '.join((row['Mac'], *row['Addresses']))}\n" for row in rows
+        )
+    cells = [
+        (_shown(row), row.get("Label", ""), row["Mac"], " ".join(row["Addresses"])) for row in rows
+    ]
+    return table(("CONTAINER", "NAME", "MAC", "ADDRESSES"), cells)
+
+
+def _format_endpoints(rows: list[_Row]) -> str:
+    cells = (
+        (row["Network"], row["Label"] or _shown(row), row["Host"], " ".join(row["Addresses"]))
+        for row in rows
+    )
+    return _table(("NETWORK", "CONTAINER", "HOST", "ADDRESSES"), cells)
+
+
+def _matching_endpoints(text: str, rows: list[_Row]) -> set[str]:
+    """Return the IDs of the containers with this name, or else with this prefix of an ID."""
+    named = [row for row in rows if text == row["Label"] or text.lower() in row["Names"]]
+    found = named or [row for row in rows if row["Container"].startswith(text)]
+    return {row["Container"] for row in found}
+
+
+def _shown(row: _Row) -> str:
+    ident = str(row["Container"])
+    return ident[:_ID_SHOWN_LEN] if RUNTIME_ID.fullmatch(ident) else ident
+
+
+def _hosts(hosts: list[_Row], most: int | None = None) -> str:
+    names = [one["Host"] + ("" if one["Reachable"] else " (unreachable)") for one in hosts[:most]]
+    more = len(hosts) - len(names)
+    return ", ".join(names) + (f" and {more} more" if more else "")
+
+
+def _path(name: str) -> str:
+    return f"/networks/{quote(name, safe='')}"
+
+
+def _call(http_addr: str, method: str, path: str, query: client.Fields = ()) -> Any:
+    """Send a request; its error tells an unknown network from a node without this route."""
+    try:
+        return client.call_json(http_addr, method, path, query=query)
+    except client.ApiError as err:
+        if err.status != HTTPStatus.NOT_FOUND:
+            raise
+        text = "the running node is of a release without networks; restart it"
+        if client.get(http_addr, "/networks").is_success:
+            text = f"{str(err).partition(': ')[2]}; see 'weft network ls'"
+        raise client.ApiError(text, err.status) from err
+
+
+def _table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return table(titles, [[_printable(cell) for cell in row] for row in rows])
+
+
+def _note(text: str) -> None:
+    print(f"weft: {_printable(text)}", file=sys.stderr)
+
+
+def _printable(text: str) -> str:
+    """Escape a text of another host. The import would slow down a plain ``weft ps``."""
+    from weftnet.api.views.printable import printable
+
+    return printable(text)
