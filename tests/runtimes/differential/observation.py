@@ -1,0 +1,153 @@
+"""Who reaches whom, and what each name resolves to, in terms that do not depend on addresses.
+
+The probes are sockets in the containers' namespaces, all in flight at once, so that those without a
+response cost one timeout together.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from dataclasses import dataclass
+from functools import partial
+
+import anyio
+import dns.message
+
+from tests.runtimes.differential.projects import ALIASES, SERVICES, Service, networks_of
+from weftnet.linux.netns import Netns
+
+_WAIT_S = 1.0
+_LAN = "the LAN"
+
+
+@dataclass
+class Running:
+    """A container: the runtime's description, its resolv.conf, and the address of its host."""
+
+    service: Service
+    described: dict
+    netns: str
+    resolv_conf: str
+    host_address: str
+
+    @property
+    def name(self):
+        """The container's name."""
+        return self.described["Name"].lstrip("/")
+
+    @property
+    def addresses(self):
+        """The IPv4 address on each network."""
+        found = self.described["NetworkSettings"]["Networks"]
+        return {network: each["IPAddress"] for network, each in found.items()}
+
+    def setting(self, key):
+        """Return the words of the first line of resolv.conf with this key."""
+        lines = (line.split() for line in self.resolv_conf.splitlines())
+        return next((words[1:] for words in lines if words[:1] == [key]), [])
+
+    def call(self, function):
+        """Run a function in the container's network namespace."""
+        with Netns.open(self.netns) as netns:
+            return netns.run(function)
+
+
+def connections(containers, lan):
+    """Return a sentence for each TCP connection that succeeds. ``lan`` is a host without a node."""
+    direct = {
+        f"{one.name} on {network}": (address, 80)
+        for one in containers
+        for network, address in one.addresses.items()
+    }
+    published = {
+        f"port {one.service.port}": (one.host_address, one.service.port)
+        for one in containers
+        if one.service.port
+    }
+    with contextlib.ExitStack() as held:
+        places = {one.name: one for one in containers} | {_LAN: lan}
+        listen = partial(socket.create_server, ("", 80), backlog=512)
+        servers = {name: held.enter_context(one.call(listen)) for name, one in places.items()}
+        clients = lan.call(partial(_connect, held, _LAN, published))
+        for one in containers:
+            # whether an internal bridge has a route to its host's ports depends on the version
+            targets = direct | {_LAN: (lan.address, 80)}
+            targets |= {} if one.service.is_internal else published
+            clients |= one.call(partial(_connect, held, one.name, targets))
+        time.sleep(_WAIT_S)
+        sources = {}
+        for text, client in clients.items():
+            with contextlib.suppress(OSError):
+                client.send(text.encode())
+                # between containers, the source of a translated connection is the host's choice
+                if text.startswith(_LAN) or " on " in text:
+                    sources[text] = client.getsockname()[0]
+        return {
+            f"{text}: {name} accepts" + (", sees the client" if sources.get(text) == peer else "")
+            for name, server in servers.items()
+            for text, peer in _accepted(server)
+        }
+
+
+def _connect(held, name, targets):
+    clients = {}
+    for target, address in targets.items():
+        client = clients[f"{name} to {target}"] = held.enter_context(socket.socket())
+        client.setblocking(False)
+        client.connect_ex(address)
+    return clients
+
+
+def _accepted(server):
+    server.setblocking(False)
+    with contextlib.suppress(BlockingIOError):
+        while True:
+            connection, (peer, _) = server.accept()
+            with connection, contextlib.suppress(TimeoutError, ConnectionError):
+                connection.settimeout(_WAIT_S)
+                if text := connection.recv(256):
+                    yield text.decode(), peer
+
+
+async def resolutions(containers):
+    """Return a sentence for each name that a container resolves."""
+    networks = networks_of(one.service for one in containers)
+    plain = (*SERVICES, *ALIASES, *(one.name for one in containers))
+    names = {name: name for name in (*plain, *(f"db.{one.name}" for one in networks))}
+    names |= {f"the ID of {one.name}": one.described["Id"][:12] for one in containers}
+    owners = {
+        address: f"{one.name} on {network}"
+        for one in containers
+        for network, address in one.addresses.items()
+    }
+    found = set()
+
+    async def ask(client):
+        results = await anyio.to_thread.run_sync(client.call, partial(_resolve, client, names))
+        for name, addresses in results.items():
+            if targets := sorted({owners.get(each, each) for each in addresses}):
+                found.add(f"for {client.name}, {name} is {', '.join(targets)}")
+
+    async with anyio.create_task_group() as tasks:
+        for client in containers:
+            tasks.start_soon(ask, client)
+    return found
+
+
+def _resolve(client, names):
+    """Resolve as a stub does: at the first server, with each search domain, and then without."""
+    results = {name: [] for name in names}
+    for suffix in (*(f".{each}" for each in client.setting("search") if each != "."), ""):
+        waiting = dict(enumerate(name for name in names if not results[name]))
+        with socket.socket(type=socket.SOCK_DGRAM) as udp, contextlib.suppress(OSError):
+            udp.settimeout(_WAIT_S)
+            udp.connect((client.setting("nameserver")[0], 53))
+            for number, name in waiting.items():
+                udp.send(dns.message.make_query(names[name] + suffix, "A", id=number).to_wire())
+            while waiting:
+                response = dns.message.from_wire(udp.recv(4096))
+                addresses = [each.address for records in response.answer for each in records]
+                results[waiting.pop(response.id)] = addresses
+    return results
