@@ -18,6 +18,7 @@ from tests.http_clients import unix_transport
 from weftnet.api.app import Services, build_app
 from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import listen_all
+from weftnet.api.networks import NetworkHost
 from weftnet.api.node_view import NodeView
 from weftnet.api.ping import Ping
 from weftnet.api.server import ApiServer
@@ -52,12 +53,15 @@ class Served:
         group: int | None = None,
         containers: ContainerHost | None = None,
         ping: Ping | None = None,
+        networks: NetworkHost | None = None,
     ) -> None:
         self.view: NodeView = node()
         self.orders = Orders()
         self.unix = directory / "api.sock"
         self.tcp = f"127.0.0.1:{_free_port()}"
-        self._services = Services(None if fixed else self.orders, containers=containers, ping=ping)
+        self._services = Services(
+            None if fixed else self.orders, containers=containers, ping=ping, networks=networks
+        )
         self._group = group
 
     async def observe(self, macs_max: int) -> NodeView:

@@ -61,15 +61,16 @@ CONTAINERS_CONF={directory}/containers.conf exec {conda}/bin/podman --root={dire
 
 
 class Podman5:
-    """A podman with storage of its own that has :data:`IMAGE`; the host's node has to run."""
+    """A podman with storage of its own that has :data:`IMAGE`; the driver needs a running node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, *, with_driver: bool = True) -> None:
         self.node = node
         self.host = node.host
         directory, run = node.directory, node.host.run_path
         self.program = directory / "podman"
         self.plugin = directory / "netavark" / "weave"
-        node.setup_cni(f"--podman-plugin-dir={self.plugin.parent}")
+        if with_driver:
+            node.setup_cni(f"--podman-plugin-dir={self.plugin.parent}")
         places = {"directory": directory, "conda": CONDA}
         (directory / "containers.conf").write_text(_CONFIGURATION.format(image=IMAGE, **places))
         self.program.write_text(

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.api.networks import SHOP
 from tests.api.served import Served
 from tests.ui.browser import Browser, browser
 from tests.ui.network import Network, container
@@ -30,7 +31,7 @@ class Site(Served):
     """An API on loopback; ``network`` may be changed while it runs, and it may be ``broken``."""
 
     def __init__(self, directory: Path, network: Network, attachments: Attachments) -> None:
-        super().__init__(directory, containers=ContainerHost(attachments))
+        super().__init__(directory, containers=ContainerHost(attachments), networks=SHOP)
         self.network = network
         self.attachments = attachments
         self.polls = 0

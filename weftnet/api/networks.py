@@ -19,7 +19,6 @@ from weftnet.api.views.networks import NetworksView
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import DEFAULT_NETWORK
-from weftnet.networks.service import NetworkService
 
 _ABSENT: Final = (
     "this node has no networks by name, since it allocates no addresses or runs on Kubernetes"
@@ -27,15 +26,15 @@ _ABSENT: Final = (
 
 
 class NetworkHost(msgspec.Struct, frozen=True):
-    """The networks of a node. ``remove`` takes one from this host, or raises ConfigError."""
+    """The networks of a node.
 
-    service: NetworkService
+    ``remove`` takes a network from this host, or raises ConfigError. ``forget`` gives it up for the
+    hosts that are unreachable.
+    """
+
+    view: Callable[[NodeView], NetworksView]
     remove: Callable[[str], Awaitable[None]]
-
-    def view(self, node: NodeView) -> NetworksView:
-        """Return the present networks and endpoints."""
-        service = self.service
-        return NetworksView(node, service.networks(), service.endpoints(), service.old_peers())
+    forget: Callable[[str], Awaitable[None]]
 
 
 def routes(observe: Observe, host: NetworkHost | None) -> list[Route]:
@@ -64,11 +63,11 @@ def routes(observe: Observe, host: NetworkHost | None) -> list[Route]:
         name, own = request.path_params["name"], required()
         if name == DEFAULT_NETWORK:
             raise ConfigError(f'"{name}" is the default network, and cannot be removed')
-        if own.service.get(name) is None:
+        if (await current()).inspect(name) is None:
             return _unknown(name)
         await own.remove(name)
         if request.query_params.get("force") == "true":
-            await own.service.forget(name)
+            await own.forget(name)
         left = (await current()).inspect(name)
         return _json({"Name": name, "Hosts": [] if left is None else left["Hosts"]})
 

@@ -22,7 +22,9 @@ from msgspec.structs import replace
 from weftnet.api.app import Services
 from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import loopback_ports
+from weftnet.api.networks import NetworkHost
 from weftnet.api.node_view import Membership, NodeView
+from weftnet.api.views.networks import NetworksView
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.network_lists import NETWORKS
@@ -193,7 +195,22 @@ class MeshControl(Control):
             host=self.host,
             names=self.names,
             remove_networks=None if self._docker is None else self._docker.remove_networks,
+            networks=self._network_host(),
         )
+
+    def _network_host(self) -> NetworkHost | None:
+        if (known := self.networks) is None or (attached := self.containers.networks) is None:
+            return None
+
+        async def remove(name: str) -> None:
+            await attached.remove(name)  # first, since it refuses for containers of any runtime
+            if self._docker is not None:
+                await self._docker.remove_network(name)
+
+        def view(node: NodeView) -> NetworksView:
+            return NetworksView(node, known.networks(), known.endpoints(), known.old_peers())
+
+        return NetworkHost(view, remove, known.forget)
 
     def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
         """Return the state of the mesh."""

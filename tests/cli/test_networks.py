@@ -1,0 +1,98 @@
+"""``weft network`` and ``weft ps --all-hosts`` in front of a real API."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+from tests.api.networks import NETWORKS, SHOP, endpoint
+from tests.api.served import Served
+from tests.ui.network import Network, name_of
+from weftnet.api.views.networks import ROWS_MAX, NetworksView
+from weftnet.cli.main import main
+from weftnet.ui.page import Query
+
+
+@pytest.fixture
+def weft(tmp_path, capsys, request):
+    api = Served(tmp_path, networks=getattr(request, "param", SHOP))
+    api.view = Network.of(5).view()
+
+    def run(*words):
+        return main([*words, "--http-addr", str(api.unix)]), *capsys.readouterr()
+
+    with api.running():
+        yield run
+
+
+def test_ls(weft):
+    assert weft("network", "ls")[1].splitlines() == [
+        "NETWORK     SUBNETS       KIND      CONTAINERS  HOSTS",
+        "weave       10.32.0.0/16  open      1           h1, h2, h3, h4",
+        "shop_back   10.32.8.0/22  internal  2           h1, h2, h5 (unreachable)",
+        "shop_front  10.32.4.0/22  isolated  2           h1, h2",
+    ]
+    back = json.loads(weft("network", "ls", "--json")[1])[1]
+    assert back["Hosts"][2] == {"Host": "h5", "Peer": str(name_of(4)), "Reachable": False}
+
+
+def test_inspect(weft):
+    assert weft("network", "inspect", "shop_front")[1].splitlines() == [
+        "Network:  shop_front",
+        "Kind:     isolated",
+        "Subnets:  10.32.4.0/22",
+        "Hosts:    h1, h2",
+        "",
+        "NETWORK     CONTAINER     HOST  ADDRESSES",
+        "shop_front  shop-app-1    h1    10.32.4.1/22",
+        "shop_front  shop-proxy-1  h2    10.32.6.1/22",
+    ]
+
+
+@pytest.mark.parametrize("name", ["shop", "a/b?c: d"])
+def test_an_unknown_network(weft, name):
+    error = f"weft: no host has a network \"{name}\"; see 'weft network ls'\n"
+    for command in ("inspect", "rm"):
+        assert weft("network", command, name) == (4, "", error)
+
+
+def test_rm_reports_each_refusal(weft):
+    code, out, err = weft("network", "rm", "weave", "shop_back")
+    assert (code, out) == (1, "")
+    assert err.splitlines() == [
+        'weft: "weave" is the default network, and cannot be removed',
+        "weft: shop_back is in use",
+    ]
+
+
+def test_ps_escapes_the_names_of_other_hosts_and_names_old_nodes(weft):
+    _, out, err = weft("ps", "--all-hosts")
+    assert out.splitlines()[-1].split() == ["weave", "<b>job</b>\\x1b", "h2", "10.32.128.0/16"]
+    assert err == "weft: not listed: the containers of older nodes (h3)\n"
+
+
+@pytest.mark.parametrize("text", ["App", "shop-app-1", b"shop-a".hex()])
+def test_ps_finds_a_container_by_dns_name_name_or_id(weft, text):
+    code, out, err = weft("ps", "-A", "--json", text, "nobody")
+    found = [(one["Network"], one["Host"]) for one in json.loads(out)]
+    assert (code, found) == (0, [("shop_back", "h1"), ("shop_front", "h1")])
+    assert err.endswith("not attached on any host: nobody\n")
+
+
+@pytest.mark.parametrize("weft", [None], indirect=True)
+def test_a_node_without_networks_says_why(weft):
+    code, _, err = weft("network", "ls")
+    assert code == 1
+    assert "allocates no addresses or runs on Kubernetes" in err
+
+
+def test_the_web_ui_has_bounded_tables_and_finds_the_rest():
+    networks = [replace(NETWORKS[0], name=f"n{index}") for index in range(500)]
+    endpoints = {name_of(1): [endpoint(one.name, "db", "10.32.4.1/22") for one in networks]}
+    view = NetworksView(Network.of(2).view(), networks, endpoints, ())
+    shown = view.tables(Query())
+    assert (len(shown.networks), len(shown.endpoints)) == (ROWS_MAX, ROWS_MAX)
+    assert (shown.networks_total, shown.endpoints_total) == (501, 500)
+    assert [one.network for one in view.tables(Query(find="n499")).endpoints] == ["n499"]
