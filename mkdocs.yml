@@ -49,6 +49,7 @@ nav:
       - guides/scale.md
       - guides/encryption.md
       - guides/addresses.md
+      - guides/networks.md
       - guides/docker.md
       - guides/containers.md
       - guides/podman.md

@@ -47,7 +47,7 @@ def test_every_command_is_in_the_tree() -> None:
 
 @pytest.mark.parametrize(
     ("words", "module"),
-    [("status", "node"), ("ps", "attach"), ("attach --netns /none c1", "attach")],
+    [("status", "node"), ("ps", "networks"), ("attach --netns /none c1", "attach")],
 )
 def test_frequent_commands_import_little(words: str, module: str, tmp_path: Path) -> None:
     api = Served(tmp_path)

@@ -159,8 +159,8 @@ def _add_top(body: Element, view: Overview, query: Query) -> None:
         id="find",
         name="find",
         value=query.find,
-        placeholder="Find a host, network or container",
-        aria_label="Find a host, network or container",
+        placeholder="Find a host, address or container",
+        aria_label="Find a host, address or container",
         aria_keyshortcuts="/",
         autocomplete="off",
     )

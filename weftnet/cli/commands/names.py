@@ -280,7 +280,7 @@ def remove_host_names(http_addr: str, address: str) -> None:
 
 def _attached(http_addr: str, container: str) -> dict[str, Any]:
     """Return the record of an attached container."""
-    from weftnet.cli.commands.attach import matching_ids
+    from weftnet.cli.container_ids import matching_ids
 
     rows: list[dict[str, Any]] = client.call_json(http_addr, "GET", "/attach")["Attachments"]
     idents = matching_ids(container, rows)
@@ -307,7 +307,7 @@ def _default_names(container: str) -> list[str]:
 
 def _named(http_addr: str, container: str) -> str:
     """Return the ID of a container that has or had DNS names, given its name or an ID prefix."""
-    from weftnet.cli.commands.attach import matching_ids
+    from weftnet.cli.container_ids import matching_ids
 
     known = client.call_json(http_addr, "GET", "/name", query=[("family", "both")]) or []
     idents = {each["ContainerID"] for each in known}

@@ -16,7 +16,7 @@ import typer
 
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
-from weftnet.cli.commands.attach import EXPOSE_ID, RUNTIME_ID, matching_ids
+from weftnet.cli.container_ids import EXPOSE_ID, RUNTIME_ID, matching_ids
 from weftnet.cli.terminal import is_terminal, table
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
