@@ -29,6 +29,7 @@ from weftnet.containers.inventory import is_other_end_in
 from weftnet.containers.records import Attachment, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
+from weftnet.host.firewall.ports import Port
 from weftnet.ipam.mapping import number_of, numbers_of
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
@@ -45,6 +46,9 @@ ADDRESSES_MAX: Final = 64
 ROUTES_MAX: Final = 256
 _UNDO_TIMEOUT_S: Final = 60.0
 _NOTHING: Final = Attachment("", "", "", "", "")
+
+#: Applies the rules of the port with this name, and keeps them until its record is published.
+Admitting = Callable[[str, Port], contextlib.AbstractAsyncContextManager[None]]
 
 
 class AttachRequest(msgspec.Struct, frozen=True):
@@ -114,6 +118,7 @@ class Attaching:
         holder_of: Callable[[Interface], str],
         macs: DerivedMacs | None,
         other_macs: Callable[[], set[str]],
+        admitting: Admitting,
     ) -> None:
         self.ident = ident
         self._locked = locked
@@ -124,6 +129,8 @@ class Attaching:
         self._holder_of = holder_of
         self._macs = macs
         self._other_macs = other_macs
+        self._admitting = admitting
+        self._admission = contextlib.AsyncExitStack()
         self._waiting = anyio.CancelScope()
         self._before = locked.get(request.ifname)
         #: The earlier attachment, if it is in the requested namespace. A container that was
@@ -145,6 +152,10 @@ class Attaching:
 
         Raises as :meth:`weftnet.containers.attachments.Attachments.attach`.
         """
+        async with self._admission:
+            return await self._run(ticket)
+
+    async def _run(self, ticket: Ticket) -> Attachment:
         begun: Attachment | None = None
         try:
             async with ticket.first_slot():
@@ -175,6 +186,8 @@ class Attaching:
         every = dict.fromkeys((*begun.addresses, *self.obtained))
         addresses = tuple(sorted(every, key=lambda each: each.version))
         desired = self._with_mac(replace(self._desired(addresses), label=begun.label))
+        port = Port(begun.mac or desired.mac or "", addresses, begun.bridge)
+        await self._admission.enter_async_context(self._admitting(begun.host_ifname, port))
         self._pair = await self._host.run(self._attach, desired)
         record = replace(
             begun,

@@ -36,7 +36,7 @@ from weftnet.base.errors import NetlinkError, NftError, NotHeldError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.containers.allocations import Allocations, OtherIpams
 from weftnet.containers.attach_queue import AttachQueue
-from weftnet.containers.attaching import Attaching, AttachRequest
+from weftnet.containers.attaching import Admitting, Attaching, AttachRequest
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher, logged
@@ -120,6 +120,7 @@ class Attachments:
         legacy_names: bool = False,
         macs: DerivedMacs | None = None,
         require_rules: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled,
+        admitting: Admitting = lambda _name, _port: contextlib.nullcontext(),
     ) -> None:
         self.host = HostAccess(attacher, files or HostFiles())
         self.registry = AttachmentRegistry(store, self.host)
@@ -127,6 +128,7 @@ class Attachments:
         self._legacy_names = legacy_names
         self._macs = macs
         self._require_rules = require_rules
+        self._admitting = admitting
         self._queue = AttachQueue()
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
@@ -162,6 +164,7 @@ class Attachments:
                     holder_of=partial(self._holder_of, key),
                     macs=self._macs,
                     other_macs=partial(self._other_macs, key),
+                    admitting=self._admitting,
                 )
                 try:
                     await self._require_rules()

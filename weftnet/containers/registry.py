@@ -20,6 +20,11 @@ from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.host.firewall.ports import Port, Ports
 
 
+def ports_of(records: Iterable[Attachment]) -> dict[str, Port]:
+    """Return what the packet filter knows of attachments, by the names of their host ends."""
+    return {one.host_ifname: Port(one.mac, tuple(one.addresses), one.bridge) for one in records}
+
+
 class AttachmentRegistry:
     """The records of all attachments. Call its methods in the event loop's thread."""
 
@@ -63,10 +68,7 @@ class AttachmentRegistry:
 
     def ports(self) -> dict[str, Port]:
         """Return the MAC and IP addresses of all containers, by the names of their host ends."""
-        return {
-            record.host_ifname: Port(record.mac, tuple(record.addresses), record.bridge)
-            for record in self._records.values()
-        }
+        return ports_of(self._records.values())
 
     async def stored(self) -> list[Attachment]:
         """Read the records on disk, staged ones included.

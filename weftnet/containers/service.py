@@ -30,6 +30,7 @@ from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
 from weftnet.containers.recovery import Recovered, prepare, reconcile
+from weftnet.containers.registry import ports_of
 from weftnet.containers.releases import AttachmentReleases, CheckAlive
 from weftnet.containers.watch import PortWatch
 from weftnet.host.addresses.actions import Use
@@ -101,6 +102,7 @@ class ContainerService:
             legacy_names=options.legacy_veth_names,
             macs=self.macs,
             require_rules=partial(host_service.require_rules, up_to_date=awaits_ports),
+            admitting=host_service.admitting,
         )
         registry, host = attachments.registry, attachments.host
         liveness = self.liveness = Liveness(clock)
@@ -125,7 +127,8 @@ class ContainerService:
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
         connect_host(host_service, attachments, ipam)
-        # without this, published ports would be closed during recovery
+        # without these, networks would be open and published ports closed during recovery
+        host_service.set_stored_ports(ports_of(found.alive))
         host_service.set_published(other_ipams.published_ports(self.stored))
         host_service.links_changed.connect(self.links_changed)
         self.persistent.gateway_left.connect(host_service.addresses.reconcile_soon)

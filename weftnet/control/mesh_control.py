@@ -131,11 +131,12 @@ class MeshControl(Control):
         if ipam is not None and (networks := self.networks) is not None:
             ipam.allocator.set_container_names(partial(container_at, networks.endpoints))
 
-            def list_own_networks() -> None:
+            def list_networks() -> None:
                 self.host.addresses.set_networks(filter(None, map(networks.get, networks.users())))
+                self.host.set_networks(networks.enforced(), networks.networks())
 
-            networks.changed.connect(list_own_networks)
-            list_own_networks()
+            networks.changed.connect(list_networks)
+            list_networks()
 
     def _connect_networks(self, networks: NetworkService, signals: MeshSignals) -> None:
         registry = self.containers.attachments.registry

@@ -164,6 +164,16 @@ def repair(
     return changed
 
 
+def ignore_link_local(index: int) -> None:
+    """Keep a bridge from learning from LLDP and the like, which no rule of the bridge sees.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    with RouteSocket() as host:
+        host.one(req.ignore_link_local(index))
+
+
 def refuse_advertisements_by(indexes: Iterable[int]) -> None:
     """Refuse router advertisements on these links, which use the bridge as their lower device.
 

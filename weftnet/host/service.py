@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network
@@ -28,6 +28,7 @@ from weftnet.base.ip import Family, Interface, Network
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
+from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.addresses.networks import numbers_in_networks
@@ -35,7 +36,9 @@ from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall import ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
-from weftnet.host.firewall.ports import Ports, Published
+from weftnet.host.firewall.networks import Isolation
+from weftnet.host.firewall.ports import Port, Ports, Published
+from weftnet.host.firewall.publisher import Publisher
 from weftnet.host.firewall.reconciler import Reconciler
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.firewall.third_party import BACKEND_VARIABLE, Backend
@@ -51,8 +54,6 @@ from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.conntrack import delete_flows
-from weftnet.linux.settings import sysctl
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
@@ -74,45 +75,6 @@ _CONFLICT: Final = NodeWarning(
     "packet filter: another program keeps reverting the node's rules",
     "to see which one, run: nft monitor",
 )
-
-
-class Publisher:
-    """The published ports of the containers on one bridge; ``desired`` may be set at any time.
-
-    Besides their rules, they need this state of the kernel (docs/protocol/cni.md#published-ports):
-
-    - A connection from 127.0.0.1 may leave by the bridge only with ``route_localnet``. That also
-      lets containers reach the host's loopback addresses, so it is on only while rules prevent it.
-    - The kernel translates a UDP flow as it did the first datagram. So the flows of a port are
-      deleted when its target changes.
-    """
-
-    def __init__(self, bridge: str) -> None:
-        self.desired: tuple[Published, ...] = ()
-        self._localnet = sysctl.NET / "ipv4" / "conf" / bridge / "route_localnet"
-        self._applied: Collection[Published] | None = None
-        #: False if another program, such as the CNI plugin portmap, has set route_localnet.
-        self._owns_localnet = True
-        self._lock = anyio.Lock()
-
-    @asynccontextmanager
-    async def applying(self) -> AsyncIterator[tuple[Published, ...]]:
-        """Yield the ports whose rules the block has to apply; adjust the kernel around it."""
-        async with self._lock:
-            ports = self.desired
-            # the previous process has left the rules of the first call in the kernel
-            before = ports if self._applied is None else self._applied
-            if ports and not before:
-                self._owns_localnet = sysctl.read(self._localnet) != "1"
-            elif before and not ports and self._owns_localnet:
-                sysctl.ensure(self._localnet, "0")
-            yield ports
-            self._applied = ports
-            if ports:
-                sysctl.ensure(self._localnet, "1")
-            changed = [each for each in {*ports} ^ {*before} if each.protocol == "udp"]
-            if numbers := {port for each in changed for port in each.host_ports}:
-                await anyio.to_thread.run_sync(delete_flows, *numbers)
 
 
 class HostView(msgspec.Struct, frozen=True):
@@ -195,11 +157,15 @@ class HostService:
         # Inputs of the packet filter; see _desired_rules.
         self._owned: tuple[IPv4Network, ...] | None = None
         self._ports: Ports = {}
+        self._admitted: dict[str, Port] = {}
+        self._universe = None if addresses is None else addresses.universe
+        self._isolation: Isolation | None = None
         self._publisher = Publisher(settings.bridge)
         self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
         self._inputs_changed = Trigger()
         self._stacked_changed = False
+        self._bridge_index = 0
         self._netfilter = BridgeNetfilter()
         #: Indexes of links that use the bridge as their lower device, such as VLANs.
         self._stacked: tuple[int, ...] = ()
@@ -248,10 +214,53 @@ class HostService:
         self.addresses.set_ports(self._ports)
         self._inputs_changed.set()
 
-    def set_published(self, ports: Iterable[Published]) -> None:
-        """Set the published ports of all containers; applied soon."""
-        if (desired := tuple(ports)) != self._publisher.desired:
-            self._publisher.desired = desired
+    def set_stored_ports(self, ports: Ports) -> None:
+        """Set the containers of the previous process, whose rules hold until :meth:`set_ports`."""
+        self._ports = dict(ports)
+
+    def set_networks(
+        self, enforced: Iterable[NamedNetwork], others: Iterable[NamedNetwork] = ()
+    ) -> None:
+        """Set the networks of all hosts, as for :meth:`Isolation.of`; applied soon."""
+        if self._universe is not None:
+            isolation = Isolation.of(self.settings.plan, self._universe, enforced, others)
+            if isolation != self._isolation:
+                self._isolation = isolation
+                self._inputs_changed.set()
+
+    @asynccontextmanager
+    async def admitting(self, name: str, port: Port) -> AsyncIterator[None]:
+        """Apply the rules of a member of isolated networks, for a block that creates its port.
+
+        They go with the block, unless :meth:`set_ports` has named the port by then.
+
+        Raises:
+            ConfigError: the node does not manage the packet filter.
+            NftError: the rules could not be applied.
+        """
+        known = self._isolation
+        subnet = known and next(filter(None, map(known.subnet_of, port.addresses)), None)
+        if not subnet:
+            yield
+            return
+        if not self.settings.filters_packets:
+            raise ConfigError(
+                f"cannot isolate the network {subnet}: this node does not manage the packet "
+                f"filter; launch it without --no-packet-filter and {BACKEND_VARIABLE}=none, or use "
+                'the network "weave"'
+            )
+        self._admitted[name] = port
+        try:
+            await self.require_rules(up_to_date=True)
+            yield
+        finally:
+            self._admitted.pop(name, None)
+            self._inputs_changed.set()
+
+    def set_published(self, ports: Iterable[Published], source: str = "") -> None:
+        """Set all published ports of one source, such as a runtime; applied soon."""
+        if (desired := tuple(ports)) != self._publisher.desired.get(source, ()):
+            self._publisher.desired[source] = desired
             self._inputs_changed.set()
 
     async def apply_published(self) -> None:
@@ -385,12 +394,16 @@ class HostService:
     def _desired_rules(self) -> HostRules:
         """Return the desired state of the packet filter for the node's own bridge."""
         others = sorted(self._other_ports, key=lambda port: port.name)
+        joined = self.addresses.networks.joined.values()
         return replace(
             self.settings.rules(),
             exposed=tuple(self.exposed),
             local_ranges=self._local_ranges() if self.settings.no_masq_local else None,
             ranges=self._ranges,
-            ports=self._ports,
+            ports={**self._ports, **self._admitted},
+            isolation=self._isolation,
+            network_addresses=tuple(one for each in joined for one in each.own),
+            anycast=tuple(filter(None, (each.network.gateway for each in joined if each.anycast))),
             other_routers=self._routers,
             joined=tuple(port.other or port.name for port in others if port.role is Role.JOIN),
             unmanaged_ports=tuple(port.name for port in others if port.role is not Role.JOIN),
@@ -467,6 +480,9 @@ class HostService:
         before = bridges.read(bridge)
         if before is None or before.kind != "bridge":
             return None
+        if before.index != self._bridge_index:
+            bridges.ignore_link_local(before.index)
+            self._bridge_index = before.index
         if before.port_hairpin:
             log.warning(f'Hairpin mode enabled on "{PORT}"')  # noqa: G004  the text of Weave Net
         has_ipv6 = self.settings.plan.prefix is not None or Family.IPV6 in self._families()

@@ -41,6 +41,7 @@ _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_MASTER, _IFLA_LINKINFO = 1, 3, 4, 
 _IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_TARGET_NETNSID = 20, 28, 29, 46
 _INFO_KIND, _INFO_DATA, _INFO_SLAVE_KIND, _INFO_SLAVE_DATA = 1, 2, 4, 5
 _VETH_INFO_PEER, _BRPORT_MODE = 1, 4
+_BR_MULTI_BOOLOPT, _NO_LL_LEARN = 46, 1
 #: ifaddrmsg: family, prefix length, flags, index.
 _ADDRESS: Final = struct.Struct("=BBBxI")
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 10
@@ -96,6 +97,13 @@ def list_links(*, master: int | None = None) -> Request:
     kind = attribute(_INFO_KIND, "veth")
     body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_LINKINFO: kind, _IFLA_MASTER: master})
     return Request(rt.GETLINK, body, "links", rt.DUMP)
+
+
+def ignore_link_local(bridge: int) -> Request:
+    """Request that a bridge learns no MAC address from frames to 01:80:c2:00:00:0X."""
+    options = attribute(_BR_MULTI_BOOLOPT, struct.pack("=II", _NO_LL_LEARN, _NO_LL_LEARN))
+    info = _pack({_INFO_KIND: "bridge", _INFO_DATA: options})
+    return Request(rt.NEWLINK, _link({_IFLA_LINKINFO: info}, bridge), f"device {bridge}")
 
 
 class Pair(msgspec.Struct, frozen=True):

@@ -144,11 +144,12 @@ def test_strict_drops_last() -> None:
 def test_input_protects_the_router() -> None:
     assert comments(HostRules(), "input") == [
         "answers",
+        "past the bridge",
         "control port 6784 from elsewhere",
         "weave to router, tcp",
         "weave to router, udp",
     ]
-    assert len(comments(HostRules(pods_to_router=True), "input")) == 2
+    assert len(comments(HostRules(pods_to_router=True), "input")) == 3
     docker = HostRules(docker_bridge="docker0")
     assert "docker0 to router, udp" in comments(docker, "input")
     assert comments(docker, "forward")[4:6] == ["docker0 to routers", "docker to overlay"]

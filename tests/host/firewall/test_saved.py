@@ -14,15 +14,22 @@ import pytest
 from tests.host.netns_host import in_netns, sh
 from tests.policy.chance import Chance, both
 from tests.policy.kernel import CLUSTERS, PODS, STEPS, Control
+from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
+from weftnet.contract.networks import NamedNetwork
 from weftnet.control import reset
 from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.networks import Isolation
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.policy.domains.interception import Interception, delete_tables
 from weftnet.policy.rules.modes import Modes
 
 SUBNETS = {n: tuple(map(ip_interface, (f"10.32.{n}.2/24", f"fd00:{n}::2/64"))) for n in (1, 2)}
+NAMED = [
+    NamedNetwork("a", ip_network("10.32.1.0/24"), outsiders=frozenset({ip_address("10.32.1.1")})),
+    NamedNetwork("b", ip_network("10.32.4.0/22"), internal=True),
+]
 EVERYTHING = HostRules(
     exposed=tuple(Exposed(each, n == 1) for n in SUBNETS for each in SUBNETS[n]),
     local_ranges=(ip_network("10.32.0.0/16"), ip_network("fd00:1::/80")),
@@ -43,6 +50,9 @@ EVERYTHING = HostRules(
     ),
     port_security=True,
     revoked_flows=True,
+    isolation=Isolation.of(parse_plan("fd00:32::/56"), ip_network("10.32.0.0/12"), NAMED),
+    network_addresses=(ip_interface("10.32.4.9/22"), ip_interface("fd00:32::a20:409/118")),
+    anycast=(ip_address("10.32.4.1"),),
 )
 TOOLS = ("iptables-nft", "ip6tables-nft", "ebtables-nft", "iptables-legacy", "ip6tables-legacy")
 HOST = f"""
@@ -97,6 +107,7 @@ def test_a_node_starts_on_its_saved_rules(by_nft: bool) -> None:
         firewall = Firewall(EVERYTHING)
         await firewall.reconcile()
         assert (firewall.problem, state()) == ("", before)
+        assert not await firewall.reconcile()
         await reset.remove_rules("weave")
         assert not re.search("weave|vethwe", sh("nft list ruleset; iptables-legacy-save"))
 

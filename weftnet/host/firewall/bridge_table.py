@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from weftnet.host.firewall import advertisements, multicast, port_security
+from weftnet.host.firewall import advertisements, isolation, multicast, port_security
+from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules, empty_table
 from weftnet.linux.packet_filter.nft import Command
 
@@ -15,32 +16,28 @@ FAMILY: Final = "bridge"
 
 
 def replace_table(rules: HostRules) -> list[Command]:
-    """Return one transaction that replaces the whole table."""
+    """Return one transaction that replaces the whole table, without the members of networks."""
     where = {"family": FAMILY, "table": rules.table}
     return [
         *empty_table(FAMILY, rules.table),
         *advertisements.refuse_advertisements(where, rules),
-        *multicast.isolate(where, rules.ports),
         *(multicast.drop_echoes(where) if rules.with_ipv6 else ()),
+        *isolation.isolate(where, rules),
+        *for_ports(rules),
+    ]
+
+
+def for_ports(rules: HostRules) -> list[Command]:
+    """Return the part of the table that depends on ports; usually there is none."""
+    where = {"family": FAMILY, "table": rules.table}
+    return [
+        *multicast.isolate(where, _on_open_networks(rules)),
         *(port_security.secure(where, rules) if rules.port_security else ()),
     ]
 
 
-def refill_table(old: list[Command], new: list[Command]) -> list[Command]:
-    """Return a transaction from one result of :func:`replace_table` to another.
-
-    It keeps the chains if both have the same. When a base chain goes, the kernel drops the packets
-    in all netfilter queues of the namespace, such as the DNS responses that network policy reads.
-    """
-    if _added(old, "chain") != _added(new, "chain"):
-        return new
-    sets = ({key: each[key] for key in ("family", "table", "name")} for each in _added(old, "set"))
-    return [
-        {"flush": {"table": _added(old, "table")[0]}},
-        *({"delete": {"set": each}} for each in sets),
-        *(each for each in new if "add" in each),
-    ]
-
-
-def _added(commands: list[Command], kind: str) -> list[Command]:
-    return [each["add"][kind] for each in commands if kind in each.get("add", ())]
+def _on_open_networks(rules: HostRules) -> Ports:
+    if (known := rules.isolation) is None:
+        return rules.ports
+    ports = rules.ports.items()
+    return {name: port for name, port in ports if known.open_addresses(port) or not port.addresses}

@@ -9,6 +9,7 @@ from weftnet.base.ip import Address, Family, Network
 from weftnet.linux.packet_filter.nft import Command
 
 ACCEPT: Final[Command] = {"accept": None}
+DROP: Final[Command] = {"drop": None}
 RETURN: Final[Command] = {"return": None}
 NOTRACK: Final[Command] = {"notrack": None}
 #: Rules give protocols by number: nft finds names in /etc/protocols, which a minimal host lacks.
@@ -30,7 +31,13 @@ ESTABLISHED: Final[Command] = {
         "right": ["established", "related"],
     }
 }
+NO_FLOW: Final[Command] = {
+    "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": ["invalid", "untracked"]}
+}
 DNATED: Final[Command] = {"match": {"op": "in", "left": {"ct": {"key": "status"}}, "right": "dnat"}}
+NOT_DNATED: Final[Command] = {
+    "match": {"op": "==", "left": {"&": [{"ct": {"key": "status"}}, "dnat"]}, "right": 0}
+}
 TO_HOST: Final[Command] = {
     "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }
@@ -46,7 +53,7 @@ NOT_FROM_HOST: Final[Command] = {
 BRIDGED: Final[list[Command]] = [
     {"match": {"op": "==", "left": {"meta": {"key": "iif"}}, "right": 0}},
     NOT_FROM_HOST,
-    {"match": {"op": "==", "left": {"&": [{"ct": {"key": "status"}}, "dnat"]}, "right": 0}},
+    NOT_DNATED,
 ]
 
 

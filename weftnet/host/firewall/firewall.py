@@ -13,12 +13,13 @@ from __future__ import annotations
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Set
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Final
 
 import anyio
+import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError, PlatformError
@@ -28,6 +29,7 @@ from weftnet.host.firewall import (
     bridge_table,
     direct_access,
     firewalld,
+    members,
     reverse_path,
     ruleset,
     third_party,
@@ -40,6 +42,7 @@ from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.nft_elements import ElementWriter
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
 from weftnet.linux.packet_filter.own_changes import OwnChanges
 from weftnet.linux.settings.forwarding import uplinks
@@ -56,6 +59,8 @@ _REPAIRS_MAX: Final = 20
 _RULES_PER_S: Final = 2000
 #: The families of the node's tables, with their numbers in notifications.
 TABLE_FAMILIES: Final = {Family.IPV4.nft: 2, bridge_table.FAMILY: 7, Family.IPV6.nft: 10}
+#: So many of the longest elements fit a netlink attribute.
+_MEMBERS_MAX: Final = 700
 _INET: Final = 1
 
 
@@ -65,6 +70,26 @@ def desired_tables(
     """Return, by family, the transaction that replaces each table. Pure."""
     tables = {each.nft: ruleset.replace_table(rules, each) for each in families}
     return {bridge_table.FAMILY: bridge_table.replace_table(rules)} | tables
+
+
+def refill_table(old: list[Command], new: list[Command]) -> list[Command]:
+    """Return a transaction from one of the :func:`desired_tables` to another. Pure.
+
+    It keeps the chains if both have the same. When a base chain goes, the kernel drops the packets
+    in all netfilter queues of the namespace, such as the DNS responses that network policy reads.
+    """
+    if _added(old, "chain") != _added(new, "chain"):
+        return new
+    sets = ({key: each[key] for key in ("family", "table", "name")} for each in _added(old, "set"))
+    return [
+        {"flush": {"table": _added(old, "table")[0]}},
+        *({"delete": {"set": each}} for each in sets),
+        *(each for each in new if "add" in each),
+    ]
+
+
+def _added(commands: list[Command], kind: str) -> list[Command]:
+    return [each["add"][kind] for each in commands if kind in each.get("add", ())]
 
 
 class FirewallStatistics(msgspec.Struct):
@@ -94,7 +119,13 @@ class Firewall:
         self._installed: HostRules | None = None
         #: Family → fingerprint of the table after the last transaction.
         self._fingerprints: dict[str, str | None] = {}
-        self._port_changes = OwnChanges()
+        #: Family → the commands for what the table has; and the elements for members of networks.
+        self._tables: dict[str, list[Command]] = {}
+        self._elements: Set[members.Element] = set()
+        self._members = members.Members()
+        #: A socket that the owner may lend, which makes changes of members much faster.
+        self.writer: ElementWriter | None = None
+        self._own_changes = OwnChanges()
         self._tracking_due_s = 0.0
         self._repaired_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
         self.statistics = FirewallStatistics()
@@ -147,12 +178,12 @@ class Firewall:
     async def is_affected(self, changes: Iterable[TableChange]) -> bool:
         """Return whether these changes call for a check.
 
-        The node's own updates of ports do not: a check runs several programs, which would compete
+        The node's own updates do not: a check runs several programs, which would compete
         with the start of the new container.
         """
         async with self._lock:  # the generation of a running transaction is not known yet
             generations = {each.generation for each in changes if self._matters(each)}
-            return any(each not in self._port_changes for each in generations)
+            return any(each not in self._own_changes for each in generations)
 
     def _matters(self, change: TableChange) -> bool:
         is_our_family = change.family in TABLE_FAMILIES.values()
@@ -243,17 +274,51 @@ class Firewall:
         """Go from the installed rules to the desired ones; ports and owned ranges change often."""
         new, self._installed = self.rules, None
         if replace(old, ports=new.ports) == new:
-            # while all containers are in one subnet, the table does not depend on them
-            table = bridge_table.replace_table(new)
-            if table != (before := bridge_table.replace_table(old)):
-                try:
-                    await self._port_changes.transact(bridge_table.refill_table(before, table))
-                except NftError:  # another program has changed the table
-                    await self._port_changes.transact(table)
-                await self._take_fingerprint(bridge_table.FAMILY, table)
+            is_same = bridge_table.for_ports(old) == bridge_table.for_ports(new)
+            if not (is_same and await self._write_members()):
+                await self._refill({bridge_table.FAMILY: bridge_table.replace_table(new)})
         elif not await self._update_local_sets(old, new):
-            await self._replace_tables()
+            tables = desired_tables(new, self._families)
+            changed = {key: each for key, each in tables.items() if each != self._tables[key]}
+            if bridge_table.FAMILY not in changed and not await self._write_members():
+                changed = tables
+            await self._refill(changed)
         self._installed = new
+
+    async def _write_members(self) -> bool:
+        """Change the members of networks by netlink; return False if nft has to do it."""
+        wanted = self._members.elements(self.rules.isolation, self.rules.ports)
+        if wanted == self._elements:
+            return True
+        if self.writer is None or len(wanted ^ self._elements) > _MEMBERS_MAX:
+            return False
+        changes = members.changes(self.rules.table, self._elements, wanted)
+        try:
+            self._own_changes.record(*await anyio.to_thread.run_sync(self.writer.write, changes))
+        except OSError as err:
+            log.debug("nftables transaction refused", extra=kv(err=str(err)))
+            return False
+        self._elements = wanted
+        return True
+
+    def _fill_members(self) -> list[Command]:
+        """Return the commands that follow those for a new table of the family bridge."""
+        self._elements = self._members.elements(self.rules.isolation, self.rules.ports)
+        return members.fill_sets(self.rules.table, self._elements)
+
+    async def _refill(self, tables: dict[str, list[Command]]) -> None:
+        """Replace the content of some tables in one transaction."""
+        refills = (refill_table(self._tables[key], each) for key, each in tables.items())
+        commands = [command for each in refills for command in each]
+        if bridge_table.FAMILY in tables:
+            commands += self._fill_members()
+        try:
+            await self._own_changes.transact(commands)
+        except NftError:  # another program has changed a table
+            await self._replace_tables()
+            return
+        for family, table in tables.items():
+            await self._take_fingerprint(family, table)
 
     async def _update_local_sets(self, old: HostRules, new: HostRules) -> bool:
         """Change only the owned ranges; return False if more differs, or the kernel refuses."""
@@ -269,7 +334,8 @@ class Firewall:
         """Replace all tables at once; if the kernel refuses, replace each that it accepts."""
         self._installed = None
         tables = desired_tables(self.rules, self._families)
-        transactions = list(tables.values())
+        bridged = tables[bridge_table.FAMILY] + self._fill_members()
+        transactions = list((tables | {bridge_table.FAMILY: bridged}).values())
         try:
             await nft.transact([command for commands in transactions for command in commands])
         except NftError:
@@ -283,6 +349,7 @@ class Firewall:
         self._installed = self.rules
 
     async def _take_fingerprint(self, family: str, commands: list[Command]) -> None:
+        self._tables[family] = commands
         listing = await self._list(family)
         # changed meanwhile: "" equals no fingerprint, so the next check repairs the table
         is_ours = nft.holds(listing, commands)
@@ -292,10 +359,14 @@ class Firewall:
         for family, expected in self._fingerprints.items():
             if nft.fingerprint(await self._list(family)) != expected:
                 return False
-        return True
+        if self.rules.isolation is None:
+            return True
+        return await anyio.to_thread.run_sync(members.read, self.rules.table) == self._elements
 
     async def _list(self, family: str) -> nft.Listing | None:
-        return await nft.list_table(family, self.rules.table)
+        listing = await nft.list_table(family, self.rules.table)
+        members.remove_elements(listing or [])
+        return listing
 
 
 async def _try(commands: list[Command]) -> bool:

@@ -23,6 +23,7 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.firewall.third_party import Backend, legacy_chains
+from weftnet.linux.packet_filter.nft_elements import ElementWriter
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.linux.packet_filter.per_packet.legacy import table_size
 
@@ -46,6 +47,8 @@ class Reconciler:
         self._rescheduled = Trigger()
         self._retries = defaultdict[str, Backoff](lambda: Backoff(_RETRY_S, RECONCILE_S))
         self._interval_s = RECONCILE_S
+        #: Open while nftables is watched. Only the node's own bridge has use for it.
+        self._writer: ElementWriter | None = None
 
     async def apply(self, rules: HostRules) -> None:
         """Apply the rules of a bridge, and keep them applied from then on.
@@ -58,11 +61,13 @@ class Reconciler:
             self.firewalls[bridge] = Firewall(rules, self._backend)
             self._added.notify_all()
         firewall = self.firewalls[bridge]
-        joins_changed = rules.joined != firewall.rules.joined
+        firewall.writer = self._writer
+        before = firewall.rules
+        needs_check = (rules.joined, rules.exposed) != (before.joined, before.exposed)
         try:
             await firewall.apply(rules)
         finally:
-            if joins_changed:  # Docker's chains may need other accept rules
+            if needs_check:  # third-party chains may need other accept rules
                 self._schedule(bridge, 0.0)
             else:
                 self._schedule(bridge, _RETRY_S if firewall.problem else self._interval_s)
@@ -104,7 +109,7 @@ class Reconciler:
             self._interval_s = _RETRY_S
             task_status.started()
             return
-        with events:
+        with events, ElementWriter() as self._writer:
             task_status.started()
             while True:
                 changes, lost = await events.wait()

@@ -36,6 +36,7 @@ from weftnet.host.firewall.expressions import (
     DNATED,
     ESTABLISHED,
     MASQUERADE,
+    NO_FLOW,
     NOT_FROM_HOST,
     NOTRACK,
     REPLY,
@@ -52,7 +53,10 @@ from weftnet.host.firewall.expressions import (
     saddr,
     transport_bytes,
 )
+from weftnet.host.firewall.gateway import Gateway
+from weftnet.host.firewall.networks import Isolation
 from weftnet.host.firewall.ports import Ports, Published
+from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
@@ -120,6 +124,9 @@ class HostRules:
       :mod:`weftnet.linux.packet_filter.revoked_flows`.
     - ``untracked``: the families in which VXLAN datagrams are not tracked; see
       :mod:`weftnet.host.firewall.firewall`.
+    - ``isolation``: the isolated networks of all hosts, None if there are none.
+    - ``network_addresses``, ``anycast``: the host's own addresses in these, and the numbers of the
+      gateways that every host has.
     """
 
     bridge: str = DEFAULT_BRIDGE
@@ -143,6 +150,21 @@ class HostRules:
     port_security: bool = False
     revoked_flows: bool = False
     untracked: frozenset[Family] = frozenset()
+    isolation: Isolation | None = None
+    network_addresses: tuple[Interface, ...] = ()
+    anycast: tuple[IPv4Address, ...] = ()
+
+    @property
+    def host_addresses(self) -> tuple[Interface, ...]:
+        """The host's own addresses on the bridge."""
+        return (*(each.address for each in self.exposed), *self.network_addresses)
+
+    def gateway(self, family: Family) -> Gateway | None:
+        """Return the rules for isolated networks, if a family has any."""
+        if self.isolation is None or family not in self.isolation.families:
+            return None
+        exposed = {each.address: each.masquerade for each in self.exposed}
+        return Gateway(self.isolation, family, self.bridge, self.host_addresses, exposed)
 
     @property
     def table(self) -> str:
@@ -163,9 +185,9 @@ class HostRules:
     @property
     def has_unrouted_ipv6(self) -> bool:
         """True if containers have mapped addresses, but the host no IPv6 route to the bridge."""
-        has_mapped = self.has_prefix and any(
-            one.addresses_in(Family.IPV6) for one in self.ports.values()
-        )
+        routed = {each.network for each in self.network_addresses}
+        addresses = (one for port in self.ports.values() for one in port.addresses_in(Family.IPV6))
+        has_mapped = self.has_prefix and any(each.network not in routed for each in addresses)
         return has_mapped and not _networks(self, Family.IPV6)
 
 
@@ -198,6 +220,7 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
         {"add": {"set": where | {"name": PLAIN_SET} | kind}},
         *_elements(where, "add", PLAIN_SET, list(plain)),
         *_local_elements(rules, family, "add", rules.local_ranges or ()),
+        *(gateway.sets(where) if (gateway := rules.gateway(family)) else ()),
     ]
     for name, hook, chain_type, priority, content in _chains(rules, family):
         hooked = {"type": chain_type, "hook": hook, "prio": priority, "policy": "accept"}
@@ -251,14 +274,18 @@ _Rules = Iterator[tuple[str, list[Any]]]
 
 def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, int, _Rules]]:
     """Yield name, hook, type, priority and rules of each chain."""
-    published = _published_in(rules, family)
+    published, gateway = _published_in(rules, family), rules.gateway(family)
+    masquerades = _masqueraded(rules, family) or (gateway and gateway.is_member)
     # a kernel may lack NAT for IPv6, which many networks do not need
-    if family is Family.IPV4 or rules.joined or published or _masqueraded(rules, family):
+    if family is Family.IPV4 or rules.joined or published or masquerades:
         yield "joined", "postrouting", "nat", _SRCNAT - 1, _from_joined(rules, family)
         # the first translation wins, and the operator's come first
         yield "postrouting", "postrouting", "nat", _SRCNAT + 1, _postrouting(rules, family)
     yield "forward", "forward", "filter", _FILTER, _forward(rules, family)
     yield "input", "input", "filter", _FILTER, _input(rules, family)
+    if gateway:
+        others = _container_bridges(rules)[1:]
+        yield "networks", "postrouting", "filter", _SRCNAT - 2, gateway.routed(others)
     if rules.joined and not rules.pods_to_router:
         yield "spoofed", "prerouting", "filter", _FILTER, _spoofed(rules)
     if published:
@@ -278,9 +305,11 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
 
 def _postrouting(rules: HostRules, family: Family) -> _Rules:
     yield from _to_published(rules, family)
-    masqueraded = _masqueraded(rules, family)
-    if masqueraded:
+    masqueraded, gateway = _masqueraded(rules, family), rules.gateway(family)
+    if masqueraded or (gateway and rules.exposed):
         yield "bridged packets keep their source", [*BRIDGED, RETURN]
+    if gateway:
+        yield from gateway.postrouting()
     if rules.local_ranges is not None:
         owned = match(payload(family.nft, "daddr"), f"@{LOCAL_SET}")
         yield "no masquerade to owned ranges", [owned, RETURN]
@@ -337,19 +366,22 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
     """
     near = (_LOOPBACK[family], *_networks(rules, family))
     from_outside = [saddr(network, "!=") for network in near]
+    if gateway := rules.gateway(family):
+        from_outside += [gateway.not_from_named]
     targets = {each.address: each.keeps_source for each in _published_in(rules, family)}
     for address, keeps_source in targets.items():
         translated = [daddr(address), DNATED]
         if keeps_source:
             yield f"clients of {address}", [*translated, *from_outside, RETURN]
-        yield f"masquerade clients of {address}", [*translated, MASQUERADE]
+        masquerade = gateway.masquerade_to(address) if gateway else MASQUERADE
+        yield f"masquerade clients of {address}", [*translated, masquerade]
 
 
 def _revoked(family: Family) -> _Rules:
     """Yield the rules that reject revoked flows. Resets and ICMP errors pass, so both ends know."""
     accept: Command = {"accept": None}
     # without an entry there is no mark to compare, and the next rule would not match
-    yield "no flow", [match({"ct": {"key": "state"}}, ["invalid", "untracked"], "in"), accept]
+    yield "no flow", [NO_FLOW, accept]
     yield "other flows", [match({"ct": {"key": "mark"}}, REVOKED_MARK, "!="), accept]
     yield "ICMP errors", [match({"ct": {"key": "state"}}, "related", "in"), accept]
     yield "resets", [match(payload("tcp", "flags"), "rst", "in"), accept]
@@ -376,6 +408,8 @@ def _from_joined(rules: HostRules, family: Family) -> _Rules:
     source = {"snat": {"addr": payload(family.nft, "saddr")}}
     into = meta("oifname", rules.bridge)
     yield "what is only bridged keeps its source", [into, *BRIDGED, source]
+    if gateway := rules.gateway(family):
+        yield from gateway.from_joined()
     for inside in _masqueraded(rules, family):
         yield (
             f"masquerade to {inside} all the same",
@@ -388,10 +422,14 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
     into, out_of = meta("oifname", rules.bridge), meta("iifname", rules.bridge)
     # another controller is trusted with IPv6 only where the overlay has it
     is_delegated = rules.expect_npc and (family is Family.IPV4 or rules.with_ipv6)
+    if gateway := rules.gateway(family):
+        yield from gateway.translated()
     if not is_delegated:
-        # first, since most packets end here; the rules for routers and Docker cannot match them
+        # early, since most packets end here; the rules for routers and Docker cannot match them
         yield "overlay to overlay", [out_of, into, ACCEPT]
     yield from _to_other_routers(rules, family)
+    if gateway:
+        yield from gateway.forward()
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
         yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, {"drop": None}]
     if not is_delegated:
@@ -455,6 +493,10 @@ def _router_ports(port: int) -> Command:
 
 def _input(rules: HostRules, family: Family) -> _Rules:
     yield "answers", [ESTABLISHED, ACCEPT]
+    # the bridge leaves frames for some link-local MAC addresses to their port, past all its rules
+    yield "past the bridge", [meta("iifname", f"{HOST_PREFIX}*"), {"drop": None}]
+    if gateway := rules.gateway(family):
+        yield from gateway.input()
     if family is Family.IPV4:
         # route_localnet lets neighbours on the wire reach 127.0.0.1 (CVE-2020-8558)
         to_api = daddr(IPv4Address("127.0.0.1"))

@@ -17,43 +17,83 @@ from typing import Final
 
 import msgspec
 
-from weftnet.linux.netlink import ACK, CREATE, NETFILTER, NetlinkSocket, attribute
+from weftnet.linux.netlink import (
+    ACK,
+    CREATE,
+    HEADER,
+    NETFILTER,
+    NetlinkSocket,
+    attribute,
+    each_attribute,
+    read_attributes,
+)
 from weftnet.linux.packet_filter.nft_events import FAMILIES, SUBSYSTEM, request_generation
 
 #: Most elements of one transaction, so that it fits the default send buffer of a socket.
 ELEMENTS_MAX: Final = 1000
 
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
-_NEW_ELEMENTS, _DELETE_ELEMENTS = 12, 14
+_NEW_ELEMENTS, _GET_ELEMENTS, _DELETE_ELEMENTS = 12, 13, 14
 _TABLE, _SET, _ELEMENTS = 1, 2, 3
 #: NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY and NFTA_DATA_VALUE have the same number.
 _FIRST: Final = 1
+_KEY_END: Final = 10
 _NESTED: Final = 0x8000
 _GENERIC: Final = struct.Struct("!BBH")
 
+#: A key in the kernel's form. In a set of concatenated intervals, the first and the last one.
+Key = bytes | tuple[bytes, bytes]
+
 
 class ElementChange(msgspec.Struct, frozen=True):
-    """The keys to delete from a set without intervals, and those to add, in the kernel's form."""
+    """The keys to delete from a set, and those to add. Plain intervals are not supported."""
 
     family: str
     table: str
     name: str
-    deleted: Sequence[bytes]
-    added: Sequence[bytes]
+    deleted: Sequence[Key]
+    added: Sequence[Key]
 
 
 def encode(changes: Iterable[ElementChange]) -> Iterator[tuple[int, int, bytes]]:
     """Yield type, flags and body of a message for each kind of change of each set."""
     for change in changes:
-        head = _GENERIC.pack(FAMILIES[change.family], 0, 0)
-        head += attribute(_TABLE, change.table) + attribute(_SET, change.name)
+        head = _head(change.family, change.table, change.name)
         for kind, flags, keys in (
             (_DELETE_ELEMENTS, 0, change.deleted),
             (_NEW_ELEMENTS, CREATE, change.added),
         ):
             if keys:
-                elements = b"".join(_nest(_nest(attribute(_FIRST, key))) for key in keys)
+                elements = b"".join(_nest(_encode_key(key)) for key in keys)
                 yield SUBSYSTEM << 8 | kind, flags, head + _nest(elements, _ELEMENTS)
+
+
+def read_keys(family: str, table: str, name: str) -> Iterator[Key]:
+    """Yield the keys of a set. Blocks.
+
+    Raises:
+        OSError: the kernel refused, or has no such set.
+    """
+    with NetlinkSocket(NETFILTER) as kernel:
+        for message in kernel.stream(SUBSYSTEM << 8 | _GET_ELEMENTS, _head(family, table, name)):
+            listed = read_attributes(message[HEADER.size + _GENERIC.size :]).get(_ELEMENTS, b"")
+            for _, element in each_attribute(listed):
+                parts = read_attributes(element)
+                first, last = (
+                    bytes(read_attributes(parts.get(each, b"")).get(_FIRST, b""))
+                    for each in (_FIRST, _KEY_END)
+                )
+                yield (first, last) if last else first
+
+
+def _head(family: str, table: str, name: str) -> bytes:
+    return _GENERIC.pack(FAMILIES[family], 0, 0) + attribute(_TABLE, table) + attribute(_SET, name)
+
+
+def _encode_key(key: Key) -> bytes:
+    if isinstance(key, bytes):
+        return _nest(attribute(_FIRST, key))
+    return _encode_key(key[0]) + _nest(attribute(_FIRST, key[1]), _KEY_END)
 
 
 def _nest(content: bytes, kind: int = _FIRST) -> bytes:

@@ -1,0 +1,332 @@
+"""Bridge rules that keep isolated networks apart. Without I/O.
+
+Frames have no header for their network. A frame belongs to that of its source address, or to that
+of its destination if the source is outside of the range, as behind a router. The sender's host
+checks that the sender is a member, and the receiver's host that the receiver is one. All other
+frames are *open*, and a *closed* port, which is only on isolated networks, has no part in them.
+
+Not every kernel can match the bridge of a port, so the rules know ports by their names.
+
+Source of truth: docs/protocol/packet-filter.md#isolated-networks.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from weftnet.base.ip import Family
+from weftnet.host.firewall import members
+from weftnet.host.firewall.advertisements import UNMANAGED_SET
+from weftnet.host.firewall.chain_flows import PORTS
+from weftnet.host.firewall.expressions import (
+    DROP,
+    RETURN,
+    match,
+    meta,
+    payload,
+    transport_bytes,
+)
+from weftnet.host.firewall.networks import (
+    Isolation,
+    Spans,
+    interval,
+    singles,
+    solicited,
+    span_of,
+    span_set,
+    without,
+)
+from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.joined_bridges import THEIR_END
+from weftnet.linux.devices import PORT
+from weftnet.linux.packet_filter.nft import Command
+
+#: Comment and statements of each rule.
+_Rules = Iterator[tuple[str, list[Any]]]
+
+#: Before br_netfilter, which translates addresses, and after port security.
+_PRIORITY: Final = -240
+_IN: Final[Command] = {"meta": {"key": "iifname"}}
+_OUT: Final[Command] = {"meta": {"key": "oifname"}}
+_FROM_ROUTER, _TO_ROUTER = match(_IN, PORT), match(_OUT, PORT)
+_FROM_CLOSED, _TO_CLOSED = match(_IN, f"@{members.CLOSED}"), match(_OUT, f"@{members.CLOSED}")
+#: The frame was sent to the host's MAC address.
+_FOR_HOST: Final = meta("pkttype", "host")
+# Kernels look behind one VLAN tag or two, and a receiver strips any number of tags with VLAN 0.
+_ETHER_TYPE: Final = payload("ether", "type")
+_TAGS: Final = {"set": [0x8100, 0x88A8]}
+_IS_TAGGED: Final = match(_ETHER_TYPE, _TAGS)
+_HAS_SECOND_TAG: Final = match({"payload": {"base": "ll", "offset": 128, "len": 16}}, _TAGS)
+_IS_OTHER: Final = match(_ETHER_TYPE, {"set": [0x0800, 0x0806, 0x86DD]}, "!=")
+_ICMPV6: Final = (meta("protocol", "ip6"), meta("l4proto", socket.IPPROTO_ICMPV6))
+_TYPE: Final = transport_bytes(0, 1)
+_SOLICITATION, _ADVERTISEMENT = 135, 136
+_MLD_REPORT: Final = (*_ICMPV6, match(_TYPE, {"set": [131, 132, 143]}))
+#: The source of closed ports' MLD reports between hosts: routers need them, containers must not.
+_REPORTER: Final = "fe80::ffff:ffff:ffff:fffe"
+_SOURCE6: Final = payload("ip6", "saddr")
+
+
+class _Field:
+    """The conditions on the source or destination of a frame."""
+
+    def __init__(self, load: Command, family: Family, named: str, universe: Spans) -> None:
+        self._load, self._family = load, family
+        self.is_named, self.is_unnamed = match(load, f"@{named}"), match(load, f"@{named}", "!=")
+        whole, last = universe[0], universe[0][1]
+        self.in_range = match(load, interval(family, whole))
+        self.off_range = match(load, interval(family, whole), "!=")
+        #: The broadcast address of the range may also be that of a network.
+        self.is_broadcast = match(load, interval(family, (last, last)))
+        self.is_not_broadcast = match(load, interval(family, (last, last)), "!=")
+
+    def among(self, name: str, op: str = "==") -> Command:
+        """Match the addresses of a set."""
+        return match(self._load, f"@{_set_name(name, self._family)}", op)
+
+    def of(self, port: Command) -> Command:
+        """Match the addresses of a port's networks."""
+        return match({"concat": [port, self._load]}, f"@{members.ADDRESSES[self._family]}")
+
+
+#: The conditions for a kind of frames, and its source and destination.
+_Kind = tuple[list[Command], _Field, _Field]
+
+
+def isolate(where: Command, rules: HostRules) -> list[Command]:
+    """Return commands for sets and chains in the new table ``where`` (family and table).
+
+    The sets of :mod:`weftnet.host.firewall.members` stay empty.
+    """
+    if (isolation := rules.isolation) is None:
+        return []
+    kinds = dict(_kinds(isolation))
+    bases = {
+        "prerouting": _on_bridge(rules, _IN, _goto("sent")),
+        "input": _on_bridge(rules, _IN, _goto("for-host")),
+        "forward": _forward(rules, isolation),
+        "output": _on_bridge(rules, _OUT, _goto("from-host")),
+    }
+    chains = {f"networks-{hook}": content for hook, content in bases.items()}
+    chains["sent"] = _sent(isolation, kinds)
+    chains["for-host"] = _for_host(kinds)
+    chains["received"] = _delivered("received", kinds)
+    chains["from-host"] = _delivered("from-host", kinds)
+    steps: dict[str, Callable[[_Field, _Field], _Rules]] = {
+        "sent": _check_sender,
+        "remote": _check_remote,
+        "received": _check_receiver,
+        "from-host": _check_hosts_receiver,
+    }
+    for step, check in steps.items():
+        chains |= {f"{step}-{name}": check(*kind[1:]) for name, kind in kinds.items()}
+    if Family.IPV6 in isolation.families:
+        chains["advertised"] = _advertised(rules, isolation)
+    hooked = {"type": "filter", "prio": _PRIORITY, "policy": "accept"}
+    hooks = {f"networks-{hook}": hooked | {"hook": hook} for hook in bases}
+    return [
+        *members.add_sets(where),
+        *_sets(where, rules, isolation),
+        *({"add": {"chain": where | {"name": name} | hooks.get(name, {})}} for name in chains),
+        *(
+            {"add": {"rule": where | {"chain": name, "comment": comment, "expr": statements}}}
+            for name, content in chains.items()
+            for comment, statements in content
+        ),
+    ]
+
+
+def _set_name(name: str, family: Family) -> str:
+    return name if family is Family.IPV4 else f"{name}6"
+
+
+def _sets(where: Command, rules: HostRules, isolation: Isolation) -> Iterator[Command]:
+    contents = {
+        "named": isolation.named,
+        "outsiders": isolation.outsiders,
+        "foreign": isolation.foreign,
+        "anycast": singles(rules.anycast),
+    }
+    for family in isolation.families:
+        for name, numbers in contents.items():
+            groups = solicited(numbers) if (name, family) == ("foreign", Family.IPV6) else ()
+            spans = isolation.spans_in(family, numbers) + groups
+            yield from span_set(where, _set_name(name, family), family, spans)
+        if family is Family.IPV6:
+            yield from span_set(where, "solicited", family, solicited(isolation.named))
+
+
+def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
+    universe = (span_of(isolation.universe),)
+
+    def kind(protocol: str, family: Family, suffix: str = "") -> _Kind:
+        spans, named = isolation.spans_in(family, universe), _set_name("named", family)
+        source, destination = (
+            _Field(payload(protocol, each + suffix), family, named, spans)
+            for each in ("saddr", "daddr")
+        )
+        return [meta("protocol", protocol)], source, destination
+
+    yield "ip", kind("ip", Family.IPV4)
+    if Family.IPV6 in isolation.families:
+        # nft 1.0.2 cannot look up the target of a solicitation, but its group stands for it
+        ipv6, to = kind("ip6", Family.IPV6), payload("ip6", "daddr")
+        is_to_group = match(to, interval(Family.IPV6, solicited(((0, 0xFFFFFFFF),))[0]))
+        group = _Field(to, Family.IPV6, "solicited", solicited(universe))
+        yield "nd", ([*_discovery(isolation, _SOLICITATION), is_to_group], ipv6[1], group)
+        yield "ip6", ipv6
+    yield "arp", kind("arp", Family.IPV4, " ip")
+
+
+def _discovery(isolation: Isolation, message: int) -> list[Command]:
+    """Return the conditions for neighbour discovery whose target is a mapped address."""
+    start = isolation.range_in(Family.IPV6).network_address.packed[:12]
+    return [*_ICMPV6, match(_TYPE, message), match(transport_bytes(8, 12), f"0x{start.hex()}")]
+
+
+def _goto(chain: str) -> Command:
+    return {"goto": {"target": chain}}
+
+
+def _jump(chain: str) -> Command:
+    return {"jump": {"target": chain}}
+
+
+# Hooks -------------------------------------------------------------------------------------------
+
+
+def _on_bridge(rules: HostRules, port: Command, verdict: Command) -> _Rules:
+    yield "the node's ports", [match(port, PORTS), match(port, f"{THEIR_END}*", "!="), verdict]
+    if rules.unmanaged_ports:
+        yield "unmanaged ports", [match(port, f"@{UNMANAGED_SET}"), verdict]
+
+
+def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
+    unmanaged = match(_IN, PORTS, "!=")
+    yield "other bridges", [unmanaged, match(_OUT, PORTS, "!="), RETURN]
+    if rules.joined:
+        for name, port in (("from", _IN), ("to", _OUT)):
+            yield f"joined bridges, {name} the network", [match(port, f"{THEIR_END}*"), RETURN]
+    unknown = [match(_IN, f"@{UNMANAGED_SET}", "!=")] if rules.unmanaged_ports else []
+    yield "ports that the node has not seen yet", [unmanaged, *unknown, _jump("sent")]
+    # br_netfilter bridges what NAT has turned back to the bridge; the families ip and ip6 check it
+    yield "translated by the host", [_FOR_HOST, _goto("from-host")]
+    if Family.IPV6 in isolation.families:
+        rename = {"mangle": {"key": _SOURCE6, "value": _REPORTER}}
+        yield "MLD for routers", [_TO_ROUTER, *_MLD_REPORT, _FROM_CLOSED, rename]
+    yield "the receiver's host decides", [_TO_ROUTER, RETURN]
+    if Family.IPV6 in isolation.families:
+        yield "MLD of closed ports", [*_MLD_REPORT, _FROM_CLOSED, DROP]
+        yield "MLD of other hosts' closed ports", [*_ICMPV6, match(_SOURCE6, _REPORTER), DROP]
+    yield "to a local port", [_goto("received")]
+
+
+# Senders -----------------------------------------------------------------------------------------
+
+
+def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
+    """Yield the checks of a frame before the bridge learns its source."""
+    mac = payload("ether", "saddr")
+    not_own = match({"concat": [_IN, mac]}, f"@{members.PORT_MACS}", "!=")
+    yield "a member's MAC", [not_own, match(mac, f"@{members.MACS}"), DROP]
+    yield "other EtherTypes", [_IS_OTHER, _FROM_CLOSED, DROP]
+    for name, (conditions, source, _) in kinds.items():
+        if name == "nd":
+            yield "advertisements", [*_discovery(isolation, _ADVERTISEMENT), _jump("advertised")]
+            to_link = match(payload("ip6", "daddr"), {"prefix": {"addr": "ff00::", "len": 8}})
+            yield "MLD", [*_MLD_REPORT, source.off_range, to_link, RETURN]
+        yield f"{name} of other hosts", [_FROM_ROUTER, *conditions, _goto(f"remote-{name}")]
+        yield name, [*conditions, _goto(f"sent-{name}")]
+    yield "IPv6 without a prefix", [_FROM_CLOSED, DROP]
+
+
+def _check_sender(source: _Field, to: _Field) -> _Rules:
+    yield "the gateway's address", [source.among("anycast"), DROP]
+    yield "within a network", [source.of(_IN), to.of(_IN), RETURN]
+    yield "to a router or a group", [to.off_range, source.of(_IN), RETURN]
+    yield "to the host", [_FOR_HOST, source.of(_IN), to.is_unnamed, RETURN]
+    yield "out of a network", [source.is_named, DROP]
+    yield "from a router", [source.off_range, to.is_named, to.of(_IN), RETURN]
+    yield "into a network", [source.off_range, to.is_named, DROP]
+    yield "open frames", [_FROM_CLOSED, DROP]
+    yield "to the host in a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
+
+
+def _check_remote(source: _Field, to: _Field) -> _Rules:
+    yield "the gateway's address", [source.among("anycast"), DROP]
+    foreign = [source.among("foreign"), source.is_named]
+    yield "within another network", [*foreign, to.is_named, DROP]
+    yield "to its routers and groups", [to.off_range, *foreign, DROP]
+    yield "from its routers", [source.off_range, to.among("foreign"), to.is_named, DROP]
+    yield "to the host in a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
+
+
+def _is_intruding(source: _Field, to: _Field) -> list[Command]:
+    # the host's route to an outsider has its address in the network as the source
+    return [to.is_named, source.in_range, source.is_unnamed, source.among("outsiders", "!=")]
+
+
+def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:
+    """Yield the rules that tie the target of an advertisement to its source, which is checked.
+
+    They protect the neighbour caches that several networks reach, such as the host's. nft 1.0.2
+    cannot look up the target, so each network of this host has a rule.
+    """
+    gateways = sorted(map(int, rules.anycast))
+    subnets = filter(None, map(isolation.subnet_of, rules.host_addresses))
+    spans = sorted({one for each in subnets for one in isolation.subnets[each]})
+    parts = (part for each in spans for part in without(each, gateways))
+    for first, last in (*parts, *zip(gateways, gateways, strict=True)):
+        target = match(transport_bytes(20, 4), {"range": [first, last]} if first < last else first)
+        (mapped,) = isolation.spans_in(Family.IPV6, ((first, last),))
+        is_other = match(_SOURCE6, interval(Family.IPV6, mapped), "!=")
+        yield f"targets from {first:08x}", [*_ICMPV6, target, is_other, DROP]
+
+
+# Receivers ---------------------------------------------------------------------------------------
+
+
+def _for_host(kinds: dict[str, _Kind]) -> _Rules:
+    yield "stacked VLAN tags", [_IS_TAGGED, _HAS_SECOND_TAG, DROP]
+    yield "checked before NAT", [_FOR_HOST, RETURN]
+    # frames to 01:80:c2:00:00:0X skip prerouting
+    yield "link-local groups", [_jump("sent")]
+    for name, (conditions, source, to) in kinds.items():
+        intrudes = [*conditions, *_is_intruding(source, to), to.is_not_broadcast]
+        yield f"{name} to the host in a network", [*intrudes, DROP]
+
+
+def _delivered(step: str, kinds: dict[str, _Kind]) -> _Rules:
+    yield "other EtherTypes", [_IS_OTHER, match(_OUT, f"@{members.PORTS}"), DROP]
+    for name, (conditions, _, _) in kinds.items():
+        yield name, [*conditions, _goto(f"{step}-{name}")]
+    yield "IPv6 without a prefix", [_TO_CLOSED, DROP]
+
+
+def _check_receiver(source: _Field, to: _Field) -> _Rules:
+    yield "open frames of old nodes", [_FROM_ROUTER, to.in_range, to.is_unnamed, _TO_CLOSED, DROP]
+    yield "from a member", [source.of(_OUT), RETURN]
+    yield "from a router", [source.off_range, to.is_named, to.of(_OUT), RETURN]
+    yield from _check_open(source, to)
+
+
+def _check_hosts_receiver(source: _Field, to: _Field) -> _Rules:
+    yield "the gateway's address", [_TO_ROUTER, source.among("anycast"), DROP]
+    yield "the receiver's host decides", [_TO_ROUTER, RETURN]
+    yield "to a member", [to.is_named, to.of(_OUT), RETURN]
+    yield "to a group", [to.off_range, source.of(_OUT), RETURN]
+    yield from _check_open(source, to)
+
+
+def _check_open(source: _Field, to: _Field) -> _Rules:
+    """Yield the rules for a frame that is of none of its receiver's isolated networks.
+
+    A member's host drops what the member sends to an open address. So such a frame is from a
+    container of an old node, which may have an address of the default network in any subnet.
+    """
+    yield "to a network", [to.is_named, to.is_not_broadcast, DROP]
+    yield "broadcast of a network", [to.is_broadcast, source.is_named, to.is_named, DROP]
+    yield "to its routers and groups", [to.off_range, source.is_named, DROP]
+    yield "open frames", [_TO_CLOSED, DROP]

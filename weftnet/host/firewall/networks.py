@@ -1,0 +1,184 @@
+"""Isolated networks as the packet filter sees them: spans of addresses, and members. Without I/O.
+
+Source of truth: docs/protocol/packet-filter.md#isolated-networks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from ipaddress import IPv4Address, IPv4Network, IPv6Address
+from typing import Any, Final
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.ip import Address, Family, Interface, Network
+from weftnet.contract.networks import NamedNetwork
+from weftnet.host.firewall.expressions import address_type
+from weftnet.host.firewall.ports import Port
+from weftnet.linux.packet_filter.nft import Command
+
+#: The first and the last of consecutive addresses, as integers.
+Span = tuple[int, int]
+Spans = tuple[Span, ...]
+
+#: A solicited-node group ends in the last 24 bits of its address (RFC 4291, section 2.7.1).
+_SOLICITED: Final = int(IPv6Address("ff02::1:ff00:0"))
+_SOLICITED_MASK: Final = 0xFFFFFF
+
+
+@dataclass(frozen=True)
+class Isolation:
+    """The isolated networks of all hosts. Spans are of the ring's numbers, in order and merged.
+
+    - ``subnets``: the addresses of each network, which are its subnet without the outsiders.
+    - ``named``, ``internal``: those of all networks, and of the internal ones.
+    - ``outsiders``, ``foreign``: see :class:`NamedNetwork`.
+    """
+
+    plan: AddressPlan
+    universe: IPv4Network
+    subnets: Mapping[IPv4Network, Spans]
+    named: Spans
+    internal: Spans
+    outsiders: Spans
+    foreign: Spans
+
+    @staticmethod
+    def of(
+        plan: AddressPlan,
+        universe: IPv4Network,
+        enforced: Iterable[NamedNetwork],
+        others: Iterable[NamedNetwork] = (),
+    ) -> Isolation | None:
+        """Describe networks whose subnets do not overlap; return None if there are none.
+
+        ``others`` may overlap them. They have no members here, but their frames are not for all.
+        """
+        ours = {each.subnet: each for each in enforced}
+        if not ours:
+            return None
+        every = [*ours.values(), *(one for one in others if one.subnet not in ours)]
+        spans = {each.subnet: _addresses(each) for each in every if each.isolated}
+        return Isolation(
+            plan,
+            universe,
+            {subnet: spans[subnet] for subnet in ours},
+            merged(one for each in spans.values() for one in each),
+            merged(one for each in ours.values() if each.internal for one in spans[each.subnet]),
+            singles(one for each in ours.values() for one in each.outsiders),
+            merged((int(a), int(b)) for each in ours.values() for a, b in each.foreign),
+        )
+
+    @property
+    def families(self) -> tuple[Family, ...]:
+        """The families in which containers of any host may have addresses of the range."""
+        return (Family.IPV4,) if self.plan.prefix is None else tuple(Family)
+
+    def range_in(self, family: Family) -> Network:
+        """Return the address range, or its mapped addresses."""
+        return self.universe if family is Family.IPV4 else self.plan.mapped(self.universe)
+
+    def spans_in(self, family: Family, numbers: Spans) -> Spans:
+        """Return the addresses that a family has for some numbers."""
+        base = 0 if family is Family.IPV4 else int(self.plan.mapped(IPv4Address(0)))
+        return tuple((base | first, base | last) for first, last in numbers)
+
+    def subnet_of(self, address: Interface) -> IPv4Network | None:
+        """Return the subnet of the network that an interface with this address is on."""
+        return self._by_network.get(address.network)
+
+    @cached_property
+    def _by_network(self) -> dict[Network, IPv4Network]:
+        found: dict[Network, IPv4Network] = {each: each for each in self.subnets}
+        if self.plan.prefix is not None:
+            found |= {self.plan.mapped(each): each for each in self.subnets}
+        return found
+
+    @cached_property
+    def _prefix_lens(self) -> set[int]:
+        return {each.prefixlen for each in self.subnets}
+
+    def subnet_with(self, address: Address) -> IPv4Network | None:
+        """Return the subnet of the network to which an address belongs."""
+        if (number := self.plan.number(address)) is None:
+            return None
+        for length in self._prefix_lens:
+            subnet = IPv4Network((int(number), length), strict=False)
+            if any(first <= int(number) <= last for first, last in self.subnets.get(subnet, ())):
+                return subnet
+        return None
+
+    def open_addresses(self, port: Port) -> tuple[Interface, ...]:
+        """Return those addresses of a port that are on no isolated network."""
+        others = [each for each in port.addresses if not self.subnet_of(each)]
+        if len(others) in (0, len(port.addresses)):
+            return tuple(others)
+        # a member's mapped address may have a prefix length of its own
+        numbers = {self.plan.number(each.ip) for each in port.addresses if each not in others}
+        return tuple(each for each in others if self.plan.number(each.ip) not in numbers)
+
+
+def _addresses(network: NamedNetwork) -> Spans:
+    return tuple(without(span_of(network.subnet), map(int, network.outsiders)))
+
+
+def span_of(network: Network) -> Span:
+    """Return all addresses of a network."""
+    return int(network.network_address), int(network.broadcast_address)
+
+
+def without(span: Span, holes: Iterable[int]) -> Iterator[Span]:
+    """Yield what remains of a span without some addresses."""
+    first, last = span
+    for hole in [*sorted(each for each in holes if first <= each <= last), last + 1]:
+        if first < hole:
+            yield first, hole - 1
+        first = hole + 1
+
+
+def merged(spans: Iterable[Span]) -> Spans:
+    """Return the fewest spans with the same addresses, in order."""
+    found: list[Span] = []
+    for first, last in sorted(spans):
+        if found and first <= found[-1][1] + 1:
+            found[-1] = found[-1][0], max(last, found[-1][1])
+        else:
+            found.append((first, last))
+    return tuple(found)
+
+
+def singles(addresses: Iterable[Address]) -> Spans:
+    """Return the spans of some addresses."""
+    return merged((int(each), int(each)) for each in addresses)
+
+
+def solicited(numbers: Spans) -> Spans:
+    """Return the solicited-node groups of the mapped addresses of some numbers."""
+    groups: list[Span] = []
+    for first, last in numbers:
+        start = first & _SOLICITED_MASK
+        end = start + min(last - first, _SOLICITED_MASK)
+        groups.append((start, min(end, _SOLICITED_MASK)))
+        if end > _SOLICITED_MASK:
+            groups.append((0, end & _SOLICITED_MASK))
+    return merged((_SOLICITED | first, _SOLICITED | last) for first, last in groups)
+
+
+def address_at(family: Family, value: int) -> Address:
+    """Return the address with this value."""
+    return IPv4Address(value) if family is Family.IPV4 else IPv6Address(value)
+
+
+def interval(family: Family, span: Span) -> Any:
+    """Return a span as an expression of nft."""
+    first, last = (str(address_at(family, each)) for each in span)
+    return first if first == last else {"range": [first, last]}
+
+
+def span_set(where: Command, name: str, family: Family, spans: Spans) -> Iterator[Command]:
+    """Yield the commands for a set of addresses in the new table ``where`` (family and table)."""
+    named = where | {"name": name}
+    yield {"add": {"set": named | {"type": address_type(family), "flags": ["interval"]}}}
+    if spans:
+        yield {"add": {"element": named | {"elem": [interval(family, each) for each in spans]}}}

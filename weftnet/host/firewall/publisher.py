@@ -1,0 +1,53 @@
+"""The kernel's state for published ports, apart from their rules."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Collection
+from contextlib import asynccontextmanager
+
+import anyio
+import anyio.to_thread
+
+from weftnet.host.firewall.ports import Published
+from weftnet.linux.packet_filter.conntrack import delete_flows
+from weftnet.linux.settings import sysctl
+
+
+class Publisher:
+    """The published ports of the containers on one bridge; ``desired`` may be set at any time.
+
+    Besides their rules, they need this state of the kernel (docs/protocol/cni.md#published-ports):
+
+    - A connection from 127.0.0.1 may leave by the bridge only with ``route_localnet``. That also
+      lets containers reach the host's loopback addresses, so it is on only while rules prevent it.
+    - The kernel translates a UDP flow as it did the first datagram. So the flows of a port are
+      deleted when its target changes.
+    """
+
+    def __init__(self, bridge: str) -> None:
+        #: The ports of each source, such as a runtime.
+        self.desired: dict[str, tuple[Published, ...]] = {}
+        self._localnet = sysctl.NET / "ipv4" / "conf" / bridge / "route_localnet"
+        self._applied: Collection[Published] | None = None
+        #: False if another program, such as the CNI plugin portmap, has set route_localnet.
+        self._owns_localnet = True
+        self._lock = anyio.Lock()
+
+    @asynccontextmanager
+    async def applying(self) -> AsyncIterator[tuple[Published, ...]]:
+        """Yield the ports whose rules the block has to apply; adjust the kernel around it."""
+        async with self._lock:
+            ports = tuple(one for each in self.desired.values() for one in each)
+            # the previous process has left the rules of the first call in the kernel
+            before = ports if self._applied is None else self._applied
+            if ports and not before:
+                self._owns_localnet = sysctl.read(self._localnet) != "1"
+            elif before and not ports and self._owns_localnet:
+                sysctl.ensure(self._localnet, "0")
+            yield ports
+            self._applied = ports
+            if ports:
+                sysctl.ensure(self._localnet, "1")
+            changed = [each for each in {*ports} ^ {*before} if each.protocol == "udp"]
+            if numbers := {port for each in changed for port in each.host_ports}:
+                await anyio.to_thread.run_sync(delete_flows, *numbers)
