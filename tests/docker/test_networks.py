@@ -24,12 +24,6 @@ def driver(tmp_path):
         yield Driver(state, FakeAddresses())
 
 
-async def inherit(driver, subnet):
-    info = NetworkInfo("a", "weave", Ipam("weave", [Subnet(subnet)]), id=ID)
-    await driver.networks.learn(info)
-    return await driver.networks.acquire(ID)
-
-
 async def test_networks_that_are_created_together_keep_their_own_pools(driver):
     pools = {name: await driver.request_pool() for name in "abc"}
     for name in "bca":
@@ -76,16 +70,12 @@ async def test_a_late_listing_does_not_bring_a_network_back(driver):
     assert driver.networks.names() == []
 
 
-@pytest.mark.parametrize("old_peers", [set(), {2}])
-async def test_an_open_network_outlasts_its_removal_only_among_old_peers(driver, old_peers):
-    driver.service.old_peers = lambda: old_peers
-    assert not (await inherit(driver, RANGE)).isolated
+async def test_an_inherited_network_is_open_until_it_is_created_again(driver):
+    await driver.networks.learn(NetworkInfo("a", "weave", Ipam("weave", [Subnet(SUBNET)]), id=ID))
+    assert not (await driver.networks.acquire(ID)).isolated
     await driver.call("NetworkDriver.DeleteNetwork", {"NetworkID": ID})
-    await driver.create("a", pool := await driver.request_pool())
-    assert (str((await driver.address(pool)).network) == RANGE) == bool(old_peers)
-    await driver.call("NetworkDriver.DeleteNetwork", {"NetworkID": "a" * 9})
-    await driver.create("a", await driver.request_pool(SUBNET), ident="b" * 9)
-    assert str((await driver.networks.acquire("b" * 9)).subnet) == SUBNET
+    await driver.create("a", await driver.request_pool(SUBNET))
+    assert (await driver.networks.acquire("a" * 9)).isolated
 
 
 async def test_the_gateway_of_an_earlier_release_is_not_allocated(driver):

@@ -79,7 +79,7 @@ class Networks:
             return found
         if not network.inherited and network.name != DEFAULT_NETWORK:
             return None
-        # "weave", or an inherited network whose name has another subnet on other hosts
+        # "weave", or an inherited network that is not acquired
         own = network.request(self._addresses.plan)
         subnet = own.subnet or self._addresses.default_subnet
         return NamedNetwork(own.name, subnet, own.gateway, network.internal, isolated=False)
@@ -101,12 +101,23 @@ class Networks:
         """Yield a warning for each network that contradicts those of other hosts."""
         for ident, reason in self._refusals.items():
             network = self.get(ident)
-            effect = "differs between hosts" if network.inherited else "takes no containers"
+            effect = "is not announced" if network.inherited else "takes no containers"
             yield NodeWarning(
                 WarningCode.DOCKER_NETWORK,
                 f'the Docker network "{network.name}" {effect}: {reason}',
                 f"run 'docker network rm {network.name}', and create it with other settings",
                 network.name,
+            )
+        everywhere = self.service.networks()
+        isolated = {each.name for each in everywhere if each.isolated and not each.conflict}
+        open_here = {each.name for each in self.service.own() if not each.isolated}
+        for name in sorted(isolated.intersection(open_here, self.names())):
+            yield NodeWarning(
+                WarningCode.DOCKER_NETWORK,
+                f'the Docker network "{name}" is isolated on other hosts, but not on this one, '
+                "where it is older than the node's release or state file",
+                f"run 'docker network rm {name}', and create it again",
+                name,
             )
 
     async def create(self, request: NetworkRequest) -> Reply:
@@ -127,7 +138,7 @@ class Networks:
         """Forget a network, and release it."""
         self._deleted.append(request.network)
         await self._forget(request.network)
-        await self.release_removed()
+        await self._release_removed()
         return {}
 
     async def learn(self, info: NetworkInfo) -> None:
@@ -149,7 +160,7 @@ class Networks:
             await self.learn(info)
         for ident in settled - {each.id for each in listed}:
             await self._forget(ident)
-        await self.release_removed()
+        await self._release_removed()
 
     def unacquired(self) -> list[str]:
         """Return the IDs of the networks that have a name, but are no user of it."""
@@ -176,7 +187,9 @@ class Networks:
             raise ConfigError(f"Docker does not list the network {ident[:12]}")
         try:
             with anyio.fail_after(WAIT_S):
-                found = await self._acquire(network, _USER + ident)
+                found = await self.service.acquire(
+                    network.request(self._addresses.plan), _USER + ident
+                )
         except TimeoutError as err:
             text = f"the network \"{network.name}\" got no subnet in time; see 'weft status ipam'"
             raise NoAddressError(text) from err
@@ -186,7 +199,7 @@ class Networks:
             raise
         self._refusals.pop(ident, None)
         if ident not in self._known:  # deleted meanwhile
-            await self.release_removed()
+            await self._release_removed()
         return found
 
     async def acquire_placeholder(self, token: str) -> tuple[IPv4Network, IPv4Network]:
@@ -207,40 +220,20 @@ class Networks:
                 with contextlib.suppress(ConfigError):
                     await self.acquire(ident)
 
-    async def release_removed(self, name: str = "") -> bool:
-        """Release the networks that Docker no longer has; return whether there were any.
-
-        An open network is kept while old peers may have it, unless ``name`` names it. Otherwise
-        ``docker compose down`` and ``up`` would separate this host's containers from theirs.
-        """
-        keeps_open, released = not name and bool(self.service.old_peers()), False
-        for each, users in list(self.service.users().items()):
-            ours = sorted(user for user in users if user.startswith(_USER))
-            gone = [user for user in ours if user.removeprefix(_USER) not in self._known]
-            if not gone or name not in ("", each):
-                continue
-            found = self.service.get(each)
-            if keeps_open and gone == ours and found is not None and not found.isolated:
-                gone.pop()
-            for user in gone:
-                await self.service.release(each, user)
-                released = True
-        return released
-
-    async def _acquire(self, network: Network, user: str) -> NamedNetwork:
-        request = network.request(self._addresses.plan)
-        try:
-            return await self.service.acquire(request, user)
-        except ConfigError:
-            if not await self.release_removed(network.name):
-                raise
-        return await self.service.acquire(request, user)
+    async def _release_removed(self) -> None:
+        for name, users in list(self.service.users().items()):
+            for user in users:
+                if user.startswith(_USER) and user.removeprefix(_USER) not in self._known:
+                    await self.service.release(name, user)
 
     def _check_subnet(self, network: Network) -> None:
         request = network.request(self._addresses.plan)
         if request.subnet is None or self._addresses.default_subnet.subnet_of(request.subnet):
             return
-        check_against(request, self.service.networks())
+        others = [each for each in self.service.networks() if not each.conflict]
+        if any(each.subnet == request.subnet and not each.isolated for each in others):
+            return  # it may be that open network
+        check_against(request, others)
         for found in filter(None, map(self.named, self._known)):
             if found.isolated and found.subnet == request.subnet:
                 raise ConfigError(

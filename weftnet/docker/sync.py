@@ -179,7 +179,6 @@ class EngineSync:
                 if users := await self._request(self._engine.names_on, name):
                     raise ConfigError(f"containers use it; remove them first: {', '.join(users)}")
                 await self._request(self._engine.remove_network, found.id)
-        await self._networks.release_removed(name)
 
     async def _end_leases(self) -> None:
         for ident in self._pools.expired():

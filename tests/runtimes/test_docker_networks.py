@@ -1,0 +1,204 @@
+"""Compose projects on two hosts, through an upgrade, restarts, a lost state file and a rollback.
+
+Ref: docs/guides/docker.md#more-networks, docs/protocol/docker.md#networks.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.releases import WITHOUT_RENEWAL, built
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
+from tests.runtimes.docker_driver import address_of, fetch, until_network
+from tests.systemd.docker import COMPOSE
+from tests.waiting import until
+from weftnet.lab.lab import Lab
+
+pytestmark = [
+    *NEEDS_DOCKER,
+    pytest.mark.anyio,
+    pytest.mark.skipif(not COMPOSE.exists(), reason="needs Compose"),
+]
+
+#: The IPAM configuration and the published port of each project.
+PROJECTS = {"blog": ([], 8001), "shop": ([{"subnet": "10.40.1.0/24"}], 8002)}
+OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
+
+
+async def together(*steps: Awaitable[object]) -> None:
+    async def run(step: Awaitable[object]) -> None:
+        await step
+
+    async with anyio.create_task_group() as tasks:
+        for step in steps:
+            tasks.start_soon(run, step)
+
+
+async def compose(docker: Docker, *words: str) -> None:
+    """Run a command of Compose for each project."""
+
+    async def run(project: str) -> None:
+        config, port = PROJECTS[project]
+        common = {
+            "image": IMAGE,
+            "command": "httpd -f -h /etc",
+            "stop_signal": "SIGKILL",
+            "restart": "always",
+        }
+        file = {
+            "services": {
+                "web": common | {"hostname": f"{project}-web", "ports": [f"{port}:80"]},
+                "db": common | {"hostname": f"{project}-db"},
+            },
+            "networks": {
+                "default": {"driver": "weave", "ipam": {"driver": "weave", "config": config}}
+            },
+        }
+        argv, text = (str(COMPOSE), "-p", project, "-f", "-", *words), json.dumps(file).encode()
+        await docker.host.run(*argv, stdin=text, env=docker.environment, timeout_s=TIMEOUT_S)
+
+    await together(*map(run, PROJECTS))
+
+
+async def until_fetches(docker: Docker, client: str, server: str, expected: str) -> None:
+    async def fetches() -> bool:
+        return await docker("exec", client, "timeout", "2", *fetch(server), check=False) == expected
+
+    await until(fetches, f"{client} reaches {expected} at {server}")
+
+
+async def until_projects_work(first: Docker, second: Docker) -> None:
+    """Check names, traffic in both directions, outbound access and published ports."""
+    for name, (_, port) in PROJECTS.items():
+        await together(
+            until_fetches(first, f"{name}-web-1", "db", f"{name}-db"),
+            until_fetches(second, f"{name}-db-1", "web", f"{name}-web"),
+            until_fetches(second, f"{name}-db-1", f"{first.host.address}:{port}", f"{name}-web"),
+        )
+
+
+async def launch(docker: Docker, other: Docker, code: Path | None = None) -> None:
+    docker.host.code = code
+    await docker.host.start_weft(peers=[other.host.address], attach=False)
+
+
+async def until_status(docker: Docker, *texts: str) -> None:
+    async def has_line() -> bool:
+        lines = (await docker.host.weft_status()).splitlines()
+        return any(all(text in line for text in texts) for line in lines)
+
+    await until(has_line, f"a line of the status has {texts}")
+
+
+async def new_address(docker: Docker, network: str) -> str:
+    return await docker("run", "--rm", f"--net={network}", IMAGE, "ip", "-4", "address")
+
+
+async def test_compose_projects_from_an_upgrade_to_a_rollback() -> None:
+    old = await built(WITHOUT_RENEWAL)
+    async with Lab(2, containers=0) as lab:
+        pools = ["--default-address-pool=base=10.200.0.0/16,size=24"]
+        first, second = await start_dockers(*lab.hosts, options=pools)
+        await together(launch(first, second, old), launch(second, first, old))
+        await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
+        await until_projects_work(first, second)
+        await _upgrade(first, second)
+        await _isolate(first, second)
+        await _other_networks(first, second)
+        await _boot_while_the_other_host_is_down(first, second)
+        await _lose_the_state(first, second)
+        await _roll_back(first, second, old)
+
+
+async def _upgrade(first: Docker, second: Docker) -> None:
+    for docker, other, service in ((first, second, "web"), (second, first, "db")):
+        await docker.host.stop_weft()
+        await launch(docker, other)
+        await until_projects_work(first, second)
+        await until_status(docker, "Warning", "blog_default", "10.32.0.0/12")
+        await compose(docker, "restart")
+        await compose(docker, "up", "-d", f"--scale=db={1 if docker is first else 2}", "db")
+        await until_projects_work(first, second)
+        await compose(docker, "down")
+        await compose(docker, "up", "-d", service)
+        await until_projects_work(first, second)
+
+
+async def _isolate(first: Docker, second: Docker) -> None:
+    await together(compose(first, "down"), compose(second, "down"))
+    await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
+    await until_projects_work(first, second)
+    address = await address_of(first, "blog-web-1", "blog_default")
+    assert f"{address}/22" in await first("network", "inspect", "blog_default")
+    ping = ("ping", "-c1", "-W1", address)
+    assert "100% packet loss" in await second("exec", "shop-db-1", *ping, check=False)
+    before = await first("ps", "-q")
+    await compose(first, "up", "-d", "web")
+    assert await first("ps", "-q") == before, "Compose takes a placeholder for no change"
+
+
+async def _other_networks(first: Docker, second: Docker) -> None:
+    await first("network", "create", "local")
+    assert "10.200." in await new_address(first, "local")
+    await first("network", "create", "-d", "weave", "plain")
+
+    async def is_replaced() -> bool:
+        return "0.0.0.0/0" in await first("network", "inspect", "plain", check=False)
+
+    await until(is_replaced, "the network has the node's IPAM")
+    assert "/22" in await new_address(first, "plain")
+    early = await second.run(*OURS, "--subnet=10.40.1.0/25", "part", check=False)
+    assert '"shop_default" has the subnet 10.40.1.0/24' in early.stderr
+    await second(*OURS, "--subnet=10.40.2.0/24", "plain")
+    await until_status(second, '"plain" takes no containers', "/22")
+    assert (
+        "/22" in (await second.run("run", "--rm", "--net=plain", IMAGE, "true", check=False)).stderr
+    )
+    for docker in (second, first):
+        assert "weave" in await docker("network", "prune", "-f")
+        await until_network(docker)
+    await until_status(first, "DockerDriver: ready, 3 networks")
+    to_node = f"--http-addr={first.host.http_socket}"
+    said = await first.host.weft_command("doctor", to_node, check=False)
+    assert "ok    Docker driver    ready, 3 networks" in said
+
+
+async def _boot_while_the_other_host_is_down(first: Docker, second: Docker) -> None:
+    await second(*OURS, "unused")
+    await first(*OURS, "unused")
+    await first.stop()
+    await until_status(first, "DockerDriver: waiting for dockerd")
+    await together(first.host.kill_weft(), second.host.kill_weft())
+    await launch(first, second)
+    await first.start()
+    assert "failed to start container" not in first.log().lower()
+    assert len((await first("ps", "-q")).split()) == len(PROJECTS)
+    assert "/22" in await new_address(first, "unused")
+    await launch(second, first)
+    await until_projects_work(first, second)
+
+
+async def _lose_the_state(first: Docker, second: Docker) -> None:
+    await first.host.kill_weft()
+    await first.host.run("sh", "-c", f"rm {first.host.state_prefix}data.db*")
+    await launch(first, second)
+    await until_projects_work(first, second)
+    assert "/22" in await new_address(first, "blog_default")
+    await until_status(first, '"shop_default" is isolated on other hosts')
+
+
+async def _roll_back(first: Docker, second: Docker, old: Path) -> None:
+    await together(first.host.stop_weft(), second.host.stop_weft())
+    await together(launch(first, second, old), launch(second, first, old))
+    await until_fetches(first, "blog-web-1", "db", "blog-db")
+    await together(first("restart", "shop-web-1"), second("restart", "shop-db-1"))
+    await until_fetches(first, "shop-web-1", "db", "shop-db")
+    await until_fetches(second, "shop-db-1", f"{first.host.address}:8002", "shop-web")
+    refused = await first.run("run", "--rm", "--net=blog_default", IMAGE, "true", check=False)
+    assert "is not a pool of this driver" in refused.stderr
+    await compose(first, "down")
