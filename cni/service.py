@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import anyio
 import msgspec
@@ -54,7 +54,7 @@ from weftnet.cni.request import (
     request_length,
 )
 from weftnet.cni.weave_ipam import WeaveIpam
-from weftnet.cni.weave_net import Naming, WeaveNet
+from weftnet.cni.weave_net import Naming, Resolvers, WeaveNet
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
@@ -110,7 +110,7 @@ class CniService:
         host: HostService,
         readiness: Readiness | None = None,
         mtu: Callable[[], int] | None = None,
-        dns: Callable[[], dict[str, Any]] | None = None,
+        dns: Resolvers | None = None,
         admission: Admission | None = None,
         naming: Naming | None = None,
         addressing: PodAddressing | None = None,

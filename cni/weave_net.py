@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import anyio
 import anyio.to_thread
@@ -73,8 +73,15 @@ _POD_KEYS: Final = (
 
 log = logging.getLogger(__name__)
 
-#: Registers DNS names for an attached container; the first is its own.
-Naming = Callable[[str, Iterable[str]], Awaitable[None]]
+#: Registers the DNS names in the attachments of a container.
+Naming = Callable[[str, list[Attachment]], Awaitable[None]]
+
+
+class Resolvers(Protocol):
+    """The source of the node's resolver settings."""
+
+    def __call__(self, subnet: IPv4Network | None = None) -> dict[str, Any]:
+        """Return the settings for a container in a subnet, under the keys of a CNI result."""
 
 
 class WeaveNet:
@@ -95,7 +102,7 @@ class WeaveNet:
         own_bridge: str,
         readiness: Readiness | None = None,
         mtu: Callable[[], int] | None = None,
-        dns: Callable[[], dict[str, Any]] | None = None,
+        dns: Resolvers | None = None,
         naming: Naming | None = None,
         addressing: PodAddressing | None = None,
         networks: Path | None = None,
@@ -104,7 +111,7 @@ class WeaveNet:
         self._naming = naming
         self._addressing = addressing
         self._mtu = mtu or int
-        self._dns = dns or dict
+        self._dns = dns
         self._attachments = attachments
         self._registry = attachments.registry
         self._host = attachments.host
@@ -161,17 +168,12 @@ class WeaveNet:
             else:
                 record = await self._attach_delegated(call, config, netns)
         await self._warn_of_overlaps(call, record)
-        await self._register_names(call.container_id)
+        if self._naming is not None:
+            await self._naming(call.container_id, self._records_of(call.container_id))
         return await self._result(config, record)
 
     def _records_of(self, container: str) -> list[Attachment]:
         return [one for one in self._registry.records if one.container == container]
-
-    async def _register_names(self, container: str) -> None:
-        """Register the names from all of a container's networks, before its programs start."""
-        names = [name for one in self._records_of(container) for name in CniRecord.of(one).names]
-        if names and self._naming is not None:
-            await self._naming(container, dict.fromkeys(names))
 
     async def _warn_of_overlaps(self, call: Call, record: Attachment) -> None:
         """Warn of overlapping subnets in the log and to the runtime.
@@ -289,7 +291,7 @@ class WeaveNet:
             gateway=str(plan.gateways.get(4) or ""),
             gateway6=str(plan.gateways.get(6) or ""),
             gateways=gateways or {},
-            dns=dict(config.dns or dns or self._usual_dns(config)),
+            dns=dict(config.dns or dns or self._usual_dns(config, self._subnet_in(addresses))),
             pod={key: args[key] for key in _POD_KEYS if key in args},
             names=requested_names(call.base.raw, args),
             directory=str(directory_of(call.base))
@@ -326,9 +328,20 @@ class WeaveNet:
         """Return the MTU where the configuration names none; 0 on bridges that are not ours."""
         return self._mtu() if config.bridge == self._own_bridge else 0
 
-    def _usual_dns(self, config: WeaveNetConfig) -> dict[str, Any]:
+    def _subnet_in(self, addresses: tuple[AddressSpec, ...]) -> IPv4Network | None:
+        """Return the subnet of the first address, in the ring's form."""
+        match addresses:
+            case (FromSubnet(subnet), *_) if subnet is not None:
+                return self._allocations.mapping.plan.number(subnet)
+            case (FixedAddress(address), *_):
+                return self._allocations.mapping.plan.number(address.network)
+        return None
+
+    def _usual_dns(
+        self, config: WeaveNetConfig, subnet: IPv4Network | None = None
+    ) -> dict[str, Any]:
         """Return the resolver settings where neither configuration nor IPAM has any."""
-        return self._dns() if config.bridge == self._own_bridge else {}
+        return self._dns(subnet) if self._dns and config.bridge == self._own_bridge else {}
 
     async def _result(self, config: WeaveNetConfig, record: Attachment) -> Result:
         bridge = await self._bridges.get(record.bridge)

@@ -8,7 +8,7 @@ Source of truth: docs/protocol/cni.md#netavark; netavark's plugin-API.md and src
 from __future__ import annotations
 
 from collections.abc import Mapping
-from ipaddress import IPv4Address, IPv4Network, summarize_address_range
+from ipaddress import IPv4Address, IPv4Network, ip_address, summarize_address_range
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -100,6 +100,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     default_route: bool
     internal: bool
     dns: bool
+    upstream: tuple[str, ...]
     mtu: int
     timeout_s: float
 
@@ -137,11 +138,6 @@ def create(
     # With an IPAM driver of its own, podman would choose addresses that other hosts use, too.
     if (shape.ipam_options or {}).get("driver", DRIVER) not in ("", DRIVER):
         raise invalid("--ipam-driver: the node allocates the addresses", "leave it out")
-    if shape.network_dns_servers:
-        raise invalid(
-            "--dns: the node forwards queries to the host's resolvers",
-            "leave it out, or use --disable-dns and give --dns to each container",
-        )
     # podman fills in a missing gateway after this call, so the user's choice is kept separately
     shape.ipam_options = {"driver": DRIVER}
     if chosen := {
@@ -218,6 +214,13 @@ def status_block(result: Result) -> dict[str, Any]:
     }
 
 
+def _resolver(text: str) -> str:
+    try:
+        return str(ip_address(text))
+    except ValueError as err:
+        raise invalid(f'--dns: "{text}" is not an IP address') from err
+
+
 def _convert(given: Mapping[str, Any], kind: type[_T]) -> _T:
     try:
         return msgspec.convert(given, kind)
@@ -263,6 +266,7 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
         default_route=not shape.internal and not no_default_route,
         internal=shape.internal,
         dns=shape.dns_enabled,
+        upstream=tuple(map(_resolver, shape.network_dns_servers or ())),
         mtu=mtu,
         timeout_s=timeout_of({"timeout": _number(options, "timeout") or None}),
     )

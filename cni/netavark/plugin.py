@@ -38,6 +38,7 @@ from weftnet.ipam.mapping import AddressMapping
 from weftnet.linux.link_requests import host_network
 from weftnet.linux.netns import Netns
 from weftnet.linux.settings import sysctl
+from weftnet.nameserver.directory import PODMAN_DOMAIN
 
 #: The key under which the configuration of an ADD has the input of ``setup``.
 SETUP_KEY: Final = "netavark"
@@ -181,13 +182,21 @@ class PodmanNet(WeaveNet):
                 await self._attachments.detach(*record.key, everything=True)
             raise
 
-    def _usual_dns(self, config: WeaveNetConfig) -> dict[str, Any]:
-        """Name the resolver for one network only: podman removes it with each that has named it."""
+    def _usual_dns(
+        self, config: WeaveNetConfig, subnet: IPv4Network | None = None
+    ) -> dict[str, Any]:
+        """Name a resolver for one network only: podman removes it with each that has named it."""
         setup = self._setup(config)
-        others = [one for one in self._records_of(setup.container) if one.ifname != setup.ifname]
-        if not setup.network.dns or any(CniRecord.of(one).dns for one in others):
+        if not setup.network.dns or not (usual := super()._usual_dns(config, subnet)):
             return {}
-        return super()._usual_dns(config)
+        others = [one for one in self._records_of(setup.container) if one.ifname != setup.ifname]
+        named = [each for one in others for each in CniRecord.of(one).dns.get("nameservers", ())]
+        return {
+            "nameservers": [each for each in usual["nameservers"] if each not in named],
+            # with the node's domain, the server could not tell a short name from a full one
+            "search": [PODMAN_DOMAIN],
+            "upstream": list(setup.network.upstream),
+        }
 
     def _setup(self, config: WeaveNetConfig) -> Setup:
         return parse_setup(fields.table(config.base.raw, SETUP_KEY), self._allocations.mapping)

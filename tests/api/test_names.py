@@ -23,12 +23,15 @@ from weftnet.api import names as pages
 from weftnet.api.app import Services, build_app
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
+from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.containers.liveness.service import Liveness
 from weftnet.control.names import watch_unmanaged
+from weftnet.host.files import HostFiles
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.local import Attached
+from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
@@ -57,6 +60,9 @@ class Containers:
 
     def names_of(self, ident: str) -> Iterable[str]:
         return self.named.get(ident, ())
+
+    def announce(self, *_: object) -> dict[tuple[str, int], str]:
+        return {}
 
     def runs(self, ident: str) -> bool | None:
         return ident in self.running
@@ -90,11 +96,15 @@ async def served(
         return
     mesh = MeshNode(MeshOptions(US, "host1", 1))
     containers = Containers()
-    wanted = NameSettings(NameOptions(), Domain(), listen, ("weave", "docker0"), 4.0)
     resolvers = directory / "resolv.conf"
+    wanted = NameSettings(
+        NameOptions(resolv_conf=str(resolvers)), Domain(), listen, ("weave", "docker0"), 4.0
+    )
     resolvers.write_text("nameserver 127.0.0.2\n")
     with StateStore.open(f"{directory}/") as state:
-        names = NameService(wanted, mesh, NameStore(state), containers, lambda: str(resolvers))
+        names = NameService(
+            wanted, mesh, NameStore(state), containers, Scopes(None, IPV4_ONLY, list), HostFiles()
+        )
 
         async def observe(_: int) -> Any:
             return node(names=names.view())

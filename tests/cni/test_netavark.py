@@ -135,7 +135,7 @@ def test_refused_networks_with_ipv6(change: dict[str, Any], message: str) -> Non
         ({"options": {"mtu": "big"}}, "--opt mtu"),
         ({"options": {"mtu": "5"}}, "--opt mtu"),
         ({"ipam_options": {"driver": "host-local"}}, "--ipam-driver"),
-        ({"network_dns_servers": ["192.0.2.53"]}, "--dns"),
+        ({"network_dns_servers": ["resolver"]}, "--dns"),
         ({"network_interface": "podman1"}, "--interface-name"),
     ],
 )

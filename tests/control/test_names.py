@@ -9,11 +9,13 @@ import msgspec
 import pytest
 
 from tests.containers.runtimes.fake_docker import docker_at
+from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
 from weftnet.control.names import Containers, parse_names
 from weftnet.nameserver.local import Attached
+from weftnet.nameserver.scopes import Scopes
 from weftnet.options.node import NameOptions
 
 IDENT = "0123456789ab" + "c" * 52
@@ -64,7 +66,7 @@ def test_attached_containers() -> None:
         record("elsewhere", bridge="other"),
         record("unfinished", mac=""),
     ]
-    found = Containers(lambda: records, "weave", ()).attached()
+    found = Containers(Scopes(None, IPV4_ONLY, lambda: records), "weave", ()).attached()
     addresses = {int(IPv4Interface(f"10.32.0.{last}/12").ip) for last in (7, 8)}
     addresses.add(int(IPv6Interface("fd00::1")))
     assert found == {"web": Attached(frozenset(addresses), frozenset({"vethwe", "veth7"}))}
@@ -82,7 +84,7 @@ def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:
         record(unknown),
     ]
     socket = tmp_path / "docker.sock"
-    containers = Containers(lambda: records, "weave", [socket])
+    containers = Containers(Scopes(None, IPV4_ONLY, lambda: records), "weave", [socket])
     with docker_at(socket, {IDENT: {"Id": IDENT, "Name": "/api", "State": {"Pid": 1}}}):
         assert containers.names_of("web") == ("web",)
         assert containers.names_of("vethwepl1234") == ()

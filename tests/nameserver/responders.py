@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from ipaddress import ip_address, ip_network
 from typing import Any
 
@@ -15,6 +16,8 @@ import dns.rdatatype
 from tests.nameserver.world import NOW, ONE, US
 from weftnet.base.ip import Family
 from weftnet.mesh.gossip.dns_wire import Name, State
+from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
+from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.responder import Responder, ScopedResponder
 from weftnet.nameserver.table import NameTable
 
@@ -64,6 +67,9 @@ def addresses(response: dns.message.Message) -> list[str]:
 def scoped(*subnets: str) -> ScopedResponder:
     names = {"db": ["10.40.1.2", "10.40.2.2"], "db.shop": ["10.40.1.2"], "far": ["10.40.2.3"]}
     names["db"] += ["fd00:32::a28:102", "fd00:32::a28:202"]
-    made = ScopedResponder(tables(names), DOMAIN, 1, random.Random(1))
-    made.set_subnets([*map(ip_network, subnets)])
-    return made
+    scope = Scope((Membership("weave", (*map(ip_network, subnets),)),), Runtime.DOCKER)
+    return ScopedResponder(Directory(tables(names), Domain()), scope, 1, random.Random(1))
+
+
+def for_all(ours: Responder) -> Callable[[str], Responder]:
+    return lambda _: ours

@@ -8,7 +8,7 @@ import dns.message
 import dns.rcode
 import pytest
 
-from tests.nameserver.responders import responder
+from tests.nameserver.responders import for_all, responder
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
 from weftnet.base.address_plan import parse_plan
@@ -35,7 +35,7 @@ def responses(listen, clients, *targets):
     async def run():
         forwarder = DnsForwarder(HostResolvers(lambda: "/dev/null"), lambda _: False, clients, 1)
         found = []
-        with DnsServer((listen, 53), responder(), forwarder, clients) as server:
+        with DnsServer((listen, 53), for_all(responder()), forwarder, clients) as server:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(forwarder.run)
                 tasks.start_soon(server.run)

@@ -20,7 +20,7 @@ from weftnet.base.errors import PlatformError
 from weftnet.linux import link_requests as req
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.embedded import DOCKERS, EmbeddedDns
+from weftnet.nameserver.embedded import DOCKERS, DockersResolver, EmbeddedDns, Share
 from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.server import DnsServer
 
@@ -37,20 +37,26 @@ def netns():
 
 
 async def resolve(netns, transport, name):
-    query = partial(transport, dns.message.make_query(name, "A"), DOCKERS[0], timeout=20)
+    query = partial(transport, dns.message.make_query(name, "A"), DOCKERS, timeout=20)
     response = await anyio.to_thread.run_sync(netns.run, query)
     return [each.address for records in response.answer for each in records] or response.rcode()
 
 
 def embedded(netns):
-    return closing(EmbeddedDns(netns, scoped("10.40.1.0/24"), Clients(1024), "10.40.1.9"))
+    (described := anyio.Event()).set()
+    behind = DockersResolver(
+        netns, scoped("10.40.1.0/24"), Share(Clients(1024), "10.40.1.9"), described
+    )
+    return closing(EmbeddedDns(behind, [DOCKERS]))
 
 
 @BOTH
 async def test_our_names_come_first_for_as_long_as_the_server_lasts(netns, transport):
     names = tables({"db": ["172.18.0.2"], "near": ["172.18.0.3"]})
     local = Responder(names, DOMAIN, 1, random.Random(1))
-    with netns.run(lambda: DnsServer(DOCKERS, local, None, Clients(1024))) as dockers:
+    with netns.run(
+        lambda: DnsServer((DOCKERS, 53), lambda _: local, None, Clients(1024))
+    ) as dockers:
         async with anyio.create_task_group() as outer:
             outer.start_soon(dockers.run)
             with embedded(netns) as ours:

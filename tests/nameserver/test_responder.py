@@ -232,7 +232,7 @@ def test_other_names_are_left_to_dockers_resolver(name):
 def test_a_change_of_subnets_ends_cached_responses():
     ours, query = scoped("10.40.2.0/24"), dns.message.make_query("far", "A").to_wire()
     assert ours.respond(query) == ours.cached(query)
-    ours.set_subnets([])
+    ours.set_scope(scoped().scope)
     assert ours.cached(query) is None
 
 

@@ -13,7 +13,7 @@ import dns.message
 import dns.rcode
 import pytest
 
-from tests.nameserver.responders import ADDRESSES, addresses, responder
+from tests.nameserver.responders import ADDRESSES, addresses, for_all, responder
 from tests.nameserver.upstream import PORT, upstream
 from weftnet.nameserver import server as module
 from weftnet.nameserver.clients import Clients
@@ -33,7 +33,7 @@ async def serving(tmp_path: Path, files: int = 1024) -> AsyncIterator[DnsServer]
     _write(file)
     clients = Clients(files)
     forwarder = DnsForwarder(HostResolvers(lambda: str(file)), HERE.__eq__, clients, 1.0, PORT)
-    with DnsServer((HERE, PORT), responder(), forwarder, clients) as served:
+    with DnsServer((HERE, PORT), for_all(responder()), forwarder, clients) as served:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(forwarder.run)
             tasks.start_soon(served.run)
@@ -119,4 +119,4 @@ async def test_a_vanished_client_blocks_no_other(tmp_path: Path) -> None:
 async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         with pytest.raises(OSError, match="in use"):
-            DnsServer(served.address, served._responder, served._forwarder, served._clients)
+            DnsServer(served.address, served._responders, served._forwarder, served._clients)

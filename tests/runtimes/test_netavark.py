@@ -92,7 +92,7 @@ async def test_the_guide(pair: Pair) -> None:
 
     GUIDE.replay(run)
     assert "weave" in json.loads(first("info --format '{{json .Plugins.Network}}'"))
-    assert first.inside("db", "cat /etc/resolv.conf").count("weave.local") == 1
+    assert first.inside("db", "cat /etc/resolv.conf").count("dns.podman") == 1
     first.inside("db", f"ping -c1 -W20 {second.host.address}")  # outbound access
     for section in ("Networks", "Containers and pods"):
         first.shell("\n".join(GUIDE.section(section).commands()))

@@ -51,6 +51,7 @@ from weftnet.ipam.node_addresses import IpamAddresses, container_at, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.migration.leftovers import clean_up
+from weftnet.nameserver.scopes import Scopes
 from weftnet.networks.service import NetworkService, Node
 from weftnet.options.node import ControlOptions
 
@@ -97,7 +98,10 @@ class MeshControl(Control):
             self._router_answers,
             networks=self.networks,
         )
-        self.names = make_names(options, plan, mesh, store, containers)
+        scopes = Scopes(self.networks, plan, lambda: containers.attachments.registry.records)
+        self.names = make_names(
+            options, plan, mesh, store, containers, scopes, filters=filters(options)
+        )
         self._path_keeper = PathKeeper(
             node, node.admits, self._ring_owners, self.link.send_verdicts
         )
@@ -109,6 +113,7 @@ class MeshControl(Control):
         self._docker: DockerDriver | None = None
         if ipam is not None and self.networks is not None and host.settings.docker_driver:
             self._docker = DockerDriver(containers, ipam, plan, self.names, store, self.networks)
+            scopes.network_name = self._docker.network_name
         self._connect(mesh.signals)
 
     def _connect(self, signals: MeshSignals) -> None:
@@ -308,7 +313,7 @@ class MeshControl(Control):
             mtu,
             None if self.names is None else self.names.cni_settings,
             admission,
-            None if self.names is None else self.names.local.name_container,
+            None if self.names is None else self.names.attached_by_cni,
             addressing,
             precondition=precondition,
         )

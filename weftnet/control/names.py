@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from functools import partial
+from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -13,21 +12,22 @@ from msgspec.structs import replace
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.durations import parse_duration
-from weftnet.base.ip import Family, split_host_port
+from weftnet.base.ip import Family, Interface, split_host_port
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Verdict, Watches
 from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
-from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
+from weftnet.contract.networks import Endpoint
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
-from weftnet.nameserver.local import Attached, LocalNames
+from weftnet.nameserver.local import Attached, LocalNames, ShortNames
+from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
@@ -40,14 +40,14 @@ _DOCKER_BRIDGE: Final = "docker0"
 class Containers:
     """The node's attached containers, as the DNS service sees them.
 
-    ``records`` returns the records of all attachments. Those on other bridges than ``bridge`` are
+    ``scopes`` has the records of all attachments. Those on other bridges than ``bridge`` are
     left out, since other hosts do not reach them.
     """
 
-    def __init__(
-        self, records: Callable[[], Iterable[Attachment]], bridge: str, sockets: Iterable[Path]
-    ) -> None:
-        self._records = records
+    def __init__(self, scopes: Scopes, bridge: str, sockets: Iterable[Path]) -> None:
+        self._scopes = scopes
+        self._records = scopes.records
+        self._announced: list[Endpoint] | None = None
         self._bridge = bridge
         self._sockets = tuple(sockets)
 
@@ -64,6 +64,32 @@ class Containers:
                     known.addresses | addresses, known.links | {record.host_ifname}
                 )
         return found
+
+    def announce(self, names: ShortNames, ended: Collection[str]) -> dict[tuple[str, int], str]:
+        """Announce the endpoints; return the isolated networks, by container and address."""
+        if (networks := self._scopes.networks) is None:
+            return {}
+        endpoints, isolated = [], {}
+        for record in self._records():
+            if record.bridge != self._bridge or not record.mac or record.container in ended:
+                continue
+            for endpoint in self._scopes.endpoints(record):
+                # weft dns-add and dns-remove can give the addresses of an interface different names
+                by_names: dict[tuple[str, ...], list[Interface]] = {}
+                network = networks.get(endpoint.network)
+                for address in endpoint.addresses:
+                    key = record.container, int(address)
+                    by_names.setdefault(tuple(filter(None, names.get(key, ()))), []).append(address)
+                    if network is not None and network.isolated:
+                        isolated[key] = network.name
+                endpoints += [
+                    replace(endpoint, names=each, addresses=tuple(addresses))
+                    for each, addresses in by_names.items()
+                ]
+        if endpoints != self._announced:
+            self._announced = endpoints
+            networks.set_endpoints(endpoints)
+        return isolated
 
     def names_of(self, ident: str) -> tuple[str, ...]:
         """Return the names of an attached container: those of CNI, its pod, or its runtime."""
@@ -92,21 +118,35 @@ def make_names(
     mesh: MeshService,
     state: StateStore,
     containers: ContainerService,
+    scopes: Scopes,
+    *,
+    filters: bool,
 ) -> NameService | None:
     """Make the DNS service; None if DNS is disabled, as it is in Kubernetes.
+
+    Outside of Kubernetes, the host's endpoints are announced also without DNS.
 
     Raises:
         ConfigError: an option is wrong, or the stored names cannot be read.
     """
     settings = parse_names(options, options.bridge, options.docker_bridge)
-    if options.no_dns or options.kubernetes:
+    if options.kubernetes:
         return None
+    registry, files = containers.attachments.registry, containers.attachments.host.files
+    host = Containers(scopes, options.bridge, sockets_of(files))
+    if options.no_dns:
+
+        def announce(*_: object) -> None:
+            host.announce({}, ())
+
+        registry.watch(announce)
+        if scopes.networks is not None:
+            scopes.networks.changed.connect(announce)
+        return None
+    settings = replace(settings, filters=filters)
     if (allocator := containers.attachments.allocations.allocator) is not None:
         settings = replace(settings, networks=plan.networks(allocator.universe), plan=plan)
-    registry, files = containers.attachments.registry, containers.attachments.host.files
-    host = Containers(lambda: registry.records, options.bridge, sockets_of(files))
-    resolver_file = partial(files.path, options.resolv_conf)
-    names = NameService(settings, mesh.node, NameStore(state), host, resolver_file)
+    names = NameService(settings, mesh.node, NameStore(state), host, scopes, files)
     mesh.signals.topology_changed.connect(lambda _: names.topology_changed())
     mesh.signals.peer_timed_out.connect(names.peer_timed_out)
     mesh.signals.directory_changed.connect(names.directory_changed)

@@ -25,12 +25,13 @@ from weftnet.api.server import ApiServer
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.log import kv
+from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.containers.service import ContainerService
 from weftnet.contract.docker import DriverView
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.endpoints import Endpoints
+from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
 from weftnet.docker.joins import Joins
 from weftnet.docker.messages import (
@@ -49,7 +50,6 @@ from weftnet.docker.sync import EngineSync
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.linux.unix_sockets import listen_unix
-from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.nameserver.service import NameService
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
@@ -101,7 +101,6 @@ class DockerDriver:
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
-        self._dns: NamespaceServers | None = None
         self._listen_failure: NodeWarning | None = None
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
@@ -143,6 +142,12 @@ class DockerDriver:
         connected = self._sync is not None and self._sync.is_connected
         return DriverView(self._sync is not None, connected, self._networks.names())
 
+    def network_name(self, record: Attachment) -> str:
+        """Return the name of an attachment's network, also if it is not an endpoint of Docker."""
+        if is_endpoint(record):
+            return self._networks.get(record.network.partition(":")[2]).name
+        return record.network
+
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield why the driver does not run, or what is wrong with its networks and containers."""
         if self._listen_failure is not None:
@@ -150,8 +155,6 @@ class DockerDriver:
         if self._sync is not None:
             yield from self._sync.warnings
         yield from self._networks.warnings()
-        if self._dns is not None:
-            yield from self._dns.warnings()
 
     async def remove_networks(self) -> None:
         """Remove the driver's networks from Docker. Raises ConfigError if Docker refuses."""
@@ -194,12 +197,10 @@ class DockerDriver:
         containers, names, pools = self._containers, self._names, self._pools
         attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
-        if names is not None:
-            self._dns = NamespaceServers(attachments.host, names.embedded, tasks)
-        sandboxes = Sandboxes(attachments.host, self._dns, tasks)
+        dns = None if names is None else names.namespaces
+        sandboxes = Sandboxes(attachments.host, dns, tasks)
         endpoints = Endpoints(containers, pools, self._networks, sandboxes, tasks)
-        rename = None if names is None else names.rename_container
-        sync = EngineSync(self._engine, registry, liveness, pools, endpoints, rename, tasks)
+        sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()

@@ -23,6 +23,7 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.ip import Family
+from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
@@ -31,7 +32,7 @@ from weftnet.containers.liveness.service import Liveness, Source, Verdict
 from weftnet.containers.liveness.sources import presence
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import StoppedError
-from weftnet.containers.runtimes.description import Rename, hostnames
+from weftnet.containers.runtimes.description import generated_names, hostnames
 from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -45,6 +46,8 @@ from weftnet.docker.engine import (
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.pools import Pools
 from weftnet.docker.specs import default_spec, defect, with_our_ipam
+from weftnet.nameserver.local import EndpointNames
+from weftnet.nameserver.service import NameService
 
 log = logging.getLogger(__name__)
 
@@ -96,7 +99,7 @@ class EngineSync:
         liveness: Liveness,
         pools: Pools,
         endpoints: Endpoints,
-        rename: Rename | None,
+        names: NameService | None,
         tasks: TaskGroup,
     ) -> None:
         self.warnings: list[NodeWarning] = []
@@ -105,7 +108,8 @@ class EngineSync:
         self._pools = pools
         self._networks = pools.networks
         self._endpoints = endpoints
-        self._rename = rename
+        self._names = names
+        self._identifying = KeyedLocks()
         self._tasks = tasks
         self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
         # each comparison checks these watches, so they need no timers
@@ -140,10 +144,13 @@ class EngineSync:
                 self._trigger.set()
         elif notice.type == "network" and notice.action == "prune":
             self._trigger.set()
-        elif notice.action == "rename" and any(
-            is_endpoint(one) for one in self._registry.records if one.container == notice.actor
-        ):
-            self._tasks.start_soon(_logged, self._identify, notice.actor)
+        elif notice.action in ("rename", "connect", "disconnect"):
+            is_network = notice.type == "network"  # of another driver, which has names too
+            container = notice.attributes.get("container", "") if is_network else notice.actor
+            if any(
+                is_endpoint(one) for one in self._registry.records if one.container == container
+            ):
+                self._tasks.start_soon(_logged, self._identify, container)
 
     async def run(self) -> None:
         """Compare until cancelled."""
@@ -234,8 +241,11 @@ class EngineSync:
 
     async def _identify(self, container: str) -> None:
         """Record a container in the attachments of its endpoints, and register its names."""
-        if (found := await self._request(self._engine.container, container)) is None:
-            return
+        async with self._identifying.hold(container):  # else an older description may come last
+            if (found := await self._request(self._engine.container, container)) is not None:
+                await self._apply_description(container, found)
+
+    async def _apply_description(self, container: str, found: dict[str, Any]) -> None:
         seen = _read(found)
         name, settings = seen.name.lstrip("/"), seen.network_settings
         former = {one.label for one in self._registry.records if one.container == container}
@@ -247,9 +257,21 @@ class EngineSync:
                 member.endpoint, member.network, container, name, settings.sandbox_key
             )
         ]
-        if ours and self._rename is not None:
-            names = hostnames(found, ours)
-            await self._rename(container, names, former - {"", *names})
+        if not ours or self._names is None:
+            return
+        endpoints, internal = [], []
+        for network, member in (settings.networks or {}).items():
+            if network in ours and (record := self._endpoints.find(port_of(member.endpoint))):
+                names = hostnames(found, [network])
+                endpoints.append(EndpointNames(record.addresses, names, generated_names(found)))
+                is_internal = self._networks.get(member.network).internal
+            else:
+                other = await self._request(self._engine.network, member.network or network)
+                is_internal = other is not None and other.internal
+            if is_internal:
+                internal.append(network)
+        self._names.namespaces.describe(settings.sandbox_key, found, internal)
+        await self._names.local.name_endpoints(container, endpoints, former - {""})
 
     async def _retry_start(self, container: str) -> None:
         """Start a container whose restart failed, as it does while the node is down.

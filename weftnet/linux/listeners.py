@@ -1,12 +1,15 @@
-"""Checks for other programs that listen on a TCP port or capture on an interface."""
+"""Checks for other programs that listen on a port or capture on an interface."""
 
 from __future__ import annotations
 
 import errno
 import socket
+import struct
+from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
-from weftnet.base.ip import Family
+from weftnet.base.ip import Family, unpack
 
 
 def is_port_taken(address: tuple[str, int]) -> bool:
@@ -17,6 +20,34 @@ def is_port_taken(address: tuple[str, int]) -> bool:
             probe.bind(address)
         except OSError as err:
             return err.errno == errno.EADDRINUSE
+    return False
+
+
+def udp_listeners(port: int) -> dict[int, str]:
+    """Return the addresses of this namespace's UDP sockets on a port, by their inodes."""
+    found = {}
+    for name in ("udp", "udp6"):
+        with suppress(FileNotFoundError):
+            text = Path("/proc/thread-self/net", name).read_text(encoding="ascii")
+            for row in map(str.split, text.splitlines()[1:]):
+                address, _, bound = row[1].partition(":")
+                if int(bound, 16) == port:
+                    words = struct.iter_unpack("!I", bytes.fromhex(address))
+                    found[int(row[9])] = unpack(
+                        b"".join(struct.pack("=I", *each) for each in words)
+                    )
+    return found
+
+
+def is_held_by(inode: int, programs: Collection[str], proc: str) -> bool:
+    """Return whether a process of one of these programs has a socket. This blocks."""
+    for process in Path(proc).glob("[0-9]*"):
+        with suppress(OSError):
+            if (process / "comm").read_text(errors="replace").strip() in programs:
+                for descriptor in (process / "fd").iterdir():
+                    with suppress(OSError):
+                        if descriptor.readlink().name == f"socket:[{inode}]":
+                            return True
     return False
 
 

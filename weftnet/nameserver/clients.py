@@ -22,7 +22,7 @@ _CACHE_MAX: Final = 16384
 #: Time for which a client that was turned away is named in the status.
 SHOWN_S: Final = 600.0
 #: Addresses for documentation (RFC 5737, RFC 3849), which only the default routes cover.
-_OUTSIDE: Final = ("203.0.113.254", "2001:db8:ffff:ffff::fffe")
+OUTSIDE: Final = ("203.0.113.254", "2001:db8:ffff:ffff::fffe")
 
 
 class Clients:
@@ -119,10 +119,10 @@ def _is_inside(client: str, own_bridge: str) -> bool:
         return False
     if link is None or link.kind != "bridge":
         return False
-    return link.name == own_bridge or link.index not in map(_interface_to, _OUTSIDE)
+    return link.name == own_bridge or link.index not in map(interface_to, OUTSIDE)
 
 
-def _interface_to(address: str) -> int:
+def interface_to(address: str) -> int:
     """Return the index of the interface that leads to an address, 0 without a route."""
     try:
         return route(address).interface

@@ -58,5 +58,10 @@ class Domain:
         return full[: -len(self.text) - 1] if self.holds(full) else full
 
 
+def is_hostname(full: str) -> bool:
+    """Return whether a name that ends in a dot is valid."""
+    return len(full) <= HOSTNAME_LEN_MAX and HOSTNAME.fullmatch(full) is not None
+
+
 def _valid(full: str) -> str | None:
-    return full if HOSTNAME.fullmatch(full) and len(full) <= HOSTNAME_LEN_MAX else None
+    return full if is_hostname(full) else None

@@ -1,129 +1,163 @@
-"""A DNS server inside a container, in front of Docker's embedded resolver.
+"""A DNS server inside a container, in front of its runtime's resolver.
 
-Docker gives the containers of a network the resolver 127.0.0.11, which knows only containers of its
-own host, and a driver can name neither another resolver nor a search domain. So the node listens in
-the container's namespace, redirects the queries to itself, and passes on those that it has no name
-for. The redirection ends with this process: while the node is down, Docker's resolver serves alone.
+The resolvers of Docker and podman know only containers of their own host, and a client takes the
+first NXDOMAIN for final. So the node listens in the container's namespace, redirects the queries to
+itself, and combines its names with the runtime's. The redirection ends with this process: while the
+node is down, the runtime's resolver serves alone.
 
-Source of truth: docs/protocol/docker.md#names.
+Source of truth: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from ipaddress import ip_address
 from typing import Final
 
 import anyio
+import dns.exception
+import dns.message
 import dns.rcode
+import dns.rdataclass
+import dns.rdatatype
 from anyio.abc import SocketStream
 
 from weftnet.base.errors import PlatformError
+from weftnet.base.ip import Family
 from weftnet.base.readiness import wait_readable
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter.redirect import Redirect, redirect
+from weftnet.linux.packet_filter.redirect import EXEMPT_MARK, Redirect, redirect_output
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.responder import TCP_LEN_MAX, ScopedResponder, error_response
-from weftnet.nameserver.server import Address, DnsServer
+from weftnet.nameserver.directory import PODMAN_DOMAIN
+from weftnet.nameserver.forwarder import PORT
+from weftnet.nameserver.responder import (
+    HEADER_LEN,
+    TCP_LEN_MAX,
+    ScopedResponder,
+    error_response,
+    name_of,
+)
+from weftnet.nameserver.server import DnsServer, Upstream
 from weftnet.nameserver.tcp import MessageStream
 
-DOCKERS: Final[Address] = ("127.0.0.11", 53)
-OURS: Final = "127.0.0.12"
-_TABLE: Final = "weave_dns"
+DOCKERS: Final = "127.0.0.11"
+TABLE: Final = "weave_dns"
+_OURS: Final = {Family.IPV4: "127.0.0.12", Family.IPV6: "::1"}
 #: Docker tries up to three servers for 4 s each.
 _TIMEOUT_S: Final = 13.0
+#: Time in which a runtime's resolver responds about a name that it has.
+_LOCAL_S: Final = 0.5
+#: Time for which a container's first queries wait for Docker's description of it.
+_DESCRIPTION_S: Final = 1.0
+#: Time until a bridge's address that has no resolver is tried again.
+_ABSENT_S: Final = 30.0
+_TYPES: Final = {4: dns.rdatatype.A, 6: dns.rdatatype.AAAA}
+_FAILURES: Final = (OSError, PlatformError, anyio.EndOfStream, anyio.BrokenResourceError)
 
 
 class EmbeddedDns:
-    """The server in ``netns``, which the caller keeps open. The constructor and close() block.
-
-    Its sockets count as those of ``client``.
+    """The server for the queries to ``resolvers``. The constructor and close() block.
 
     Raises:
         PlatformError: the kernel refused a socket or the redirection.
     """
 
-    def __init__(
-        self, netns: Netns, responder: ScopedResponder, clients: Clients, client: str
-    ) -> None:
-        self.responder = responder
+    def __init__(self, behind: DockersResolver | PodmansResolver, resolvers: Iterable[str]) -> None:
         self._held = contextlib.ExitStack()
-        share = _Share(clients, client)
+        self._servers: list[DnsServer] = []
         try:
-            self._server = netns.run(partial(self._open, _DockersResolver(netns, share), share))
+            behind.netns.run(partial(self._open, behind, list(resolvers)))
         except OSError as err:
             self.close()
-            raise PlatformError("serve DNS in", netns.path, err.strerror or str(err)) from err
+            reason = err.strerror or str(err)
+            raise PlatformError("serve DNS in", behind.netns.path, reason) from err
 
-    def _open(self, upstream: _DockersResolver, share: _Share) -> DnsServer:
-        server = self._held.enter_context(DnsServer((OURS, 0), self.responder, upstream, share))
-        protocols = (socket.IPPROTO_UDP, socket.IPPROTO_TCP)
-        rules = [
-            Redirect(protocol, DOCKERS, (OURS, port))
-            for protocol, port in zip(protocols, server.ports, strict=True)
-        ]
-        self._held.enter_context(redirect(_TABLE, rules))
-        return server
+    def _open(self, behind: DockersResolver | PodmansResolver, resolvers: list[str]) -> None:
+        for family, ours in _OURS.items():
+            if originals := tuple(each for each in resolvers if Family.of(each) is family):
+                server = DnsServer((ours, 0), lambda _: behind.responder, behind, behind.share)
+                self._servers.append(self._held.enter_context(server))
+                wanted = Redirect(originals, PORT, ours, server.ports)
+                self._held.enter_context(redirect_output(TABLE, wanted))
 
     async def run(self) -> None:
         """Serve until cancelled."""
-        await self._server.run()
+        async with anyio.create_task_group() as tasks:
+            for server in self._servers:
+                tasks.start_soon(server.run)
 
     def close(self) -> None:
         """End the redirection, and close the sockets, which keep the namespace alive."""
         self._held.close()
 
 
-class _Share:
+class Share:
     """One client's share of the node's sockets, whatever source address it uses."""
 
     def __init__(self, clients: Clients, client: str) -> None:
         self._clients = clients
-        self._client = client
+        self.client = client
 
     def allows(self, client: str) -> bool:  # noqa: ARG002
+        """Return True, since only the container reaches its server."""
         return True
 
     def take(self, client: str) -> bool:  # noqa: ARG002
-        return self._clients.take(self._client)
+        """Reserve a socket; return False if the container has its share already."""
+        return self._clients.take(self.client)
 
     def release(self, client: str) -> None:  # noqa: ARG002
-        self._clients.release(self._client)
+        """Release a socket."""
+        self._clients.release(self.client)
 
 
-class _DockersResolver:
-    """The embedded resolver of a namespace, as the upstream of our server."""
+class _RuntimeResolver:
+    """A runtime's resolver, queried from ``netns``, which the caller keeps open."""
 
-    def __init__(self, netns: Netns, share: _Share) -> None:
-        self._netns = netns
-        self._share = share
+    def __init__(self, netns: Netns, responder: ScopedResponder, share: Share) -> None:
+        self.netns = netns
+        self.responder = responder
+        self.share = share
 
     def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:  # noqa: ARG002
+        """Return False, since each query needs a task."""
         return False
 
-    async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
-        if self._share.take(client):
-            failures = (OSError, PlatformError, anyio.EndOfStream, anyio.BrokenResourceError)
+    async def _addresses(self, server: str, name: str, versions: Iterable[int]) -> list[int]:
+        """Return the addresses that the resolver itself has for a name."""
+        found: list[int] = []
+        with anyio.move_on_after(_LOCAL_S), contextlib.suppress(dns.exception.DNSException):
+            for version in sorted(versions):
+                query = dns.message.make_query(name, _TYPES[version], payload=4096).to_wire()
+                found += addresses_in(await self._exchange(server, query, tcp=False))
+        return found
+
+    async def _exchange(self, server: str, query: bytes, *, tcp: bool) -> bytes:
+        if self.share.take(""):
             try:
-                with contextlib.suppress(*failures), anyio.fail_after(_TIMEOUT_S):
-                    return await (self._by_tcp if tcp else self._by_udp)(query)
+                with contextlib.suppress(*_FAILURES), anyio.fail_after(_TIMEOUT_S):
+                    response = await (self._by_tcp if tcp else self._by_udp)(server, query)
+                    if len(response) >= HEADER_LEN:
+                        return response
             finally:
-                self._share.release(client)
+                self.share.release("")
         return error_response(query, dns.rcode.SERVFAIL)
 
-    async def _by_udp(self, query: bytes) -> bytes:
-        with self._socket(socket.SOCK_DGRAM) as sock:
-            sock.connect(DOCKERS)
+    async def _by_udp(self, server: str, query: bytes) -> bytes:
+        with self._socket(server, socket.SOCK_DGRAM) as sock:
+            sock.connect((server, PORT))
             sock.send(query)
             await wait_readable(sock.fileno())
             return sock.recv(TCP_LEN_MAX)
 
-    async def _by_tcp(self, query: bytes) -> bytes:
-        with self._socket(socket.SOCK_STREAM) as sock:
+    async def _by_tcp(self, server: str, query: bytes) -> bytes:
+        with self._socket(server, socket.SOCK_STREAM) as sock:
             with contextlib.suppress(BlockingIOError):
-                sock.connect(DOCKERS)
+                sock.connect((server, PORT))
             await anyio.wait_writable(sock)
             sock.getpeername()  # raises if the connection was refused
             async with await SocketStream.from_socket(sock) as stream:
@@ -131,12 +165,113 @@ class _DockersResolver:
                 await messages.send(query)
                 return await messages.receive()
 
-    def _socket(self, kind: int) -> socket.socket:
-        """Open a socket in the namespace, with the source address that is not redirected."""
-        sock = self._netns.run(partial(socket.socket, socket.AF_INET, kind | socket.SOCK_NONBLOCK))
+    def _socket(self, server: str, kind: int) -> socket.socket:
+        """Open a socket in the namespace whose packets are not redirected."""
+        family = Family.of(server)
+        sock = self.netns.run(partial(socket.socket, family.af, kind | socket.SOCK_NONBLOCK))
         try:
-            sock.bind((OURS, 0))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, EXEMPT_MARK)
         except OSError:
             sock.close()
             raise
         return sock
+
+
+class DockersResolver(_RuntimeResolver):
+    """Docker's embedded resolver. ``described`` is set once the scope has all networks."""
+
+    def __init__(
+        self, netns: Netns, responder: ScopedResponder, share: Share, described: anyio.Event
+    ) -> None:
+        super().__init__(netns, responder, share)
+        self._described = described
+        responder.is_paused = not described.is_set()
+
+    async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
+        """Return the response of the first network that has the name, or else Docker's."""
+        responder = self.responder
+        if responder.is_paused:
+            if not self.share.take(client):
+                return error_response(query, dns.rcode.SERVFAIL)
+            try:
+                with anyio.move_on_after(_DESCRIPTION_S):
+                    await self._described.wait()
+            finally:
+                self.share.release(client)
+            responder.is_paused = False
+            if (response := responder.respond(query, tcp=tcp)) is not None:
+                return response
+        entries, rivals = responder.match(query)
+        if entries:
+            versions = {each.subnets[0].version for each in rivals if each.subnets}
+            theirs = await self._addresses(DOCKERS, name_of(query), versions)
+            if not any(each.holds(address) for each in rivals for address in theirs):
+                return responder.respond_with(query, entries, tcp=tcp)
+        return await self._exchange(DOCKERS, query, tcp=tcp)
+
+
+class PodmansResolver(_RuntimeResolver):
+    """aardvark-dns, which is at those ``gateways`` whose bridges have DNS, and else ``host``."""
+
+    def __init__(
+        self,
+        netns: Netns,
+        responder: ScopedResponder,
+        share: Share,
+        gateways: Iterable[str],
+        host: Upstream,
+    ) -> None:
+        super().__init__(netns, responder, share)
+        self._gateways = list(gateways)
+        self._host = host
+        self._server: str | None = None
+        self._retry_at = -math.inf
+        self._pause_s = 0.05
+
+    async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:  # noqa: ARG002
+        """Return the addresses on all of the container's networks, or else a forwarded response."""
+        server, scope = await self._find_server(), self.responder.scope
+        name = name_of(query)
+        bare = name.removesuffix(f".{PODMAN_DOMAIN}")
+        if entries := self.responder.match(query).entries:
+            if server is not None:  # it never forwards names of its domain
+                versions = {one.version for each in scope.others for one in each.subnets}
+                theirs = await self._addresses(server, f"{bare}.{PODMAN_DOMAIN}", versions)
+                entries += [entries[0]._replace(addr=each) for each in theirs]
+            return self.responder.respond_with(query, entries, tcp=tcp)
+        response = error_response(query, dns.rcode.NXDOMAIN)
+        if server is not None:
+            response = await self._exchange(server, query, tcp=tcp)
+        # For internal bridges, aardvark-dns denies all other names itself, without an SOA record.
+        is_denied = response[3] & 15 == dns.rcode.NXDOMAIN and response[8:10] == bytes(2)
+        is_outside = "." in name and name == bare
+        if is_denied and is_outside and scope.forwards:
+            return await self._host.forward(query, self.share.client, tcp=tcp)
+        return response
+
+    async def _find_server(self) -> str | None:
+        """Return an address of aardvark-dns; each serves all of the container's bridges."""
+        if self._server is None and anyio.current_time() >= self._retry_at:
+            query = dns.message.make_query(f"_.{PODMAN_DOMAIN}", "A").to_wire()
+            for gateway in self._gateways:
+                with anyio.move_on_after(_LOCAL_S):
+                    response = await self._exchange(gateway, query, tcp=False)
+                    if response[3] & 15 == dns.rcode.NXDOMAIN:
+                        self._server = gateway
+                        break
+            self._retry_at = anyio.current_time() + self._pause_s
+            self._pause_s = min(self._pause_s * 4, _ABSENT_S)
+        return self._server
+
+
+def addresses_in(response: bytes) -> list[int]:
+    """Return the addresses in the answer section of a response; none if it is malformed."""
+    try:
+        return [
+            int(ip_address(each.address))
+            for records in dns.message.from_wire(response).answer
+            if records.rdtype in _TYPES.values() and records.rdclass == dns.rdataclass.IN
+            for each in records
+        ]
+    except (dns.exception.DNSException, ValueError):
+        return []

@@ -47,6 +47,8 @@ class DnsForwarder:
         self.loops = LoopDetector(self._probe)
         #: Number of queries that ended with SERVFAIL.
         self.unanswered = 0
+        #: Returns the servers that a client has in place of the host's.
+        self.upstream_of: Callable[[str], tuple[str, ...]] = lambda _: ()
         self._resolvers = resolvers
         self._is_ours = is_ours
         self._clients = clients
@@ -56,13 +58,13 @@ class DnsForwarder:
         self._silent_until: dict[str, float] = {}
         self._queries = UpstreamQueries(port)
 
-    def servers(self) -> list[str]:
+    def servers(self, client: str = "") -> list[str]:
         """Return the servers to query, the best first."""
         now = time.monotonic()
         looping = self.loops.looping()
         found = [
             server
-            for server in self._resolvers.read(now).servers
+            for server in (client and self.upstream_of(client)) or self._resolvers.read(now).servers
             if server not in looping and not self._is_ours(server)
         ]
         return sorted(found, key=lambda server: self._silent_until.get(server, now) > now)
@@ -80,7 +82,7 @@ class DnsForwarder:
         question = question_of(query)
         if question in self._pending or self.loops.awaits(question):
             return False
-        self._by_udp(query, client, self.servers(), on_response)
+        self._by_udp(query, client, self.servers(client), on_response)
         return True
 
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
@@ -88,7 +90,7 @@ class DnsForwarder:
         question = question_of(query)
         if self.loops.is_probe(question):
             return error_response(query, dns.rcode.SERVFAIL)
-        servers = self.servers()
+        servers = self.servers(client)
         is_back = question in self._pending and (client in servers or self._is_ours(client))
         if is_back and await self.loops.test(question, servers):
             return error_response(query, dns.rcode.SERVFAIL)

@@ -1,23 +1,39 @@
-"""The addresses on which DNS is served: they come and go with the host's bridges."""
+"""The addresses on which DNS is served: they come and go with the host's bridges.
+
+A socket on port 53 of one address would keep every container from publishing that port. So unless
+the user names the addresses, the servers listen on other ports, to which port 53 is redirected.
+
+Source of truth: docs/protocol/dns.md#port-53.
+"""
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Iterable
+import os
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from typing import Final
 
 import anyio
+import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
 
-from weftnet.base.ip import join_host_port
+from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.linux.listeners import is_held_by, udp_listeners
+from weftnet.linux.netlink import NetlinkSocket
+from weftnet.linux.packet_filter.conntrack import delete_translated_flows
+from weftnet.linux.packet_filter.nft_netlink import owned_table, replace_table
+from weftnet.linux.packet_filter.redirect import Redirect, port_rewrites
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.forwarder import DnsForwarder
+from weftnet.nameserver.embedded import TABLE
+from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.responder import Responder
-from weftnet.nameserver.server import Address, DnsServer
+from weftnet.nameserver.server import ANYWHERE, Address, DnsServer
 
 log = logging.getLogger(__name__)
 
@@ -35,6 +51,13 @@ _REMEDIES: Final[dict[int | None, str]] = {
     errno.ENFILE: "raise the host's limit of open files (sysctl fs.file-max)",
 }
 _OTHER_REMEDY: Final = "choose other addresses with --dns-listen-address, or turn DNS off: --no-dns"
+#: These hold a socket for a container's published port.
+_RUNTIMES: Final = ("dockerd", "docker-proxy", "podman", "conmon")
+#: Addresses with a socket of their own, which is faster. The others of a family share one.
+_SOCKETS_MAX: Final = 4
+_WILDCARD: Final = {Family.of(each): each for each in ANYWHERE}
+#: Shortest time between two checks for another server while queries arrive.
+_CHECK_S: Final = 1.0
 
 
 def explain(address: Address, error: OSError) -> NodeWarning:
@@ -52,23 +75,37 @@ class _Running(msgspec.Struct):
 
 
 class Listeners:
-    """A server for each address."""
+    """The servers. ``responders`` returns the responder for a client's address.
 
-    def __init__(self, responder: Responder, forwarder: DnsForwarder, clients: Clients) -> None:
+    ``redirects`` is false if they have to bind their addresses. ``proc`` is the host's /proc.
+    """
+
+    def __init__(
+        self,
+        responders: Callable[[str], Responder],
+        forwarder: DnsForwarder,
+        clients: Clients,
+        proc: str,
+        *,
+        redirects: bool,
+    ) -> None:
+        #: The addresses that are served, the most useful ones first.
+        self.addresses: list[Address] = []
+        self.hosts: set[str] = set()
         #: Why DNS is not served on an address, with the remedy, by address.
         self.problems: dict[Address, NodeWarning] = {}
-        self._responder = responder
+        self._responders = responders
         self._forwarder = forwarder
         self._clients = clients
-        self._wanted: list[Address] = []
+        self._proc = proc
+        self._redirects = redirects
+        self._tables: dict[Family, tuple[NetlinkSocket, list[Redirect]]] = {}
+        #: Whether each other socket on port 53 is for a published port, by its inode.
+        self._is_published: dict[int, bool] = {}
+        self._queried = Trigger()
         self._running: dict[Address, _Running] = {}
         self._queries = 0
         self._forwarded = 0
-
-    @property
-    def addresses(self) -> list[Address]:
-        """The addresses that are served, the most useful ones first."""
-        return [address for address in self._wanted if address in self._running]
 
     @property
     def queries(self) -> int:
@@ -80,32 +117,124 @@ class Listeners:
         """The number of queries so far that were forwarded."""
         return self._forwarded + sum(each.server.forwarded for each in self._running.values())
 
-    def sync(self, wanted: Iterable[Address], tasks: TaskGroup) -> None:
-        """Serve exactly these addresses, as far as their ports are free."""
-        self._wanted = list(dict.fromkeys(wanted))
-        for address in self._running.keys() - set(self._wanted):
-            self._running[address].scope.cancel()
-        before, self.problems = self.problems, {}
-        for address in self._wanted:
-            if address in self._running:
-                continue
-            try:
-                server = DnsServer(address, self._responder, self._forwarder, self._clients)
-            except OSError as err:
-                self.problems[address] = explain(address, err)
-                if before.get(address) != self.problems[address]:
-                    log.warning(
-                        "cannot listen for DNS",
-                        extra=kv(addr=join_host_port(*address), err=err.strerror or str(err)),
-                    )
-                continue
-            running = self._running[address] = _Running(server, anyio.CancelScope())
-            log.info("listening for DNS", extra=kv(addr=join_host_port(*address)))
-            tasks.start_soon(self._run, address, running)
+    async def sync(self, wanted: Iterable[Address], own: Collection[str], tasks: TaskGroup) -> None:
+        """Serve exactly these addresses, as far as no other server has them.
 
-    async def _run(self, address: Address, running: _Running) -> None:
-        with running.server as server, running.scope:
-            await server.run()
-        del self._running[address]
-        self._queries += server.queries
-        self._forwarded += server.forwarded
+        A server for all addresses of the host does not get ``own``, which the node has added.
+        """
+        wanted = list(dict.fromkeys(wanted))
+        errors: dict[Address, OSError] = {}
+        if self._redirects:
+            try:
+                errors = await self._redirect([host for host, _ in wanted], own, tasks)
+            except OSError as err:
+                if err.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
+                    errors = {each: err for each in wanted if each[0] not in self.hosts}
+                else:
+                    log.warning("cannot redirect port 53, binding it", extra=kv(err=err))
+                    self._redirects = False
+                    self.close()
+        if not self._redirects:
+            self._keep_only(wanted)
+            errors = self._open(wanted, tasks)
+        before, self.problems = self.problems, {at: explain(at, err) for at, err in errors.items()}
+        for address, error in errors.items():
+            if before.get(address) != self.problems[address]:
+                fields = kv(addr=join_host_port(*address), err=error.strerror or str(error))
+                log.warning("cannot listen for DNS", extra=fields)
+        self.addresses = [each for each in wanted if each not in errors]
+        for address in self.addresses:
+            if address[0] not in self.hosts:
+                log.info("listening for DNS", extra=kv(addr=join_host_port(*address)))
+        self.hosts = {host for host, _ in self.addresses}
+
+    async def watch_others(self, on_change: Callable[[], None]) -> None:
+        """Report new servers on port 53. The kernel has no event, so queries trigger a check."""
+        while await self._queried.wait() and self._redirects:
+            with suppress(OSError):
+                others = await anyio.to_thread.run_sync(udp_listeners, PORT)
+                if others.keys() != self._is_published.keys():
+                    on_change()
+            await anyio.sleep(_CHECK_S)
+
+    def close(self) -> None:
+        """End the redirection."""
+        while self._tables:
+            self._tables.popitem()[1][0].close()
+
+    async def _redirect(
+        self, hosts: list[str], own: Collection[str], tasks: TaskGroup
+    ) -> dict[Address, OSError]:
+        taken = await anyio.to_thread.run_sync(self._taken) if hosts else set()
+        errors: dict[Address, OSError] = {}
+        served: dict[Address, list[str]] = {}
+        for host in hosts:
+            if host in taken or (host not in own and not taken.isdisjoint(ANYWHERE)):
+                errors[host, PORT] = OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
+            else:
+                target = host if len(served) < _SOCKETS_MAX else _WILDCARD[Family.of(host)]
+                served.setdefault((target, 0), []).append(host)
+        for address, error in self._open(served, tasks).items():
+            errors |= {(host, PORT): error for host in served.pop(address)}
+        redirects = [
+            Redirect(tuple(each), PORT, address[0], self._running[address].server.ports)
+            for address, each in served.items()
+        ]
+        await anyio.to_thread.run_sync(self._apply, redirects)
+        self._keep_only(served)
+        return errors
+
+    def _taken(self) -> set[str]:
+        """Return the addresses of other servers, except ports published on all. This blocks."""
+        others = udp_listeners(PORT)
+        self._is_published = {
+            inode: self._is_published[inode]
+            if inode in self._is_published
+            else host in ANYWHERE and is_held_by(inode, _RUNTIMES, self._proc)
+            for inode, host in others.items()
+        }
+        return {host for inode, host in others.items() if not self._is_published[inode]}
+
+    def _apply(self, redirects: list[Redirect]) -> None:
+        """Bring the tables up to date. This blocks."""
+        for family in Family:
+            wanted = [each for each in redirects if Family.of(each.target) is family]
+            kernel, applied = self._tables.get(family, (None, []))
+            if wanted == applied:
+                continue
+            if not wanted:
+                self._tables.pop(family)[0].close()
+                continue
+            if kernel is None:
+                kernel = owned_table(TABLE, port_rewrites(family, wanted), family)
+            else:
+                replace_table(kernel, TABLE, port_rewrites(family, wanted), family)
+            self._tables[family] = kernel, wanted
+            if any(self._is_published.values()):  # it got the queries while the node was down
+                delete_translated_flows((one for each in wanted for one in each.addresses), PORT)
+
+    def _open(self, wanted: Iterable[Address], tasks: TaskGroup) -> dict[Address, OSError]:
+        errors = {}
+        for address in wanted:
+            if address not in self._running:
+                try:
+                    server = DnsServer(address, self._responders, self._forwarder, self._clients)
+                except OSError as err:
+                    errors[address] = err
+                    continue
+                server.on_queries = self._queried.set
+                running = self._running[address] = _Running(server, anyio.CancelScope())
+                tasks.start_soon(_run, running)
+        return errors
+
+    def _keep_only(self, wanted: Iterable[Address]) -> None:
+        for address in self._running.keys() - set(wanted):
+            running = self._running.pop(address)
+            running.scope.cancel()
+            self._queries += running.server.queries
+            self._forwarded += running.server.forwarded
+
+
+async def _run(running: _Running) -> None:
+    with running.server as server, running.scope:
+        await server.run()

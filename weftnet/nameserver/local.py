@@ -6,7 +6,7 @@ The names of a container end with its interfaces, however the container has ende
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 import anyio
@@ -15,11 +15,12 @@ import msgspec
 from anyio.abc import TaskGroup
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.linux.devices import index_of
 from weftnet.nameserver.channel import NameChannel
-from weftnet.nameserver.domain import Domain
+from weftnet.nameserver.domain import Domain, is_hostname
 from weftnet.nameserver.registry import NameRegistry, Row
 from weftnet.nameserver.store import NameStore
 
@@ -33,6 +34,18 @@ class Attached(msgspec.Struct, frozen=True):
     links: frozenset[str]
 
 
+class EndpointNames(msgspec.Struct, frozen=True):
+    """The names of one interface, its own first. The ``unlisted`` stay out of the domain."""
+
+    addresses: tuple[Interface, ...]
+    names: tuple[str, ...]
+    unlisted: tuple[str, ...] = ()
+
+
+#: Names without the domain, the own name first, by container and address.
+ShortNames = Mapping[tuple[str, int], Sequence[str]]
+
+
 class Host(Protocol):
     """The containers of the host, as far as their names depend on them."""
 
@@ -41,6 +54,9 @@ class Host(Protocol):
 
     def names_of(self, ident: str) -> Iterable[str]:
         """Return the names that an attached container has by itself. May block."""
+
+    def announce(self, names: ShortNames, ended: Collection[str]) -> Mapping[tuple[str, int], str]:
+        """Announce the endpoints; return the isolated networks, by container and address."""
 
     def runs(self, ident: str) -> bool | None:
         """Return whether a container of another program is running; None: unknown. May block."""
@@ -102,6 +118,29 @@ class LocalNames:
                 self._registry.set_primary(ident, full[0])
             self._apply()
             await self._try_to_save()
+
+    async def name_endpoints(
+        self, ident: str, endpoints: Sequence[EndpointNames], former: Iterable[str] = ()
+    ) -> None:
+        """Name the interfaces of an attached container; it loses the ``former`` names."""
+        if (attached := self._host.attached().get(ident)) is None:
+            return
+        rows, listed = set(), []
+        for each in endpoints:
+            full = [*filter(None, map(self._domain.of_container, each.names))]
+            bare = {name.rstrip(".").lower() for name in each.unlisted}
+            bare -= {self._domain.short(name).lower() for name in full}
+            names = [*full, *(name for name in bare if is_hostname(f"{name}."))]
+            addresses = attached.addresses.intersection(map(int, each.addresses))
+            rows |= {Row(name, address) for name in names for address in addresses}
+            listed += full
+        self._registry.name_endpoints(
+            ident, rows, {*filter(None, map(self._domain.of_container, former))}
+        )
+        if listed:
+            self._registry.set_primary(ident, listed[0])
+        self._apply()
+        await self._try_to_save()
 
     def remarks(self, ident: str, names: Iterable[str]) -> Iterator[str]:
         """Yield a line for each name of a container that is not registered, or not only for it."""
@@ -181,11 +220,37 @@ class LocalNames:
         self.unmanaged_changed.emit(self._registry.others())
         attached = self._host.attached().items()
         ended = {ident for ident, one in attached if not any(map(index_of, one.links))}
-        active = self._registry.active(ended, self._exposed)
+        active = [
+            (name.lower() != self._registry.primary(ident), name, ident, address)
+            for name, ident, address in self._registry.active(ended, self._exposed)
+        ]
+        short: dict[tuple[str, int], list[str]] = {}
+        for _, name, ident, address in sorted(active):
+            short.setdefault((ident, address), []).append(self._domain.short(name).lower())
+        isolated = self._host.announce(short, ended)
+        listed = {
+            (full, ident, address): is_alias
+            for is_alias, name, ident, address in sorted(active, reverse=True)
+            if (full := self._listed(name, isolated.get((ident, address), "")))
+        }
         for channel in self._channels:
-            self._announce(channel, [each for each in active if each[2] in channel.table.numbers])
+            numbers = channel.table.numbers
+            self._announce(channel, {key: one for key, one in listed.items() if key[2] in numbers})
 
-    def _announce(self, channel: NameChannel, active: Iterable[tuple[str, str, int]]) -> None:
+    def _listed(self, name: str, network: str) -> str | None:
+        """Return a name as the table has it, on the isolated ``network`` or on none.
+
+        Old nodes give every client all names of the table, so it must not have a plain ``db``.
+        """
+        if not name.endswith("."):
+            return None
+        if not network or "." in (short := self._domain.short(name)):
+            return name
+        return self._domain.of_container(f"{short}.{network}")
+
+    def _announce(self, channel: NameChannel, active: Mapping[tuple[str, str, int], bool]) -> None:
+        """Update a table; ``active`` says of each name whether it is an alias."""
+        primary = {(full.lower(), *rest) for (full, *rest), alias in active.items() if not alias}
         own = {(name.hostname.lower(), *name[2:]): name for name in channel.table.own()}
         wanted = {(full.lower(), ident, address): full for full, ident, address in active}
         channel.remove([name for key, name in own.items() if key not in wanted])
@@ -196,8 +261,8 @@ class LocalNames:
                 log.warning("cannot register name", extra=kv(container=key[1], err=err))
         channel.rank(
             {
-                name: name.hostname.lower() != primary
+                name: (name.hostname.lower(), *name[2:]) not in primary
                 for name in channel.table.own()
-                if (primary := self._registry.primary(name.container))
+                if self._registry.primary(name.container)
             }
         )

@@ -1,139 +1,314 @@
 """The DNS servers inside containers, one for each network namespace.
 
-Before version 28, Docker creates the namespace only after its last call of the driver, so a task
-waits for it.
+A container of Docker always has one. Before version 28, Docker creates the namespace only after its
+last call of the driver, so a task waits for it. A container of podman has one while it is also on a
+bridge of podman; netavark does not tell a plugin of those, so a task watches its addresses.
 
-Source of truth: docs/protocol/docker.md#names.
+Source of truth: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Callable
-from typing import Final
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from functools import partial
+from ipaddress import ip_address
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
+from msgspec.structs import replace
 
-from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
-from weftnet.containers.host_access import HostAccess
+from weftnet.base.trigger import Trigger
+from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
+from weftnet.containers.runtimes.description import Joined, guards_queries, joined_networks
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.files import HostFiles
 from weftnet.linux import open_files
+from weftnet.linux.addresses import address_of, list_messages
 from weftnet.linux.errors import NetnsError, NetnsGoneError
+from weftnet.linux.link_events import LinkEvents
+from weftnet.linux.links import find_link_of
 from weftnet.linux.netns import Netns
-from weftnet.nameserver.embedded import EmbeddedDns
+from weftnet.linux.packet_filter.conntrack import delete_flows
+from weftnet.linux.routes import route
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.nameserver.clients import OUTSIDE, Clients, interface_to
+from weftnet.nameserver.directory import Membership, Runtime, Scope
+from weftnet.nameserver.embedded import (
+    DOCKERS,
+    DockersResolver,
+    EmbeddedDns,
+    PodmansResolver,
+    Share,
+)
+from weftnet.nameserver.forwarder import PORT
+from weftnet.nameserver.responder import ScopedResponder
+from weftnet.nameserver.scopes import Scopes, is_podmans
+from weftnet.nameserver.server import Upstream
 
 log = logging.getLogger(__name__)
 
-#: Opens a DNS server in a namespace, for the client with this name.
-OpenDns = Callable[[Netns, str], EmbeddedDns]
 #: Time between two checks for the namespace, and for how long they are made.
 _POLL_S: Final = 0.004
 _WAIT_S: Final = 120.0
+#: Limits the work for a container that keeps changing its addresses.
+_PAUSE_S: Final = 0.02
+_BRIDGED_MAX: Final = 32
 #: Files for one namespace: itself, its table, and two sockets that are each watched by another.
 _FILES: Final = 6
 
 
 class _Namespace(msgspec.Struct):
-    """A namespace, and the addresses of its interfaces by the names of their host ends."""
+    """A namespace, and its attachments by the names of their host ends."""
 
-    ports: dict[str, tuple[Interface, ...]]
-    scope: anyio.CancelScope
-    #: Set when names are served, or never will be.
-    served: anyio.Event
-    dns: EmbeddedDns | None = None
+    runtime: Runtime
+    responder: ScopedResponder
+    share: Share
+    #: Whether programs may have sent queries before the server starts.
+    is_running: bool
+    records: dict[str, Attachment] = {}
+    #: The networks that the runtime lists, in its order.
+    joined: list[Joined] = []
+    #: Whether the runtime's resolver may get any query, also with only internal networks.
+    is_guarded: bool = False
     problem: str = ""
+    cancel: anyio.CancelScope = msgspec.field(default_factory=anyio.CancelScope)
+    changed: Trigger = msgspec.field(default_factory=Trigger)
+    described: anyio.Event = msgspec.field(default_factory=anyio.Event)
+    #: Set when names are served, or never will be.
+    served: anyio.Event = msgspec.field(default_factory=anyio.Event)
 
 
 class NamespaceServers:
-    """The servers, by the paths of their namespaces."""
+    """The servers, by the paths of their namespaces. ``upstream`` has the host's resolvers."""
 
-    def __init__(self, host: HostAccess, open_dns: OpenDns, tasks: TaskGroup) -> None:
-        self._host = host
-        self._open_dns = open_dns
+    def __init__(
+        self,
+        files: HostFiles,
+        scopes: Scopes,
+        responder: Callable[[Scope], ScopedResponder],
+        clients: Clients,
+        upstream: Upstream,
+        tasks: TaskGroup,
+    ) -> None:
+        self._files = files
+        self._scopes = scopes
+        self._responder = responder
+        self._clients = clients
+        self._upstream = upstream
         self._tasks = tasks
         self._by_path: dict[str, _Namespace] = {}
         self._path_of: dict[str, str] = {}
 
     async def join(self, path: str, record: Attachment) -> None:
-        """Serve an interface in a namespace. If that exists, its names work when this returns."""
-        port = record.host_ifname
-        if self._path_of.get(port) == path:
-            return
-        self.leave(port)
-        if (space := self._by_path.get(path)) is None:
-            space = self._by_path[path] = _Namespace({}, anyio.CancelScope(), anyio.Event())
-            self._tasks.start_soon(self._serve, path, space, record.addresses[0].ip.compressed)
-        self._path_of[port] = path
-        space.ports[port] = record.addresses
-        _set_subnets(space)
-        if (netns := self._open(path)) is not None:
-            netns.close()
+        """Serve an endpoint of Docker. If its namespace exists, names work when this returns."""
+        space = self._add(path, record, Runtime.DOCKER)
+        if self._exists(path):
             await space.served.wait()
+
+    def describe(self, path: str, found: Mapping[str, Any], internal: Iterable[str]) -> None:
+        """Apply Docker's description of a container; ``internal`` names its internal networks."""
+        if (space := self._by_path.get(path)) is not None:
+            space.joined = joined_networks(found, internal)
+            space.is_guarded = guards_queries(found)
+            self._set_scope(space)
+            space.responder.is_paused = False
+            space.described.set()
 
     def leave(self, port: str) -> None:
         """Stop serving the interface with this host end, and its namespace with the last one."""
         if (path := self._path_of.pop(port, None)) is not None:
             space = self._by_path[path]
-            del space.ports[port]
-            _set_subnets(space)
-            if not space.ports:
-                self._by_path.pop(path).scope.cancel()
+            gone = {*space.records.pop(port).addresses}
+            space.joined = [each for each in space.joined if gone.isdisjoint(each.addresses)]
+            self._set_scope(space)
+            space.changed.set()
+            if not space.records:
+                self._by_path.pop(path).cancel.cancel()
+
+    def sync_podman(self) -> None:
+        """Serve podman's attachments; let go of namespaces that only the node keeps alive."""
+        wanted = {
+            each.host_ifname: each
+            for each in self._scopes.records()
+            if is_podmans(each) and self._exists(each.netns)
+        }
+        for port, path in list(self._path_of.items()):
+            if self._by_path[path].runtime is Runtime.PODMAN and port not in wanted:
+                self.leave(port)
+        for record in wanted.values():
+            self._add(record.netns, record, Runtime.PODMAN)
+
+    def networks_changed(self) -> None:
+        """Update all scopes."""
+        for space in self._by_path.values():
+            self._set_scope(space)
+
+    def bridged_addresses(self, record: Attachment) -> list[Interface]:
+        """Return a container's addresses on other bridges of this host. This blocks."""
+        with contextlib.suppress(WeftError), self._files.netns(record.netns) as netns:
+            if netns.ident == record.netns_id:
+                return list(_gateways(netns, record.bridge))
+        return []
 
     def warnings(self) -> list[NodeWarning]:
         """Return a warning if containers cannot resolve the names of other hosts."""
         return [
             NodeWarning(
                 WarningCode.DOCKER_DNS,
-                f"containers of Docker do not resolve names of other hosts: {space.problem}",
+                f"containers do not resolve names of other hosts: {space.problem}",
                 "on Linux before 5.12 or without nft_nat, run them with $(weft dns-args)",
             )
             for space in self._by_path.values()
             if space.problem
         ][:1]
 
-    async def _serve(self, path: str, space: _Namespace, client: str) -> None:
+    def _add(self, path: str, record: Attachment, runtime: Runtime) -> _Namespace:
+        port = record.host_ifname
+        if self._path_of.get(port) != path:
+            self.leave(port)
+        if (space := self._by_path.get(path)) is None:
+            share = Share(self._clients, record.addresses[0].ip.compressed)
+            space = _Namespace(runtime, self._responder(Scope(())), share, bool(record.netns))
+            self._by_path[path] = space
+            self._tasks.start_soon(self._serve, path, space, record.bridge)
+        if space.records.get(port) != record:
+            self._path_of[port] = path
+            space.records[port] = record
+            self._set_scope(space)
+            space.changed.set()
+        return space
+
+    def _set_scope(self, space: _Namespace) -> None:
+        """Combine the networks of the attachments with those that the runtime lists."""
+        scope = self._scopes.of_records(space.records.values())
+        ours = {each.network: each for each in scope.networks}
+        network_at = {
+            address.ip: endpoint.network
+            for record in space.records.values()
+            for endpoint in self._scopes.endpoints(record)
+            for address in endpoint.addresses
+        }
+        members = []
+        for each in space.joined:
+            names = (network_at[one.ip] for one in each.addresses if one.ip in network_at)
+            subnets = tuple(one.network for one in each.addresses)
+            member = ours.get(next(names, "")) or Membership(each.name, subnets, is_ours=False)
+            internal = member.internal or each.internal
+            members.append(replace(member, links=each.links, internal=internal))
+        listed = {each.network for each in members if each.is_ours}
+        members += [each for each in scope.networks if each.network not in listed]
+        forwards = space.is_guarded or not all(each.internal for each in members)
+        space.responder.set_scope(Scope(tuple(members), space.runtime, forwards))
+
+    async def _serve(self, path: str, space: _Namespace, bridge: str) -> None:
         try:
-            with space.scope:
-                await self._serve_names(path, space, client)
-        except (WeftError, TimeoutError) as err:
-            space.problem = str(err) or f"{path} does not appear"
+            with space.cancel, await self._wait_for(path) as netns:
+                netns.refuse_own()
+                if space.runtime is Runtime.PODMAN:
+                    await self._follow_bridges(netns, space, bridge)
+                else:
+                    behind = DockersResolver(netns, space.responder, space.share, space.described)
+                    async with _serving(space, behind, [DOCKERS]):
+                        await anyio.sleep_forever()
+        except* (WeftError, OSError) as group:
+            space.problem = str(group.exceptions[0]) or f"{path} does not appear"
             log.warning("cannot serve DNS in a container", extra=kv(err=space.problem))
         finally:
             space.served.set()
 
-    async def _serve_names(self, path: str, space: _Namespace, client: str) -> None:
+    async def _follow_bridges(self, netns: Netns, space: _Namespace, bridge: str) -> None:
+        """Serve in front of aardvark-dns whenever the container is on one of podman's bridges."""
+        served: list[str] = []
+        with netns.run(partial(LinkEvents, ipv6=True)) as events:
+            async with anyio.create_task_group() as tasks, contextlib.AsyncExitStack() as server:
+                tasks.start_soon(_relay, events, space.changed)
+                while await space.changed.wait():
+                    gateways, has_outbound = await anyio.to_thread.run_sync(
+                        lambda: (_gateways(netns, bridge), netns.run(_has_default_route))
+                    )
+                    space.joined = [Joined("", (each,), not has_outbound) for each in gateways]
+                    self._set_scope(space)
+                    settings = [CniRecord.of(each).dns for each in space.records.values()]
+                    ours = [one for each in settings for one in each.get("nameservers", ())]
+                    theirs = list(gateways.values())
+                    if served != (wanted := theirs and theirs + ours):
+                        await server.aclose()
+                        if served := wanted:
+                            behind = PodmansResolver(
+                                netns, space.responder, space.share, theirs, self._upstream
+                            )
+                            await server.enter_async_context(_serving(space, behind, wanted))
+
+    async def _wait_for(self, path: str) -> Netns:
         if len(self._by_path) * _FILES > open_files.budget().attachments:
             raise ConfigError(f"the node has too many files open; {open_files.REMEDY}")
         with anyio.fail_after(_WAIT_S):
             while (netns := self._open(path)) is None:  # noqa: ASYNC110 - a mount has no event
                 await anyio.sleep(_POLL_S)
-        with netns:
-            netns.refuse_own()
-            # not among the threads for attachments, since the container's program does not wait
-            dns = space.dns = await anyio.to_thread.run_sync(self._open_dns, netns, client)
-            try:
-                _set_subnets(space)
-                space.served.set()
-                await dns.run()
-            finally:
-                with anyio.CancelScope(shield=True):
-                    await self._host.run(dns.close)
+        return netns
+
+    def _exists(self, path: str) -> bool:
+        with contextlib.suppress(WeftError), self._files.netns(path):
+            return True
+        return False
 
     def _open(self, path: str) -> Netns | None:
         """Open a namespace; None while its path is missing, or a file without the mount."""
         try:
-            return self._host.files.netns(path)
+            return self._files.netns(path)
         except (NetnsGoneError, NetnsError):
             return None
 
 
-def _set_subnets(space: _Namespace) -> None:
-    if space.dns is not None:
-        subnets = [each.network for addresses in space.ports.values() for each in addresses]
-        space.dns.responder.set_subnets(subnets)
+@contextlib.asynccontextmanager
+async def _serving(
+    space: _Namespace, behind: DockersResolver | PodmansResolver, resolvers: list[str]
+) -> AsyncIterator[None]:
+    server = await anyio.to_thread.run_sync(EmbeddedDns, behind, resolvers)
+    try:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(server.run)
+            space.served.set()
+            if space.is_running:  # a client that keeps its socket would keep its earlier server
+                await anyio.to_thread.run_sync(behind.netns.run, partial(delete_flows, PORT))
+            yield
+            tasks.cancel_scope.cancel()
+    finally:
+        with anyio.CancelScope(shield=True):
+            await anyio.to_thread.run_sync(server.close)
+
+
+async def _relay(events: LinkEvents, changed: Trigger) -> None:
+    while True:
+        await events.wait()
+        changed.set()
+        await anyio.sleep(_PAUSE_S)
+
+
+def _has_default_route() -> bool:
+    return any(map(interface_to, OUTSIDE))
+
+
+def _gateways(netns: Netns, own_bridge: str) -> dict[Interface, str]:
+    """Return the host's address for each that a container has on another bridge. This blocks."""
+    with netns.run(RouteSocket) as inside:
+        addresses = [address_of(each) for each in list_messages(inside)]
+    found = {}
+    with RouteSocket() as host:
+        for each in [one for one in addresses if not one.is_link_local][:_BRIDGED_MAX]:
+            with contextlib.suppress(NetlinkError):
+                path = route(str(each.ip))
+                link = find_link_of(host, path.interface)
+                is_bridge = link is not None and link.kind == "bridge" and link.name != own_bridge
+                if is_bridge and ip_address(path.source) in each.network:
+                    found[each] = path.source
+    return found

@@ -19,7 +19,10 @@ EXTERN: Final = "weave:extern"
 
 
 class Row(NamedTuple):
-    """A full name and the address that it maps to."""
+    """A name and the address that it maps to.
+
+    A name without a final dot is not in the domain, and holds only on the address's network.
+    """
 
     hostname: str
     address: int
@@ -30,11 +33,13 @@ class OwnedNames(msgspec.Struct):
 
     ``is_attached`` is true for a container that this node has attached: its names end with it.
     ``primary`` is its own name, which reverse lookups return; "" if it has none.
+    ``by_endpoint`` is true if a runtime names each of its interfaces separately.
     """
 
     rows: set[Row] = msgspec.field(default_factory=set)
     is_attached: bool = False
     primary: str = ""
+    by_endpoint: bool = False
 
 
 class NameRegistry:
@@ -72,6 +77,13 @@ class NameRegistry:
         owned = self._owned.setdefault(ident, OwnedNames())
         owned.is_attached = True
         owned.rows |= {Row(hostname, address) for hostname in hostnames for address in addresses}
+        self._changed.add(ident)
+
+    def name_endpoints(self, ident: str, rows: set[Row], former: Collection[str]) -> None:
+        """Give an attached container's endpoints these names, in place of the ``former`` ones."""
+        owned = self._owned.setdefault(ident, OwnedNames())
+        owned.is_attached = owned.by_endpoint = True
+        owned.rows = {row for row in owned.rows if row.hostname not in former} | rows
         self._changed.add(ident)
 
     def set_primary(self, ident: str, hostname: str) -> None:
@@ -125,7 +137,7 @@ class NameRegistry:
             if now != before:
                 names = {row.hostname for row in owned.rows if row.address in before}
                 owned.rows = {row for row in owned.rows if row.address not in before - now}
-                self.name(ident, names, now - before)
+                self.name(ident, () if owned.by_endpoint else names, now - before)
         self._addresses = dict(addresses)
         return [ident for ident in addresses if ident not in self._owned]
 

@@ -15,8 +15,9 @@ from __future__ import annotations
 import random
 import re
 import struct
-from collections.abc import Iterable, Sequence
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from ipaddress import IPv4Address, IPv6Address
 from typing import Final
 
 import dns.exception
@@ -33,6 +34,8 @@ import msgspec
 
 from weftnet.base.ip import Address, Family, Network
 from weftnet.mesh.gossip.dns_wire import NUMBERS, Name
+from weftnet.nameserver.directory import PODMAN_DOMAIN, Directory, Match, Runtime, Scope
+from weftnet.nameserver.domain import is_hostname
 from weftnet.nameserver.table import NameTable
 
 HEADER_LEN: Final = 12
@@ -43,8 +46,6 @@ TCP_LEN_MAX: Final = 65535
 _LABEL_LEN_MAX: Final = 63
 _NAME_LEN_MAX: Final = 255
 _CACHE_BYTES_MAX: Final = 8 * 1024 * 1024
-#: The same for the responder of one container.
-_SCOPED_CACHE_BYTES_MAX: Final = 64 * 1024
 #: An OPT record without options, which ends the response to a client that has sent one.
 _OPT: Final = struct.pack("!BHHIH", 0, dns.rdatatype.OPT, DATAGRAM_LEN_MAX, 0, 0)
 _TRUNCATED: Final = 0x02
@@ -72,7 +73,7 @@ class RotatingResponse:
         self._groups = groups
         self._tail = tail
         count = sum(map(len, groups))
-        length = len(groups[0][0]) if count else 1
+        length = max((len(group[0]) for group in groups), default=1)
         self._count = min(count, (limit - 2 - len(head) - len(tail)) // length)
         flags = head[0] | (_TRUNCATED if self._count < count else 0)
         self._head = bytes((flags, head[1])) + head[2:4] + struct.pack("!H", self._count) + head[6:]
@@ -112,7 +113,7 @@ class Responder:
     Reverse queries for the addresses in ``networks`` are never forwarded.
     """
 
-    _cache_bytes_max = _CACHE_BYTES_MAX
+    cache_bytes_max = _CACHE_BYTES_MAX
 
     def __init__(
         self,
@@ -154,6 +155,16 @@ class Responder:
             return b""
         if self._is_external(query):
             return None
+        return self._build(query, self._find, tcp=tcp, keep=not tcp)
+
+    def _build(
+        self,
+        query: bytes,
+        find: Callable[[dns.rrset.RRset], _Lookup | None],
+        *,
+        tcp: bool,
+        keep: bool,
+    ) -> bytes | None:
         if query[2] >> 3 & 15 != dns.opcode.QUERY:
             return error_response(query, dns.rcode.NOTIMP)
         try:
@@ -161,7 +172,7 @@ class Responder:
             (question,) = message.question
         except (dns.exception.DNSException, ValueError):
             return error_response(query, dns.rcode.FORMERR)
-        if (found := self._find(question)) is None:
+        if (found := find(question)) is None:
             return None
         empty = dns.message.make_response(
             message, recursion_available=True, our_payload=DATAGRAM_LEN_MAX
@@ -174,7 +185,7 @@ class Responder:
         end = len(wire) - (len(_OPT) if message.edns >= 0 else 0)
         limit = TCP_LEN_MAX if tcp else min(max(message.payload, PLAIN_LEN), DATAGRAM_LEN_MAX)
         response = RotatingResponse(wire[:end], found.groups, wire[end:], limit)
-        if found.groups and not tcp:
+        if found.groups and keep:
             self._add_to_cache(query, response)
         return query[:2] + response.next()
 
@@ -193,7 +204,7 @@ class Responder:
 
     def _add_to_cache(self, query: bytes, response: RotatingResponse) -> None:
         size = len(query) + len(response)
-        if self._cache_bytes + size > self._cache_bytes_max:
+        if self._cache_bytes + size > self.cache_bytes_max:
             self._flush()
         self._cache_bytes += size
         self._cache[query[2:]] = response.next() if response.is_fixed else response
@@ -254,14 +265,21 @@ class Responder:
         """Return the name of an address, None if the address is not one of the network's."""
         if (address := _address_of(question.name)) is None:
             return None
-        table = self._ipv4 if address.version == 4 else self._ipv6
-        if not (found := table.reverse(int(address))):
+        if not (found := self._names_at(address)):
             is_ours = any(address in network for network in self._networks)
             return _Lookup(dns.rcode.NXDOMAIN) if is_ours else None
         if question.rdtype != dns.rdatatype.PTR:
             return _Lookup(dns.rcode.NOERROR)
-        name = dns.name.from_text(found[0].hostname)
-        return _Lookup(dns.rcode.NOERROR, [[self._record(dns.rdatatype.PTR, _wire(name))]])
+        names = (dns.name.from_text(each) for each in found)
+        return _Lookup(
+            dns.rcode.NOERROR, [[self._record(dns.rdatatype.PTR, _wire(each))] for each in names]
+        )
+
+    def _names_at(self, address: Address) -> list[str]:
+        return [each.hostname for each in self._entries_at(address)[:1]]
+
+    def _entries_at(self, address: Address) -> list[Name]:
+        return (self._ipv4 if address.version == 4 else self._ipv6).reverse(int(address))
 
     def _soa(self) -> bytes:
         """Return the domain's SOA record. Without zone transfers its timers mean nothing."""
@@ -274,35 +292,113 @@ class Responder:
 
 
 class ScopedResponder(Responder):
-    """The responder for one container that has no search domain, and a resolver of its runtime.
+    """The responder for clients with one ``scope``; the other arguments are those of its base.
 
-    Any name is also tried below the domain, but only addresses in the container's subnets count,
-    since the names of a Docker network hold within it. The runtime's resolver gets the others.
+    It leaves a query to the forwarder also if a network of another driver may have the name.
     """
 
-    _cache_bytes_max = _SCOPED_CACHE_BYTES_MAX
-    _subnets: Sequence[Network] = ()
+    cache_bytes_max = 64 * 1024
 
-    def set_subnets(self, subnets: Sequence[Network]) -> None:
-        """Set the container's subnets."""
-        self._subnets = subnets
+    def __init__(
+        self,
+        directory: Directory,
+        scope: Scope,
+        ttl: int,
+        rng: random.Random,
+        *,
+        prefer_local: bool = False,
+        networks: Sequence[Network] = (),
+    ) -> None:
+        domain = directory.domain.name
+        super().__init__(
+            directory.tables, domain, ttl, rng, prefer_local=prefer_local, networks=networks
+        )
+        self.set_scope(scope)
+        #: While this is true, all queries are left to the forwarder.
+        self.is_paused = False
+        self._directory = directory
+
+    def set_scope(self, scope: Scope) -> None:
+        """Change the scope."""
+        self.scope = scope
+        # For Weave Net's clients, a container called example.org does not hide that domain.
+        is_named = any(each.isolated for each in scope.networks)
+        self._has_dotted = is_named or scope.runtime is not Runtime.OTHER
         self._flush()
 
+    def cached(self, query: bytes) -> bytes | None:
+        """Return the cached response to a UDP query, or None."""
+        # this repeats the base's method, to spare each query a call
+        generation = self._ipv4.generation + self._ipv6.generation + self._directory.generation
+        if self._generation != generation:
+            self._generation = generation
+            self._flush()
+        response = self._cache.get(query[2:])
+        if response is None:
+            return None
+        return query[:2] + (response if isinstance(response, bytes) else response.next())
+
+    def respond(self, query: bytes, *, tcp: bool = False) -> bytes | None:
+        """Return the response to a query; None if it has to be forwarded."""
+        if self.is_paused and is_query(query):
+            return None
+        response = super().respond(query, tcp=tcp)
+        if response is None and not self._may_forward(query):
+            return error_response(query, dns.rcode.NXDOMAIN)
+        return response
+
+    def match(self, query: bytes) -> Match:
+        """Look up the name of a query as a short name."""
+        return self._directory.short(self.scope, name_of(query))
+
+    def respond_with(self, query: bytes, entries: list[Name], *, tcp: bool) -> bytes:
+        """Return the response that has the addresses of these entries."""
+        return self._build(query, partial(self._found, found=entries), tcp=tcp, keep=False) or b""
+
+    def _may_forward(self, query: bytes) -> bool:
+        scope = self.scope
+        if scope.runtime is Runtime.PODMAN:
+            is_local = name_of(query).endswith(f".{PODMAN_DOMAIN}")
+            return bool(scope.others) or (scope.forwards and not is_local)
+        if scope.forwards or not scope.others:
+            return scope.forwards
+        # only Docker knows the names on its internal bridges
+        zone = name_of(query).partition(".")[2]
+        zones = ("", *(each.network.lower() for each in scope.others))
+        return zone in zones or bool(self.match(query).entries)
+
     def _is_external(self, query: bytes) -> bool:
-        return super()._is_external(query) and not self._in_scope(_name_of(query))
+        return super()._is_external(query) and not (self._has_dotted and self.match(query).entries)
 
     def _find(self, question: dns.rrset.RRset) -> _Lookup | None:
-        if question.name.is_subdomain(self.domain) or _is_reverse(question.name):
+        name, scope = question.name, self.scope
+        is_bare = len(name) == 2
+        if (
+            name.is_subdomain(self.domain)
+            or _is_reverse(name)
+            or (is_bare and scope.runtime is Runtime.OTHER)
+        ):
             return super()._find(question)
-        found = self._in_scope(question.name.to_text())
-        return self._found(question, found) if found else None
+        entries, rivals = self._directory.short(scope, name.to_text(omit_final_dot=True).lower())
+        if entries and not rivals:
+            return self._found(question, entries)
+        is_final = scope.runtime is Runtime.PODMAN and is_bare and not rivals
+        return (
+            _Lookup(dns.rcode.NXDOMAIN) if is_final and question.rdtype not in _ZONE_TYPES else None
+        )
 
-    def _in_scope(self, name: str) -> list[Name]:
-        return [
-            each
-            for each in self._lookup(f"{name}{self.domain}")
-            if any(ip_address(each.addr) in subnet for subnet in self._subnets)
-        ]
+    def _lookup(self, hostname: str) -> list[Name]:
+        if name := self._directory.domain.short(hostname).lower():
+            return self._directory.full(self.scope, name)
+        return super()._lookup(hostname)
+
+    def _names_at(self, address: Address) -> list[str]:
+        names = (f"{each}." for each in self._directory.reverse(self.scope, int(address)))
+        return [*filter(is_hostname, names)] or super()._names_at(address)
+
+    def _entries_at(self, address: Address) -> list[Name]:
+        found = super()._entries_at(address)
+        return [each for each in found if self._directory.is_visible(self.scope, each)]
 
 
 def _is_reverse(name: dns.name.Name) -> bool:
@@ -321,13 +417,13 @@ def _address_of(name: dns.name.Name) -> Address | None:
         return None
 
 
-def _name_of(query: bytes) -> str:
-    """Return the name of a query, with a dot after each label; "" if it is malformed."""
+def name_of(query: bytes) -> str:
+    """Return the name of a query, in lower case, without the final dot; "" if it is malformed."""
     at, end, name = HEADER_LEN, _question_end(query) - 5, b""
     while at < end:
         name += query[at + 1 : at + 1 + query[at]] + b"."
         at += 1 + query[at]
-    return name.decode("latin-1")
+    return name[:-1].lower().decode("latin-1")
 
 
 def _wire(name: dns.name.Name) -> bytes:

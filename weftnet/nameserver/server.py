@@ -75,15 +75,23 @@ class Admission(Protocol):
 class DnsServer:
     """The server of one address; close it or use it as a context manager.
 
+    ``responders`` returns the responder for a client's address.
+
     Raises:
         OSError: the host lacks the address, or another server has the port.
     """
 
     def __init__(
-        self, address: Address, responder: Responder, forwarder: Upstream, clients: Admission
+        self,
+        address: Address,
+        responders: Callable[[str], Responder],
+        forwarder: Upstream,
+        clients: Admission,
     ) -> None:
         self.address = address
-        self._responder = responder
+        #: Called after each burst of datagrams.
+        self.on_queries: Callable[[], None] = lambda: None
+        self._responders = responders
         self._forwarder = forwarder
         self._clients = clients
         #: Number of queries, and of those that went to other servers.
@@ -133,20 +141,21 @@ class DnsServer:
                 while True:
                     await anyio.wait_readable(readiness.fileno())
                     self._read(tasks)
+                    self.on_queries()
 
     # --- UDP -------------------------------------------------------------------------------------
 
     def _read(self, tasks: TaskGroup) -> None:
         """Serve the queries that have arrived."""
-        receive, send, cached = self._receive, self._send, self._responder.cached
+        receive, send, responders = self._receive, self._send, self._responders
         for _ in range(BURST):
             try:
                 query, client = receive(QUERY_LEN_MAX)
                 self.queries += 1
                 if not self._clients.allows(client[0]):
                     response: bytes | None = _refusal(query)
-                elif (response := cached(query)) is None:
-                    response = self._responder.respond(query)
+                elif (response := responders(client[0]).cached(query)) is None:
+                    response = responders(client[0]).respond(query)
                 if response is None:
                     self.forwarded += 1
                     if not self._forwarder.begin(query, client[0], partial(self._respond, client)):
@@ -209,7 +218,7 @@ class DnsServer:
             with anyio.fail_after(IDLE_S):
                 query = await messages.receive()
             self.queries += 1
-            response = self._responder.respond(query, tcp=True)
+            response = self._responders(client).respond(query, tcp=True)
             if response is None:
                 self.forwarded += 1
                 response = await self._forwarder.forward(query, client, tcp=True)

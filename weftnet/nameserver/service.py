@@ -2,7 +2,7 @@
 
 ::
 
-    names = NameService(settings, mesh, NameStore(state), host, resolver_file)
+    names = NameService(settings, mesh, NameStore(state), host, scopes, files)
     async with anyio.create_task_group() as tasks:
         await tasks.start(names.run)       # this host's names are in the table
         ...
@@ -18,9 +18,11 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from functools import partial
-from typing import Any, Final, TypeVar
+from ipaddress import IPv4Interface, IPv4Network
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
@@ -28,25 +30,29 @@ import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.base.ip import Family, Network, join_host_port
+from weftnet.base.ip import Family, Interface, Network, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
+from weftnet.cni.cni_record import CniRecord
+from weftnet.containers.records import Attachment
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.linux import open_files
+from weftnet.host.files import HostFiles
+from weftnet.linux import network_addresses, open_files
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
-from weftnet.linux.netns import Netns
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.catch_up import PAUSE_S, CatchUpChannel
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.clients import Clients
+from weftnet.nameserver.directory import Directory, Scope
 from weftnet.nameserver.domain import Domain
-from weftnet.nameserver.embedded import EmbeddedDns
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.listeners import Listeners
-from weftnet.nameserver.local import Host, LocalNames
+from weftnet.nameserver.local import EndpointNames, Host, LocalNames
+from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.responder import Responder, ScopedResponder
+from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import ANYWHERE, Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
@@ -61,8 +67,9 @@ DEBOUNCE_S: Final = 0.05
 RETRY_S: Final = 5.0
 #: Time for which a wrong clock of another router is shown.
 SKEW_SHOWN_S: Final = 600.0
-
-_Responder = TypeVar("_Responder", bound=Responder)
+#: Clients whose responders are kept, and the cache of those that are on no isolated network.
+_CLIENTS_MAX: Final = 16384
+_OPEN_CACHE_BYTES: Final = 8 * 1024 * 1024
 
 
 class NameSettings(msgspec.Struct, frozen=True):
@@ -70,7 +77,8 @@ class NameSettings(msgspec.Struct, frozen=True):
 
     ``listen`` are the addresses to listen on; without any these are the addresses of ``bridges``,
     of which the first is the node's own, and only the host and its containers may query.
-    ``networks`` are those in which containers get addresses.
+    ``networks`` are those in which containers get addresses. ``filters`` is false if the node must
+    not change the host's packet filter.
     """
 
     options: NameOptions
@@ -80,10 +88,11 @@ class NameSettings(msgspec.Struct, frozen=True):
     timeout_s: float
     networks: tuple[Network, ...] = ()
     plan: AddressPlan = IPV4_ONLY
+    filters: bool = True
 
 
 class NameService:
-    """The DNS service of one node. ``resolver_file`` returns the path of the host's resolver file.
+    """The DNS service of one node.
 
     Construct it before the mesh has connections, and call its methods in the event loop.
 
@@ -91,13 +100,17 @@ class NameService:
         ConfigError: the stored names cannot be read.
     """
 
+    #: The servers inside containers, once the service runs.
+    namespaces: NamespaceServers
+
     def __init__(
         self,
         settings: NameSettings,
         mesh: Mesh,
         store: NameStore,
         host: Host,
-        resolver_file: Callable[[], str],
+        scopes: Scopes,
+        files: HostFiles,
     ) -> None:
         self.domain = settings.domain
         self._settings = settings
@@ -112,22 +125,49 @@ class NameService:
         self._tables = [each.table for each in self._channels]
         self._gossip = {each: mesh.channel(each.wire.channel, each) for each in self._channels}
         self.local = LocalNames(self._channels, settings.domain, store, host)
-        self._resolvers = HostResolvers(resolver_file)
+        self._resolvers = HostResolvers(partial(files.path, settings.options.resolv_conf))
         self._clients = Clients(
             open_files.limit(), None if settings.listen else settings.bridges[0], settings.plan
         )
         self._forwarder = DnsForwarder(
             self._resolvers, self._serves, self._clients, settings.timeout_s
         )
-        self._listeners = Listeners(self._responder(Responder), self._forwarder, self._clients)
+        self._forwarder.upstream_of = self._upstream_of
+        redirects = settings.filters and not settings.listen
+        self._listeners = Listeners(
+            self._responder_for, self._forwarder, self._clients, files.proc, redirects=redirects
+        )
+        self._scopes, self._files = scopes, files
+        self._directory = Directory(self._tables, settings.domain)
+        self._unscoped = Responder(
+            self._tables,
+            settings.domain.name,
+            settings.options.dns_ttl,
+            random.SystemRandom(),
+            prefer_local=settings.options.dns_prefer_local,
+            networks=settings.networks,
+        )
+        self._of_client: dict[str, Responder] = {}
+        self._of_scope: dict[Scope, Responder] = {}
+        self._bridged: dict[Attachment, list[Interface]] = {}
+        self._reconciling = anyio.Lock()
+        #: The host's addresses in isolated networks.
+        self._on_networks: list[str] = []
         #: The addresses of each bridge on which DNS can be served.
         self._on_bridges: list[list[str]] = []
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The task counts as started when this host's names are known."""
-        with LinkEvents(ipv6=self._settings.plan.prefix is not None) as links:
+        links = LinkEvents(ipv6=self._settings.plan.prefix is not None)
+        with links, closing(self._listeners):
             async with anyio.create_task_group() as tasks:
-                await self._reconcile(tasks)
+                self._tasks = tasks
+                self.namespaces = NamespaceServers(
+                    self._files, self._scopes, self._scoped, self._clients, self._forwarder, tasks
+                )
+                self._follow_networks()
+                await self._reconcile()
+                tasks.start_soon(self._listeners.watch_others, self.reconcile_soon)
                 tasks.start_soon(self._gossip_updates)
                 tasks.start_soon(self._forwarder.run)
                 tasks.start_soon(self._watch_links, links)
@@ -135,7 +175,18 @@ class NameService:
                 while True:
                     is_idle = self._is_settled() and not self._listeners.problems
                     await self._change.wait(None if is_idle else RETRY_S, debounce_s=DEBOUNCE_S)
-                    await self._reconcile(tasks)
+                    await self._reconcile()
+
+    async def attached_by_cni(self, ident: str, records: Sequence[Attachment]) -> None:
+        """Name a container's interfaces and serve its queries, before its programs start."""
+        records = [each for each in records if each.bridge == self._settings.bridges[0]]
+        self.namespaces.sync_podman()
+        named = [EndpointNames(each.addresses, CniRecord.of(each).names) for each in records]
+        if any(each.names for each in named):
+            await self.local.name_endpoints(ident, named)
+        servers = (one for each in records for one in CniRecord.of(each).dns.get("nameservers", ()))
+        if not self._listeners.hosts.issuperset(map(str, servers)):
+            await self._reconcile()
 
     async def rename_container(self, ident: str, new: Iterable[str], old: Iterable[str]) -> None:
         """Give a container the DNS names ``new``, and remove the ``old`` ones.
@@ -190,10 +241,6 @@ class NameService:
         first = {Family.of(host): host for host in reversed(served)}
         return [first[family] for family in Family if family in first]
 
-    def embedded(self, netns: Netns, client: str) -> EmbeddedDns:
-        """Open a server in front of Docker's resolver in a container; see :class:`EmbeddedDns`."""
-        return EmbeddedDns(netns, self._responder(ScopedResponder), self._clients, client)
-
     def no_address(self) -> str:
         """Return what is shown in place of an address while none is served, with the remedy."""
         if problem := next(iter(self._listeners.problems.values()), None):
@@ -206,17 +253,26 @@ class NameService:
         """Return the domains in which containers should search for bare names."""
         return (self.domain.text, *self._resolvers.read(time.monotonic()).search)
 
-    def cni_settings(self) -> dict[str, Any]:
-        """Return the resolver settings of a container under the keys of a CNI result."""
-        addresses = self.resolvers()
+    def cni_settings(self, subnet: IPv4Network | None = None) -> dict[str, Any]:
+        """Return the resolver settings of a container under the keys of a CNI result.
+
+        If ``subnet`` is that of an isolated network, the resolver is the host's address in it.
+        """
+        listen = self._settings.listen
+        everywhere = {Family.of(host) for host, port in listen if host in ANYWHERE and port == PORT}
+        own = [] if subnet is None else self._addresses_in(subnet)
+        near = [each for each in own if not listen or Family.of(each) in everywhere]
+        addresses = near or self.resolvers()
         return {"nameservers": addresses, "search": [*self.search()]} if addresses else {}
 
     def view(self) -> NamesView:
         """Return the present state for status, report and metrics."""
+        served, hidden = self._listeners.addresses, set(self._on_networks)
+        shown = [each for each in served if each[0] not in hidden] or served[:1]
         return NamesView(
             domain=self.domain.text,
             upstream=tuple(self._forwarder.servers()),
-            addresses=tuple(join_host_port(*each) for each in self._listeners.addresses),
+            addresses=tuple(join_host_port(*each) for each in shown),
             ttl=self._settings.options.dns_ttl,
             living=sum(table.living() for table in self._tables),
             own=sum(len(table.own()) for table in self._tables),
@@ -236,18 +292,98 @@ class NameService:
     def _is_settled(self) -> bool:
         return all(channel.is_settled for channel in self._channels)
 
-    def _responder(self, kind: type[_Responder]) -> _Responder:
+    def _addresses_in(self, subnet: IPv4Network) -> list[str]:
+        if self._scopes.isolated(IPv4Interface(str(subnet))) is None:
+            return []
+        marked = sorted(network_addresses.read(self._settings.bridges[0]), key=int)
+        subnets = self._settings.plan.networks(subnet)
+        return [str(each.ip) for each in marked if each.network in subnets]
+
+    def _follow_networks(self) -> None:
+        if (networks := self._scopes.networks) is None:
+            return
+        known: set[tuple[object, ...]] = set()
+
+        def endpoints_changed(peer: PeerName) -> None:
+            before = self._directory.generation
+            self._directory.set_endpoints(int(peer), networks.endpoints().get(peer, ()))
+            if self._directory.generation != before:
+                self._forget_clients()
+
+        def networks_changed() -> None:
+            nonlocal known
+            listed = networks.networks()
+            now = {(each.name, each.subnet, each.isolated, each.internal) for each in listed}
+            if now != known:
+                known = {*now}
+                self._directory.set_isolated(each.name for each in listed if each.isolated)
+                self._forget_clients()
+                self.namespaces.networks_changed()
+                self.reconcile_soon()
+
+        networks.endpoints_changed.connect(endpoints_changed)
+        networks.changed.connect(networks_changed)
+        networks_changed()
+        for peer in networks.endpoints():
+            endpoints_changed(peer)
+
+    def _forget_clients(self) -> None:
+        self._of_client.clear()
+        self._of_scope.clear()
+
+    def _responder_for(self, client: str) -> Responder:
+        if (found := self._of_client.get(client)) is None:
+            if len(self._of_client) >= _CLIENTS_MAX:
+                self._forget_clients()
+            scope = self._scopes.of_client(client, self._directory)
+            if scope is None:
+                found = self._unscoped
+            elif (found := self._of_scope.get(scope)) is None:
+                found = self._of_scope[scope] = self._scoped(scope)
+                if not any(each.isolated for each in scope.networks):
+                    found.cache_bytes_max = _OPEN_CACHE_BYTES
+            self._of_client[client] = found
+        return found
+
+    def _upstream_of(self, client: str) -> tuple[str, ...]:
+        found = self._responder_for(client)
+        return found.scope.upstream if isinstance(found, ScopedResponder) else ()
+
+    def _scoped(self, scope: Scope) -> ScopedResponder:
         settings = self._settings
-        return kind(
-            self._tables,
-            settings.domain.name,
+        return ScopedResponder(
+            self._directory,
+            scope,
             settings.options.dns_ttl,
             random.SystemRandom(),
             prefer_local=settings.options.dns_prefer_local,
             networks=settings.networks,
         )
 
-    async def _reconcile(self, tasks: TaskGroup) -> None:
+    async def _reconcile(self) -> None:
+        async with self._reconciling:
+            await self._read_host(self._tasks)
+            self.namespaces.sync_podman()
+            await self._find_bridged()
+
+    async def _find_bridged(self) -> None:
+        """Find the addresses from which containers of ``weft attach`` query Docker's bridge."""
+        read = self.namespaces.bridged_addresses
+        found = {
+            each: self._bridged[each]
+            if each in self._bridged
+            else await anyio.to_thread.run_sync(read, each)
+            for each in self._scopes.records()
+            if not each.memo
+            and ":" not in each.network
+            and any(map(self._scopes.isolated, each.addresses))
+        }
+        if found != self._bridged:
+            self._bridged = found
+            self._scopes.bridged = {one.ip: each.container for each in found for one in found[each]}
+            self._forget_clients()
+
+    async def _read_host(self, tasks: TaskGroup) -> None:
         """Read the host's containers and addresses, and remove routers that have left."""
         for channel in self._channels:
             channel.topology_changed()
@@ -265,8 +401,13 @@ class NameService:
             ]
             for name in bridges
         ]
-        default = [(host, PORT) for hosts in self._on_bridges for host in hosts]
-        self._listeners.sync(self._settings.listen or default, tasks)
+        marked = await anyio.to_thread.run_sync(network_addresses.read, bridges[0])
+        self._on_networks = [str(each.ip) for each in sorted(marked, key=int)]
+        default = [
+            (host, PORT) for hosts in (*self._on_bridges, self._on_networks) for host in hosts
+        ]
+        own = {*self._on_bridges[0], *self._on_networks}
+        await self._listeners.sync(self._settings.listen or default, own, tasks)
 
     async def _watch_links(self, links: LinkEvents) -> None:
         while True:
@@ -289,10 +430,11 @@ class NameService:
                 self._gossip[self._ipv6].send(peer, message)
 
     def _serves(self, address: str) -> bool:
-        return any(host == address for host, _ in self._listeners.addresses)
+        return address in self._listeners.hosts
 
     def _warnings(self) -> Iterator[NodeWarning]:
         yield from self._listeners.problems.values()
+        yield from self.namespaces.warnings()
         yield from self._clients.warnings()
         if anywhere := " and ".join(filter(self._serves, ANYWHERE)):
             yield NodeWarning(

@@ -2,7 +2,8 @@
 
 The value of ``names:OWNER`` is the word ``attached`` or ``other``, and a line with a full name and
 its address for each name. A line ``primary NAME``, which older releases skip, has its own name.
-Releases without IPv6 also skip a line with such an address.
+Releases without IPv6 also skip a line with such an address. Older releases skip
+``alias NAME ADDRESS`` too, which is a name outside of the domain, and the line ``by-endpoint``.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from weftnet.state.store import SET_SETTING, StateStore
 _PREFIX: Final = "names:"
 _ATTACHED: Final = "attached"
 _PRIMARY: Final = "primary"
+_ALIAS: Final = "alias "
+_BY_ENDPOINT: Final = "by-endpoint"
 
 
 class NameStore:
@@ -56,7 +59,11 @@ def _write(connection: sqlite3.Connection, key: str, owned: OwnedNames | None) -
 
 
 def _encode(owned: OwnedNames) -> str:
-    lines = [f"{row.hostname} {ip_address(row.address)}" for row in sorted(owned.rows)]
+    lines = [
+        f"{'' if name.endswith('.') else _ALIAS}{name} {ip_address(address)}"
+        for name, address in sorted(owned.rows)
+    ]
+    lines += [_BY_ENDPOINT] if owned.by_endpoint else []
     lines += [f"{_PRIMARY} {owned.primary}"] if owned.primary else []
     return "\n".join((_ATTACHED if owned.is_attached else "other", *lines))
 
@@ -65,9 +72,9 @@ def _decode(text: str) -> OwnedNames:
     kind, *lines = text.split("\n")
     rows, primary = set(), ""
     for line in lines:
-        hostname, _, address = line.partition(" ")
-        if hostname == _PRIMARY:  # a full name ends in a dot
+        hostname, _, address = line.removeprefix(_ALIAS).partition(" ")
+        if line.startswith(f"{_PRIMARY} "):  # a full name ends in a dot
             primary = address
         elif (number := parse_address(address)) is not None:
             rows.add(Row(hostname, number))
-    return OwnedNames(rows, kind == _ATTACHED, primary)
+    return OwnedNames(rows, kind == _ATTACHED, primary, _BY_ENDPOINT in lines)

@@ -95,6 +95,10 @@ class NameTable:
         """Return the live entries of a full name, in any spelling; sorted."""
         return sorted(self._living.get(hostname.lower(), ()), key=_stored)
 
+    def has(self, hostname: str) -> bool:
+        """Return whether a full name has a live entry."""
+        return hostname.lower() in self._living
+
     def has_names_below(self, hostname: str) -> bool:
         """Return whether a full name is the parent or an ancestor of a live entry."""
         return hostname.lower() in self._below

@@ -225,7 +225,7 @@ def _warn_if_nothing_matches(
         each
         for each in (*(report["DNS"]["Entries"] or ()), *report["DNS"].get("Entries6", ()))
         if not each["Tombstone"]
-        and (each["Hostname"].lower() in names if names else each["ContainerID"] == ident)
+        and (_has_name(each, names, ident) if names else each["ContainerID"] == ident)
         and (not addresses or each["Address"] in addresses)
     ]
     if any((each["Origin"], each["ContainerID"]) == (router["Name"], ident) for each in matching):
@@ -235,6 +235,13 @@ def _warn_if_nothing_matches(
     hosts = ", ".join(sorted(nicks.get(origin, origin) for origin in origins))
     remedy = f"it is registered on {hosts}" if hosts else "see 'weft status dns'"
     print(f"weft: nothing removed: no record of this host matches; {remedy}", file=sys.stderr)
+
+
+def _has_name(entry: dict[str, Any], names: tuple[str, str], ident: str) -> bool:
+    """Return whether an entry has a name; on an isolated network it is listed as NAME.NETWORK."""
+    listed = entry["Hostname"].lower()
+    is_containers = entry["ContainerID"] == ident != _EXTERN
+    return listed in names or (is_containers and listed.startswith(names[0]))
 
 
 def _spellings(name: str, domain: str) -> tuple[str, str]:

@@ -11,10 +11,11 @@ from typing import Annotated, Final
 
 import typer
 
+from weftnet.api.views.printable import printable
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
-from weftnet.cli.terminal import highlight
+from weftnet.cli.terminal import highlight, is_terminal, table
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR
 
 EXIT_NOT_READY: Final = 1
@@ -123,10 +124,23 @@ def status(
             raise ConfigError(f"status: {err}; see 'weft status --help'") from err
     if as_json:
         print(response.text)
+    elif part == "dns" and response.is_success and is_terminal():
+        sys.stdout.write(_names_table(http_addr, response.text))
     else:
         sys.stdout.write(highlight(response.text if part else f"\n{response.text}\n"))
     if not response.is_success:
         raise typer.Exit(EXIT_NOT_READY)
+
+
+def _names_table(http_addr: str, lines: str) -> str:
+    """Return the records of ``/status/dns`` with headings, and nicknames in place of peer names."""
+    peers = client.call_json(http_addr, "GET", "/status/peers")
+    nicks = {each["Name"]: printable(each["NickName"]) for each in peers}
+    rows = [
+        (name, address, "".join(owner), nicks.get(peer) or peer)
+        for name, address, *owner, peer in map(str.split, lines.splitlines())
+    ]
+    return table(("NAME", "ADDRESS", "CONTAINER", "HOST"), rows)
 
 
 @app.command(help=_REPORT)

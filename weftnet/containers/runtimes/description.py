@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from ipaddress import ip_interface
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from weftnet.base.ip import Interface
 from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
 
 LABEL: Final = "weftnet.names"
@@ -37,17 +39,67 @@ def hostnames(found: Mapping[str, Any], only: Iterable[str] | None = None) -> tu
     names = [str(found.get("Name") or "").lstrip("/")]
     host, domain = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
     names.append(f"{host}.{domain}." if host and domain else f"{host}." if "." in host else host)
-    networks = _table(_table(found.get("NetworkSettings")).get("Networks"))
+    networks = _networks(found)
     for network in networks if only is None else only:
-        aliases = _table(networks[network]).get("Aliases")
+        aliases = networks[network].get("Aliases")
         names += map(str, aliases if isinstance(aliases, list) else ())
     labels = _table(config.get("Labels"))
     service, project = (labels.get(f"com.docker.compose.{key}") for key in ("service", "project"))
-    if service and project:
+    if service and project and labels.get("com.docker.compose.oneoff") != "True":
         names.append(f"{service}.{project}")
     names += str(labels.get(LABEL) or "").split(",")
     made = ident[:_SHORT_ID_LEN]
     return tuple(dict.fromkeys(name for each in names if (name := each.strip()) and name != made))
+
+
+def generated_names(found: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the rest of Docker's ``DNSNames``, which 20.10 lacks: short ID and host name."""
+    return str(found.get("Id", ""))[:_SHORT_ID_LEN], str(_config(found).get("Hostname") or "")
+
+
+class Joined(NamedTuple):
+    """A container's network, of any driver. ``links`` are pairs of an alias and a name."""
+
+    name: str
+    addresses: tuple[Interface, ...]
+    internal: bool
+    links: tuple[tuple[str, str], ...] = ()
+
+
+def joined_networks(found: Mapping[str, Any], internal: Iterable[str]) -> list[Joined]:
+    """Return the networks in the order in which Docker's resolver searches them.
+
+    That is by gateway priority, the ``internal`` ones last, by the number of gateways, and by name.
+    The default bridge has no names, so it comes last of all.
+    """
+    internal, ranked = set(internal), {}
+    for name, each in _networks(found).items():
+        addresses = []
+        for kind in ("IP", "GlobalIPv6"):
+            with suppress(ValueError):
+                length = each.get(f"{kind}PrefixLen")
+                addresses.append(ip_interface(f"{each.get(f'{kind}Address')}/{length}"))
+        pairs = (str(one).lower().split(":") for one in each.get("Links") or ())
+        links = tuple((pair[-1].rpartition("/")[2], pair[0].lstrip("/")) for pair in pairs)
+        gateways = bool(each.get("Gateway")) + bool(each.get("IPv6Gateway"))
+        rank = (name == "bridge", -(each.get("GwPriority") or 0), name in internal, -gateways, name)
+        ranked[rank] = Joined(name, tuple(addresses), name in internal, links)
+    return [ranked[rank] for rank in sorted(ranked) if ranked[rank].addresses]
+
+
+def guards_queries(found: Mapping[str, Any]) -> bool:
+    """Return whether Docker's resolver keeps the container's queries inside internal networks.
+
+    Old versions query a resolver on the host's loopback from the host; ``GwPriority`` shows a new
+    one. Servers of ``--dns`` are always queried from the container.
+    """
+    is_new = any("GwPriority" in each for each in _networks(found).values())
+    return is_new or bool(_table(found.get("HostConfig")).get("Dns"))
+
+
+def _networks(found: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
+    networks = _table(_table(found.get("NetworkSettings")).get("Networks"))
+    return {name: _table(each) for name, each in networks.items()}
 
 
 def fetch_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:

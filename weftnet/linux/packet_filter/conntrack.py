@@ -55,6 +55,22 @@ def delete_flows(*ports: int) -> int:
     return _delete(packed, is_wanted)
 
 
+def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
+    """Delete the entries of flows to a port of these addresses that DNAT has sent elsewhere.
+
+    Blocks; errors are only logged.
+    """
+    packed = set(map(pack, addresses))
+
+    def is_wanted(entry: _Attributes) -> bool:
+        _, destination = _part(entry[_ORIGINAL], _ADDRESSES).values()
+        responder, _ = _part(entry[_REPLY], _ADDRESSES).values()
+        to_port = _part(entry[_ORIGINAL], _TRANSPORT).get(_TO_PORT) == port.to_bytes(2, "big")
+        return to_port and destination in packed and responder != destination
+
+    return _delete(packed, is_wanted)
+
+
 def delete_address_flows(addresses: Iterable[str]) -> int:
     """Delete the entries of all flows from and to these addresses; return their number.
 

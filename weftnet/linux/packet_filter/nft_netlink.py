@@ -15,12 +15,12 @@ from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.linux.netlink import ACK, CREATE, EXCL, NETFILTER, NetlinkSocket, attribute
-from weftnet.linux.packet_filter.nft_events import NEW_CHAIN, NEW_RULE, NEW_TABLE
+from weftnet.linux.packet_filter.nft_events import DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE
 
 #: Type, flags and attributes of a message, without the attribute for the table.
 Message = tuple[int, int, bytes]
 
-HOOK_FORWARD, HOOK_OUTPUT = 2, 3
+HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT = range(4)
 NETWORK_HEADER, TRANSPORT_HEADER = 1, 2
 EQUAL, NOT_EQUAL = 0, 1
 _SUBSYSTEM: Final = 10
@@ -31,7 +31,9 @@ _NESTED: Final = 0x8000
 _OWNER: Final = 2
 
 
-def owned_table(table: str, messages: Iterable[Message]) -> NetlinkSocket:
+def owned_table(
+    table: str, messages: Iterable[Message], family: Family = Family.IPV4
+) -> NetlinkSocket:
     """Add a table to this thread's namespace; it lasts until the returned socket is closed.
 
     Raises:
@@ -39,11 +41,21 @@ def owned_table(table: str, messages: Iterable[Message]) -> NetlinkSocket:
     """
     kernel = NetlinkSocket(NETFILTER)
     try:
-        change_table(kernel, table, [(NEW_TABLE, CREATE | EXCL, number(2, _OWNER)), *messages])
+        change_table(
+            kernel, table, [(NEW_TABLE, CREATE | EXCL, number(2, _OWNER)), *messages], family
+        )
     except BaseException:
         kernel.close()
         raise
     return kernel
+
+
+def replace_table(
+    kernel: NetlinkSocket, table: str, messages: Iterable[Message], family: Family
+) -> None:
+    """Replace a table of :func:`owned_table` in one transaction; raises as that does."""
+    anew = [(DELETE_TABLE, 0, b""), (NEW_TABLE, CREATE, number(2, _OWNER))]
+    change_table(kernel, table, [*anew, *messages], family)
 
 
 def change_table(

@@ -1,67 +1,157 @@
-"""Redirection of a namespace's own packets, by an nftables table that ends with its socket.
+"""Redirection of a port to a server of this process, by nftables tables that end with a socket.
 
-The kernel deletes the table also if this process is killed. In nft's words each rule is::
-
-    ip daddr ORIGINAL ip saddr != TARGET meta l4proto PROTOCOL th dport PORT dnat to TARGET:PORT
+The kernel deletes such a table also if this process is killed.
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
+import sys
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
 
-from weftnet.linux.netlink import NetlinkSocket
+from weftnet.base.ip import Family, pack
+from weftnet.linux.netlink import CREATE, NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_netlink import (
     EQUAL,
+    HOOK_INPUT,
     HOOK_OUTPUT,
+    HOOK_PREROUTING,
     NETWORK_HEADER,
     NOT_EQUAL,
     TRANSPORT_HEADER,
+    Message,
     base_chain,
+    compare,
     data,
     expression,
+    load,
     match,
+    nested,
     number,
     owned_table,
     rule,
 )
 
-_CHAIN: Final = "output"
+#: :func:`redirect_output` leaves the packets of sockets with this mark alone.
+EXEMPT_MARK: Final = 0x77650035
 #: Just before the usual priority of destination NAT, since the first translation wins.
-_PRIORITY: Final = -101
+_BEFORE_DNAT: Final = -101
+_BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
 _DNAT: Final = 1
+_META_MARK, _META_L4PROTO = 3, 16
+_NEW_SET, _NEW_ELEMENTS = 9, 12
+_ELEMENTS_MAX: Final = 1000
+#: Offsets of source and destination, and nft's type of an address.
+_SOURCE: Final = {Family.IPV4: 12, Family.IPV6: 8}
+_DESTINATION: Final = {Family.IPV4: 16, Family.IPV6: 24}
+_KEY_TYPE: Final = {Family.IPV4: 7, Family.IPV6: 8}
+_SOURCE_PORT, _DESTINATION_PORT = 0, 2
+#: The protocols, each with the offset of its checksum.
+_CHECKSUM: Final[dict[int, int]] = {socket.IPPROTO_UDP: 6, socket.IPPROTO_TCP: 16}
 
 
 class Redirect(msgspec.Struct, frozen=True):
-    """Packets for ``original`` go to ``target``, except those from the target's address."""
+    """Packets for ``port`` of ``addresses`` go to ``target``, with its ``ports`` of UDP and TCP."""
 
-    protocol: int
-    original: tuple[str, int]
-    target: tuple[str, int]
+    addresses: tuple[str, ...]
+    port: int
+    target: str
+    ports: tuple[int, int]
 
 
-def redirect(table: str, rules: Iterable[Redirect]) -> NetlinkSocket:
-    """Add a table to the calling thread's namespace; it lasts until the returned socket is closed.
+def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
+    """Redirect the own packets of this thread's namespace, until the returned socket is closed.
 
     Raises:
         OSError: the kernel refused, or the table exists.
     """
-    chain = base_chain(_CHAIN, "nat", HOOK_OUTPUT, _PRIORITY)
-    return owned_table(table, [chain, *(rule(_CHAIN, *_expressions(each)) for each in rules)])
-
-
-def _expressions(wanted: Redirect) -> list[bytes]:
-    original, target = socket.inet_aton(wanted.original[0]), socket.inet_aton(wanted.target[0])
-    return [
-        match(NETWORK_HEADER, 16, EQUAL, original),
-        match(NETWORK_HEADER, 12, NOT_EQUAL, target),
-        match(NETWORK_HEADER, 9, EQUAL, bytes([wanted.protocol])),
-        match(TRANSPORT_HEADER, 2, EQUAL, wanted.original[1].to_bytes(2, "big")),
-        expression("immediate", number(1, 1), data(2, target)),
-        expression("immediate", number(1, 2), data(2, wanted.target[1].to_bytes(2, "big"))),
-        # type, family, and the registers with address and port
-        expression("nat", number(1, _DNAT), number(2, socket.AF_INET), number(3, 1), number(5, 2)),
+    family = Family.of(wanted.target)
+    rules = [
+        rule(
+            "output",
+            _port_is(protocol, _DESTINATION_PORT, wanted.port),
+            match(NETWORK_HEADER, _DESTINATION[family], EQUAL, pack(address)),
+            _meta(_META_MARK) + compare(NOT_EQUAL, EXEMPT_MARK.to_bytes(4, sys.byteorder)),
+            _constant(2, pack(wanted.target)),
+            _dnat(family, port, number(3, 2)),
+        )
+        for address in wanted.addresses
+        for protocol, port in zip(_CHECKSUM, wanted.ports, strict=True)
     ]
+    chain = base_chain("output", "nat", HOOK_OUTPUT, _BEFORE_DNAT)
+    return owned_table(table, [chain, *rules], family)
+
+
+def port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Message]:
+    """Yield a table that redirects to servers which listen on the same address, or on all.
+
+    The port is rewritten without state: after all filters on input, and before conntrack on output.
+    So firewalls see the original port, and no conntrack entry has the server's. A translation of
+    the port to itself pre-empts the DNAT of a runtime that publishes it on all addresses.
+    """
+    yield base_chain("keep_in", "nat", HOOK_PREROUTING, _BEFORE_DNAT)
+    yield base_chain("keep_out", "nat", HOOK_OUTPUT, _BEFORE_DNAT)
+    yield base_chain("input", "filter", HOOK_INPUT, _AFTER_FILTERS)
+    yield base_chain("output", "filter", HOOK_OUTPUT, _BEFORE_CONNTRACK)
+    for index, each in enumerate(redirects):
+        name = f"served{index}"
+        yield from _address_set(name, index, family, each.addresses)
+        lookup = expression("lookup", attribute(1, name), number(2, 1))
+        to_served, from_served = (
+            load(NETWORK_HEADER, offsets[family], family.bits // 8) + lookup
+            for offsets in (_DESTINATION, _SOURCE)
+        )
+        for protocol, port in zip(_CHECKSUM, each.ports, strict=True):
+            if each.target not in each.addresses:  # the server would be open on the uplink too
+                yield rule("input", _port_is(protocol, _DESTINATION_PORT, port), _verdict(0))
+            query = _port_is(protocol, _DESTINATION_PORT, each.port) + to_served
+            response = _port_is(protocol, _SOURCE_PORT, port) + from_served
+            yield rule("keep_in", query, _dnat(family, each.port))
+            yield rule("keep_out", query, _dnat(family, each.port))
+            checksum = _CHECKSUM[protocol]
+            if protocol == socket.IPPROTO_UDP:  # a checksum of 0 means none, and has to stay 0
+                has_none = match(TRANSPORT_HEADER, checksum, EQUAL, bytes(2))
+                yield rule("input", query, has_none, _set_port(_DESTINATION_PORT, port, 0))
+            yield rule("input", query, _set_port(_DESTINATION_PORT, port, checksum))
+            yield rule("output", response, _set_port(_SOURCE_PORT, each.port, checksum))
+
+
+def _address_set(name: str, ident: int, family: Family, hosts: Sequence[str]) -> Iterator[Message]:
+    key = number(4, _KEY_TYPE[family]) + number(5, family.bits // 8)
+    yield _NEW_SET, CREATE, attribute(2, name) + key + number(10, ident)
+    for at in range(0, len(hosts), _ELEMENTS_MAX):
+        elements = (nested(1, data(1, pack(each))) for each in hosts[at : at + _ELEMENTS_MAX])
+        yield _NEW_ELEMENTS, CREATE, attribute(2, name) + nested(3, *elements)
+
+
+def _meta(key: int) -> bytes:
+    return expression("meta", number(1, 1), number(2, key))
+
+
+def _constant(register: int, value: bytes) -> bytes:
+    return expression("immediate", number(1, register), data(2, value))
+
+
+def _verdict(code: int) -> bytes:
+    """Return the expression that drops (0) or accepts (1) a packet."""
+    return expression("immediate", number(1, 0), nested(2, nested(2, number(1, code))))
+
+
+def _port_is(protocol: int, offset: int, port: int) -> bytes:
+    is_protocol = _meta(_META_L4PROTO) + compare(EQUAL, bytes([protocol]))
+    return is_protocol + match(TRANSPORT_HEADER, offset, EQUAL, port.to_bytes(2))
+
+
+def _dnat(family: Family, port: int, address_register: bytes = b"") -> bytes:
+    kind = number(1, _DNAT) + number(2, family.af)
+    return _constant(1, port.to_bytes(2)) + expression("nat", kind, address_register, number(5, 1))
+
+
+def _set_port(offset: int, port: int, checksum: int) -> bytes:
+    """Return the expressions that write a port, update the checksum at an offset, and accept."""
+    field = number(5, 1) + number(2, TRANSPORT_HEADER) + number(3, offset) + number(4, 2)
+    update = number(6, 1) + number(7, checksum) if checksum else b""
+    return _constant(1, port.to_bytes(2)) + expression("payload", field, update) + _verdict(1)

@@ -1,0 +1,111 @@
+"""The networks of attachments, and the scope of a client at each source address.
+
+Source of truth: docs/protocol/dns.md#scopes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from ipaddress import IPv4Interface, ip_address
+
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.ip import Address, Interface, Network
+from weftnet.cni.cni_record import CniRecord
+from weftnet.containers.records import Attachment
+from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
+from weftnet.linux.routes import is_local
+from weftnet.nameserver.directory import PODMAN_DOMAIN, Directory, Membership, Runtime, Scope
+from weftnet.networks.service import NetworkService
+
+
+def is_podmans(record: Attachment) -> bool:
+    """Return whether an attachment is on a network of podman that has DNS."""
+    return CniRecord.of(record).dns.get("search") == [PODMAN_DOMAIN]
+
+
+class Scopes:
+    """The networks of the attachments that ``records`` returns; none without ``networks``."""
+
+    def __init__(
+        self,
+        networks: NetworkService | None,
+        plan: AddressPlan,
+        records: Callable[[], Iterable[Attachment]],
+    ) -> None:
+        self.networks = networks
+        self.records = records
+        #: Returns the name that an attachment's runtime has for its network.
+        self.network_name: Callable[[Attachment], str] = lambda record: record.network
+        #: The containers of this host, by the addresses that they have on their runtime's bridges.
+        self.bridged: dict[Address, str] = {}
+        self._plan = plan
+
+    def isolated(self, address: Interface) -> NamedNetwork | None:
+        """Return the isolated network of an interface with this address."""
+        return None if self.networks is None else self.networks.network_of(address)
+
+    def endpoints(self, record: Attachment) -> list[Endpoint]:
+        """Return an endpoint without names for each network of an attachment."""
+        named = self._get(self.network_name(record))
+        usual = DEFAULT_NETWORK if named is None or named.isolated else named.name
+        found: dict[str, list[Interface]] = {}
+        for address in record.addresses:
+            isolated = self.isolated(address)
+            found.setdefault(usual if isolated is None else isolated.name, []).append(address)
+        return [
+            Endpoint(network, record.container, record.label, tuple(addresses))
+            for network, addresses in found.items()
+        ]
+
+    def of_records(self, records: Iterable[Attachment]) -> Scope:
+        """Return the scope of the container that has these attachments."""
+        records = list(records)
+        scope = self._of_endpoints(each for one in records for each in self.endpoints(one))
+        if not any(map(is_podmans, records)):
+            return scope
+        servers = (each for one in records for each in CniRecord.of(one).dns.get("upstream", ()))
+        return replace(scope, runtime=Runtime.PODMAN, upstream=tuple(dict.fromkeys(servers)))
+
+    def of_client(self, client: str, directory: Directory) -> Scope | None:
+        """Return the scope of a source address; None for the host, and other machines."""
+        address = ip_address(client)
+        if endpoints := directory.container_at(int(address)):
+            records = self._records_of(endpoints[0].container)
+            if any(each.ip == address for one in records for each in one.addresses):
+                return self.of_records(records)
+            return self._of_endpoints(endpoints)
+        if records := self._records_of(self.bridged.get(address, "")):
+            return replace(self.of_records(records), forwards=True)
+        # a container may give itself another address of its network
+        if (network := self._around(address)) is None or is_local(client):
+            return None
+        member = self._membership(network.name, self._plan.networks(network.subnet))
+        return Scope((member,), forwards=not member.internal)
+
+    def _records_of(self, container: str) -> list[Attachment]:
+        return [each for each in self.records() if each.container == container]
+
+    def _of_endpoints(self, endpoints: Iterable[Endpoint]) -> Scope:
+        subnets: dict[str, list[Network]] = {}
+        for each in endpoints:
+            subnets.setdefault(each.network, []).extend(one.network for one in each.addresses)
+        members = tuple(self._membership(name, subnets[name]) for name in sorted(subnets))
+        return Scope(members, forwards=not all(each.internal for each in members))
+
+    def _membership(self, name: str, subnets: Iterable[Network]) -> Membership:
+        if (network := self._get(name)) is None:
+            return Membership(name, tuple(subnets))
+        return Membership(name, tuple(subnets), network.isolated, network.internal)
+
+    def _get(self, name: str) -> NamedNetwork | None:
+        return None if self.networks is None else self.networks.get(name)
+
+    def _around(self, address: Address) -> NamedNetwork | None:
+        """Return the isolated network whose subnet has an address."""
+        if (number := self._plan.number(address)) is not None:
+            for length in range(8, 31):
+                if (found := self.isolated(IPv4Interface((int(number), length)))) is not None:
+                    return None if number in found.outsiders else found
+        return None
