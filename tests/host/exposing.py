@@ -44,4 +44,4 @@ class Elsewhere(FakeAddresses):
         if not self.is_lost:
             return []
         self.held["peer"] = [lost]
-        return [lost] if lost in self.held[ident] else []
+        return [lost] if lost in self.held.get(ident, ()) else []
