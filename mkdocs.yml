@@ -123,6 +123,7 @@ nav:
           - protocol/key-renewal.md
           - protocol/streams.md
           - protocol/addresses.md
+          - protocol/networks.md
           - protocol/dns.md
           - protocol/cni.md
           - protocol/docker.md

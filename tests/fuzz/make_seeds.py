@@ -10,6 +10,7 @@ from typing import Final
 
 from tests.fuzz.core import NAMES, Op
 from tests.fuzz.dns import ipv6_seeds, one_message
+from tests.fuzz.networks import seeds as network_seeds
 from tests.fuzz.wire import FEATURES, KEY
 from tests.golden import load
 from weftnet.base.go import gob
@@ -194,6 +195,8 @@ def own() -> None:
     write("tcp", "box", TcpSealer(KEY, outbound=True).seal(b"message"))
     write("stream_ticket", "two_pieces", b"\0\4Weft\0\x17Stream\1" + bytes(16))
     write("key_renewal", "request", b"\0\0\x41\6" + KEY + bytes(32))
+    for name, data in network_seeds().items():
+        write("networks", name, data)
     write("tcp", "short", b"123")
     write("floods", "ranges", bytes.fromhex("0a2000000a2000ff ef010203ffffffff"))
     write("update", "mesh", update_of(4))

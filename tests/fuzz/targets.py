@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.fuzz import core, dns, packet_filters, text, wire
+from tests.fuzz import core, dns, networks, packet_filters, text, wire
 
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "control_link": wire.control_link,
@@ -35,6 +35,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "password": text.password,
     "packet_log": wire.packet_log,
     "path_offers": wire.path_offers,
+    "networks": networks.networks,
     "peer_info": wire.peer_info,
     "peers_file": text.peers_file,
     "ping": wire.ping,

@@ -55,11 +55,15 @@ def test_the_choice_avoids_what_other_hosts_use():
         net.run(0.1)
 
 
-@pytest.mark.parametrize("other", ["down", "old", "default subnet"])
+@pytest.mark.parametrize("other", ["down", "silent", "old", "default subnet"])
 def test_the_choice_avoids_the_space_of(other):
     net, upper = Net(), "10.40.0.0/13"
     if other == "default subnet":
         (node,) = start(net, 1, space=Space(RANGE, Cidr.parse(upper)))
+    elif other == "silent":
+        node, _ = start(net, 2, RING)
+        node.host.mesh.overlay_silent(next(iter(node.host.added)), silent=True)
+        net.run(1)
     else:
         (node,) = start(net, 1, RING)
     if other == "old":

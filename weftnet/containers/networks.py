@@ -100,9 +100,8 @@ class NetworkHolds:
 
     def members(self, name: str) -> list[Attachment]:
         """List the attachments on a network, also those of stopped containers."""
-        if (network := self.service.get(name)) is None:
-            return []
-        return self._members(network, self._by_subnet())
+        by_subnet = self._by_subnet()
+        return [one for each in self.service.named(name) for one in self._members(each, by_subnet)]
 
     def next_hops(self, record: Attachment) -> dict[Interface, Address | None]:
         """Return the gateway for each address on an isolated network; None if it is internal."""
@@ -110,7 +109,7 @@ class NetworkHolds:
         for address in record.addresses if record.bridge == self.bridge else ():
             if (network := self.service.network_of(address)) is not None:
                 found[address] = None
-                joined = self._joined.joined.get(network.name)
+                joined = self._joined.joined.get(network.subnet)
                 if joined is not None and not network.internal:
                     number = network.gateway or joined.number
                     found[address] = (
@@ -171,9 +170,9 @@ class NetworkHolds:
 
     def specs_of(self, names: Sequence[str]) -> list[AddressSpec]:
         """Return what selects the addresses on these networks; an unknown one has none."""
-        found = (self.service.get(name) for name in names)
+        found = (one for name in names for one in self.service.named(name))
         default = [FromSubnet(None)] if DEFAULT_NETWORK in names else []
-        return [*default, *(FromSubnet(one.subnet) for one in found if one is not None)]
+        return [*default, *(FromSubnet(one.subnet) for one in found)]
 
     def isolated_at(self, subnet: IPv4Network) -> NamedNetwork | None:
         """Return the isolated network that has exactly this subnet."""
@@ -222,8 +221,7 @@ class NetworkHolds:
         by_subnet = self._by_subnet() if held else {}
         try:
             for name in held:
-                network = self.service.get(name)
-                if network is None or not self._members(network, by_subnet):
+                if not any(self._members(one, by_subnet) for one in self.service.named(name)):
                     await self._release_if_unused(name)
         except WeftError as err:
             log.warning("cannot release network, will retry", extra=kv(err=err))
@@ -248,7 +246,7 @@ class NetworkHolds:
                 try:
                     async with self._locks.hold(network.name):
                         await self._keep(network.name)
-                    if network.name not in self._joined.joined:
+                    if subnet not in self._joined.joined:
                         await self.join(network, timeout_s=_RETRY_S)
                 except WeftError as err:
                     fields = kv(name=network.name, err=err)
@@ -257,9 +255,12 @@ class NetworkHolds:
         return done
 
     async def _keep(self, name: str) -> None:
-        if (network := self.service.get(name)) is not None and not network.conflict:
-            request = NetworkRequest(name, network.subnet, isolated=network.isolated)
-            await self.service.acquire(request, ATTACH)
+        for network in self.service.named(name):
+            is_new = self.service.name not in network.hosts
+            if not (is_new and network.conflict):
+                # a request that is not isolated takes the host's network as it is, even a loser
+                request = NetworkRequest(name, network.subnet, isolated=network.isolated and is_new)
+                await self.service.acquire(request, ATTACH)
 
     def _by_subnet(self) -> dict[IPv4Network, list[Attachment]]:
         found: dict[IPv4Network, list[Attachment]] = {}

@@ -137,7 +137,7 @@ class MeshControl(Control):
             ipam.allocator.set_container_names(partial(container_at, networks.endpoints))
 
             def list_networks() -> None:
-                self.host.addresses.set_networks(filter(None, map(networks.get, networks.users())))
+                self.host.addresses.set_networks(networks.own())
                 self.host.set_networks(networks.enforced(), networks.networks())
 
             networks.changed.connect(list_networks)

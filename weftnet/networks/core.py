@@ -167,8 +167,12 @@ class NetworkCore:
 
     def get(self, name: str) -> NamedNetwork | None:
         """Return the network that a name means on this host."""
-        named = self.catalogue.by_name.get(name)
-        return self.networks[min(named, key=lambda one: one not in self.own)] if named else None
+        return next(iter(self.named(name)), None)
+
+    def named(self, name: str) -> list[NamedNetwork]:
+        """List this host's networks with a name, the winner first; without any, the winner."""
+        named = self.catalogue.by_name.get(name, [])
+        return [self.networks[one] for one in [*filter(self.own.__contains__, named)] or named[:1]]
 
     def _hold(self, changes: Changes) -> None:
         for key, holding in changes.items():
@@ -187,7 +191,8 @@ class NetworkCore:
         peers.survey()
         unnamed = [one for one in usages if any(each.unnamed for each in usages[one].values())]
         old = set(map(int, (*peers.old, *peers.unknown)))
-        reachable = old.union(map(int, (self.name, *peers.capable)))
+        # a host that has just failed stays in the topology for a minute, but not in these routes
+        reachable = set(map(int, (self.name, *self._mesh.routes.frame_routes())))
         return choose(name, self.catalogue.space, taken, unnamed, self._ring, reachable, old)
 
     # --- this host's addresses and endpoints -----------------------------------------------------

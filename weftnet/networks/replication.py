@@ -159,6 +159,12 @@ class Replication:
     def _is_active(self) -> bool:
         return bool(self._table) or self.is_catching_up
 
+    def _has_caught_up(self) -> bool:
+        if self._awaited() or self.unknown - self._caught_up:
+            return False
+        # the choice of a subnet depends on the routes
+        return all(map(self._mesh.routes.frame_hop, self.capable.keys() - self._caught_up))
+
     def _awaited(self) -> list[PeerName]:
         """List the peers to catch up with. The partners alone may be as new as this node."""
         if not self.is_catching_up:
@@ -231,9 +237,7 @@ class Replication:
             self._compare_at = min(self._compare_at, now + COMPARE_S)
         self._respond(now)
         self._pull_next(now)
-        if self.is_catching_up and (
-            now >= self._catch_up_until or not (self._awaited() or self.unknown - self._caught_up)
-        ):
+        if self.is_catching_up and (now >= self._catch_up_until or self._has_caught_up()):
             self._catch_up_until, self._caught_up = math.inf, {*self.capable, *self.unknown}
         if now >= self._compare_at:
             self._compare(now)

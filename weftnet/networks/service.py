@@ -154,6 +154,10 @@ class NetworkService:
         """Return the network with this name; of several this host's, or else the winner."""
         return self._core.get(name)
 
+    def named(self, name: str) -> list[NamedNetwork]:
+        """List all networks of this host with a name, losers too; without any, the winner."""
+        return self._core.named(name)
+
     def network_of(self, address: Interface) -> NamedNetwork | None:
         """Return the isolated network of an interface of this host with this address."""
         subnet = self._addresses.plan.number(address.network)
@@ -202,6 +206,7 @@ class NetworkService:
     def mesh_started(self) -> None:
         """Note that the mesh has its peers to dial."""
         self._has_mesh_started = True
+        self._work.set()
 
     async def run(self) -> None:
         """Exchange and store records until cancelled."""
@@ -210,7 +215,7 @@ class NetworkService:
             tasks.start_soon(self._save)
             while True:
                 deadline = core.poll()
-                if self._is_unsaved() or core.obsolete():
+                if self._is_unsaved() or self._obsolete():
                     self._unsaved.set()
                 wait_s = None if deadline == math.inf else deadline - self._mesh.now()
                 await self._work.wait(wait_s)
@@ -276,6 +281,10 @@ class NetworkService:
         async with self._writing:
             await self._commit(decide())
 
+    def _obsolete(self) -> Changes:
+        # the mesh starts last: until then the host's containers may be unknown
+        return self._core.obsolete() if self._has_mesh_started else {}
+
     def _is_unsaved(self) -> bool:
         return bool(self._core.table.unsaved) or self._core.old != self._saved_old
 
@@ -298,7 +307,7 @@ class NetworkService:
         while True:
             await self._unsaved.wait(SAVE_RETRY_S if reason else None, debounce_s=SAVE_S)
             try:
-                await self._change(self._core.obsolete)
+                await self._change(self._obsolete)
                 reason = ""
             except ConfigError as err:
                 if str(err) != reason:

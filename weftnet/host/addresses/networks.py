@@ -82,11 +82,11 @@ class NetworkAddresses:
         self._plan = AddressMapping.of(allocator).plan
         self._apply_rules = apply_rules
         self._announce = announce
-        #: The isolated networks that the host has, and those in which it has a number, by name.
-        self._networks: dict[str, NamedNetwork] = {}
-        self.joined: dict[str, Joined] = {}
+        #: The isolated networks that the host has, and those in which it has a number, by subnet.
+        self._networks: dict[IPv4Network, NamedNetwork] = {}
+        self.joined: dict[IPv4Network, Joined] = {}
         #: The entries of ``joined`` that rules and bridge have, and that bridge's interface index.
-        self._ready: dict[str, Joined] = {}
+        self._ready: dict[IPv4Network, Joined] = {}
         self._index = 0
         self._has_addresses = True
         self._withdrawn: set[Address] = set()
@@ -95,7 +95,7 @@ class NetworkAddresses:
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Set the networks that the host has, for the next round."""
-        self._networks = {each.name: _settings(each) for each in networks if each.isolated}
+        self._networks = {each.subnet: _settings(each) for each in networks if each.isolated}
 
     async def join(
         self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
@@ -104,16 +104,16 @@ class NetworkAddresses:
         name, allocator = network.name, self._allocator
         if allocator is None or not network.isolated:
             raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
-        subnet = self._networks.setdefault(name, _settings(network)).subnet
+        subnet = self._networks.setdefault(network.subnet, _settings(network)).subnet
         if not (held := await allocator.lookup(NETWORK_IDENT, subnet)):
             pool = host_pool(subnet, ip_range)
             held = [await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)]
         async with self._lock:
-            latest = self._networks.get(name)
-            if latest is None or latest.subnet != subnet:
+            latest = self._networks.get(subnet)
+            if latest is None or latest.name != name:
                 raise RequestCancelledError(f'the network "{name}" was removed meanwhile')
             one = Joined.of(latest, held[0].ip, self._plan)
-            if self._ready.get(name) != one or self._index != index_of(self._bridge):
+            if self._ready.get(subnet) != one or self._index != index_of(self._bridge):
                 with anyio.CancelScope(shield=True):
                     await self._update(await self._held())
         if not network.internal:
@@ -174,18 +174,18 @@ class NetworkAddresses:
         found = await allocator.lookup(NETWORK_IDENT, _EVERYWHERE) if allocator else []
         return [each.ip for each in found]
 
-    def _match(self, held: list[IPv4Address]) -> dict[str, Joined]:
+    def _match(self, held: list[IPv4Address]) -> dict[IPv4Network, Joined]:
         """Find the oldest number in each network."""
         lengths = {each.subnet.prefixlen for each in self._networks.values()}
         numbers = {(int(one) >> 32 - bits, bits): one for one in held[::-1] for bits in lengths}
         found = {}
-        for name, network in self._networks.items():
+        for subnet, network in self._networks.items():
             bits = network.subnet.prefixlen
             if number := numbers.get((int(network.subnet.network_address) >> 32 - bits, bits)):
-                known = self.joined.get(name)
+                known = self.joined.get(subnet)
                 if known is None or (known.network, known.number) != (network, number):
                     known = Joined.of(network, number, self._plan)
-                found[name] = known
+                found[subnet] = known
         return found
 
     async def _update(self, held: list[IPv4Address]) -> set[Interface]:

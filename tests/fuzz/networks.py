@@ -1,0 +1,41 @@
+"""The target for the channel WeftNetworks."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from tests.sim.mesh.net import Net, name_of
+from tests.sim.mesh.networks import Node, endpoint
+from weftnet.base.errors import ConfigError
+from weftnet.networks.wire import Message, Record
+
+_SUBNET = "10.40.0.0/24"
+
+
+def networks(data: bytes) -> None:
+    """Give a node a record or a message; it goes on to isolate its own network."""
+    node = Node(Net(), 1)
+    node.acquire("front", _SUBNET)
+    if (record := Record.decode(data)) is not None:
+        assert Record.decode(record.encode()) == record
+        node.core.table.merge(record)
+    node.core.replication.on_broadcast(name_of(2), data, node.net.now)
+    node.core.replication.on_unicast(node.name, data, node.net.now)
+    node.core.poll()
+    assert set(node.core.own) <= set(node.core.catalogue.enforced.values())
+    assert node.warnings().replace("\n", "").isprintable()
+    for name in (*node.core.catalogue.by_name, "new"):
+        with suppress(ConfigError):
+            node.acquire(name)
+
+
+def seeds() -> dict[str, bytes]:
+    """Return a record of each kind, a broadcast of all, and a pull."""
+    node = Node(Net(), 2)
+    node.acquire("front", _SUBNET, internal=True)
+    node.attach("10.40.0.8/24")
+    node.attach("10.40.0.9/12")
+    node.core.set_endpoints([endpoint(1)])
+    records = {f"kind_{each.kind}": each.encode() for each in node.core.table.of(node.name)}
+    pull = Message(buckets=node.core.table.buckets.sums(), start=1)
+    return {**records, "broadcast": Message((*records.values(),)).encode(), "pull": pull.encode()}

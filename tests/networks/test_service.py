@@ -1,0 +1,95 @@
+"""The service with a real allocator and state file."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from ipaddress import IPv4Interface, IPv4Network
+
+import anyio
+import pytest
+
+from tests.sim.mesh.net import Net
+from weftnet.base.errors import ConfigError
+from weftnet.contract.networks import NetworkRequest
+from weftnet.ipam.address import Cidr
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.options import AllocatorOptions
+from weftnet.ipam.service import IpamService
+from weftnet.networks.service import NetworkService, Node
+from weftnet.state.store import StateStore
+
+pytestmark = pytest.mark.anyio
+
+FRONT = NetworkRequest("front", IPv4Network("10.32.0.0/28"))
+
+
+@pytest.fixture
+def state(tmp_path):
+    with StateStore.open(f"{tmp_path}/") as opened:
+        yield opened
+
+
+def load(state, universe="10.32.0.0/24") -> tuple[NetworkService, IpamService]:
+    mesh = Net().add(1).mesh
+    name = mesh.options.name
+    options = AllocatorOptions(name=name, nick="host1", uid=1, universe=Cidr.parse(universe))
+    ipam = IpamService(options, IpamStore(state))
+    return NetworkService(name, IpamAddresses(ipam), Node(mesh, ipam, state)), ipam
+
+
+@asynccontextmanager
+async def running(state):
+    networks, ipam = load(state)
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(ipam.run)
+        ipam.seed_ring()
+        tasks.start_soon(networks.run)
+        networks.mesh_started()
+        yield networks, ipam
+        tasks.cancel_scope.cancel()
+
+
+async def test_a_network_is_complete_at_construction_after_a_crash(state):
+    async with running(state) as (networks, ipam):
+        await ipam.allocate("earlier")
+        await networks.acquire(FRONT, "podman")
+        made = await networks.acquire(FRONT, "cni")
+    assert set(map(str, made.outsiders)) == {"10.32.0.1"}
+    assert load(state)[0].network_of(IPv4Interface("10.32.0.5/28")) == made
+    assert not load(state, "10.99.0.0/24")[0].networks()
+    async with running(state) as (networks, ipam):
+        assert str(await ipam.allocate("later")) == "10.32.0.16/24"
+        await ipam.delete("earlier")
+        assert not networks.get("front").outsiders
+        await networks.release("front", "cni")
+        assert networks.users() == {"front": {"podman"}}
+        await networks.release("front", "podman")
+    assert not load(state)[0].networks()
+
+
+async def test_concurrent_names_get_different_subnets(state):
+    async with running(state) as (networks, _), anyio.create_task_group() as tasks:
+        for name in "abcdefghijkl" * 2:
+            tasks.start_soon(networks.acquire, NetworkRequest(name), "cni")
+    assert len(networks.enforced()) == len(networks.networks()) == 12
+
+
+async def test_nothing_changes_unless_it_is_stored(state):
+    async with running(state) as (networks, _):
+        await networks.acquire(FRONT, "cni")
+        state.path.unlink()
+        with pytest.raises(ConfigError, match="was removed"):
+            await networks.acquire(NetworkRequest("back"), "cni")
+        with pytest.raises(ConfigError, match="was removed"):
+            await networks.release("front", "cni")
+        assert networks.networks() == [await networks.acquire(FRONT, "cni")]
+
+
+def test_damage_ends_the_start_only_if_peers_cannot_repair_it(state):
+    for key in ("record:00", "old"):
+        state.set_setting(f"networks:{key}", "x")
+    load(state)
+    state.set_setting("networks:own:x", "{}")
+    with pytest.raises(ConfigError, match="damaged"):
+        load(state)
