@@ -304,11 +304,13 @@ def add_attach(figures: Figures, result: AttachResult) -> None:
 
 def add_docker(figures: Figures, result: DockerResult) -> None:
     """Add the figures of a real Docker."""
-    ours = result.run_ms["weave"]
-    figures.put("docker_run_ms", statistics.median(ours), ours)
-    for network in ("bridge", "user-bridge"):
-        ratios = [one / other for one, other in zip(ours, result.run_ms[network], strict=True)]
-        key = f"docker_run_over_{network.replace('-', '_')}"
+    on_weave, on_bridge = result.run_ms["weave"], result.run_ms["user-bridge"]
+    figures.put("docker_run_ms", statistics.median(on_weave), on_weave)
+    for key, ours in (
+        ("docker_run_over_user_bridge", result.run_ms["named"]),
+        ("docker_run_weave_over_user_bridge", on_weave),
+    ):
+        ratios = [one / other for one, other in zip(ours, on_bridge, strict=True)]
         figures.put(key, statistics.median(ratios), ratios)
     for key, times in (
         ("reattach_ms", result.reattach_ms),

@@ -253,9 +253,9 @@ GOALS = (
         unit="ms",
     ),
     Goal(
-        "docker_run_over_bridge",
-        "docker run --rm --net=weave ÷ the same on Docker's default bridge",
-        reach=1.2,
+        "docker_run_over_user_bridge",
+        "docker run --rm on a named network ÷ the same on a user-defined bridge",
+        reach=1.25,
         at_least=False,
     ),
     Goal(

@@ -64,7 +64,8 @@ async def _runs(docker: Docker) -> dict[str, list[float]]:
     """Run a container that does nothing on each network in turn; the first round is not counted."""
     await until_network(docker)
     await docker("network", "create", "user-bridge")
-    times: dict[str, list[float]] = {"weave": [], "bridge": [], "user-bridge": []}
+    await docker("network", "create", "--driver=weave", "--ipam-driver=weave", "named")
+    times: dict[str, list[float]] = {"named": [], "weave": [], "user-bridge": []}
     for _ in range(RUNS + 1):
         for network, found in times.items():
             await anyio.sleep(0.2)  # the kernel finishes the previous namespace

@@ -6,6 +6,7 @@ import json
 
 from tests.runtimes.docker import IMAGE, Docker
 from tests.waiting import until
+from weftnet.ipam.addresses import NETWORK_IDENT
 
 #: A container that serves its short id as /hostname.
 SERVER = ("--stop-timeout=0", IMAGE, "httpd", "-f", "-h", "/etc")
@@ -48,10 +49,11 @@ async def until_named(docker: Docker, name: str, address: str) -> None:
 
 
 async def allocated(docker: Docker) -> list[str]:
-    """Return the addresses that a host's node has allocated."""
+    """Return the addresses that a host's node has allocated, except its own in networks."""
     host = docker.host
     done = await host.run("curl", "-sS", "--unix-socket", host.http_socket, "http://localhost/ip")
-    return [cidr for each in json.loads(done.stdout)["owned"] or () for cidr in each["addrs"]]
+    owned = json.loads(done.stdout)["owned"] or ()
+    return [cidr for one in owned if one["containerid"] != NETWORK_IDENT for cidr in one["addrs"]]
 
 
 async def until_clean(docker: Docker) -> None:

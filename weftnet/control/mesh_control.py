@@ -112,7 +112,9 @@ class MeshControl(Control):
         self._ping_queries = PeerQueries(node, self.link)
         self._docker: DockerDriver | None = None
         if ipam is not None and self.networks is not None and host.settings.docker_driver:
-            self._docker = DockerDriver(containers, ipam, plan, self.names, store, self.networks)
+            self._docker = DockerDriver(
+                containers, ipam, plan, self.names, store, self.networks, host
+            )
             scopes.network_name = self._docker.network_name
         self._connect(mesh.signals)
 

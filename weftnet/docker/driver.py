@@ -31,9 +31,11 @@ from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.containers.service import ContainerService
 from weftnet.contract.docker import DriverView
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.docker.duties import Duties
 from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
 from weftnet.docker.joins import Joins
+from weftnet.docker.layouts import Layouts
 from weftnet.docker.messages import (
     DRIVERS,
     AddressRequest,
@@ -47,6 +49,7 @@ from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.subnets import SPACES
 from weftnet.docker.sync import EngineSync
+from weftnet.host.service import HostService
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.linux.unix_sockets import listen_unix
@@ -89,7 +92,11 @@ class DockerDriver:
         names: NameService | None,
         state: StateStore,
         networks: NetworkService,
+        host: HostService,
     ) -> None:
+        self._host = host
+        # before the host's first rules, which would otherwise lack these ports
+        self._duties = Duties(state, partial(host.set_published, source="docker"))
         self._containers = containers
         self._names = names
         files = containers.attachments.host.files
@@ -198,16 +205,21 @@ class DockerDriver:
         attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
         dns = None if names is None else names.namespaces
-        sandboxes = Sandboxes(attachments.host, dns, tasks)
+        plan, networks = pools.addresses.plan, self._networks.service
+        layouts = Layouts(attachments.host, plan, networks, self._duties, self._engine)
+        sandboxes = Sandboxes(attachments.host, dns, layouts, tasks)
         endpoints = Endpoints(containers, pools, self._networks, sandboxes, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
-        registry.watch(sandboxes.keep_only)
+        sandboxes.restored.set()
+        joins = Joins(plan, self._networks, endpoints, sandboxes, self._host.addresses.join)
+        registry.watch(joins.keep_only)
+        networks.changed.connect(sandboxes.networks_changed)
+        liveness.events.subscribe(self._engine.socket, sandboxes.notify)
         liveness.events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
-        joins = Joins(pools.addresses.plan, self._networks, endpoints, sandboxes)
         return ApiServer(build_app(pools, self._networks, endpoints, joins))
 
 
@@ -218,7 +230,7 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints, joins: Joi
         "IpamDriver.RequestAddress": (AddressRequest, pools.request_address),
         "NetworkDriver.CreateNetwork": (NetworkRequest, networks.create),
         "NetworkDriver.DeleteNetwork": (NetworkRequest, networks.delete),
-        "NetworkDriver.CreateEndpoint": (EndpointRequest, endpoints.create),
+        "NetworkDriver.CreateEndpoint": (EndpointRequest, joins.create),
         "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
         "NetworkDriver.Join": (EndpointRequest, joins.join),
         "NetworkDriver.Leave": (EndpointRequest, joins.leave),

@@ -202,6 +202,7 @@ class Endpoints:
     ) -> bool:
         """Record the container of an endpoint; return False if it has no interface there yet."""
         port = port_of(endpoint)
+        await self._sandboxes.place(port)
         async with self._locks.hold(port):
             record = self.find(port)
             if record is None or (seen := await self._host.run(self._container_end, port)) is None:

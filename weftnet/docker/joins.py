@@ -1,72 +1,152 @@
-"""Docker's Join and Leave, which put an endpoint into a container and take it out."""
+"""Docker's Join and Leave, which put an endpoint into a container and take it out.
+
+A response leaves as much as it can to Docker. The rest becomes a duty of the node.
+
+Source of truth: docs/protocol/docker.md#routes.
+"""
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv6Interface
+import string
+from collections.abc import Awaitable, Callable, Mapping
+from ipaddress import IPv4Address, IPv4Network, IPv6Interface, ip_interface
+from typing import Final
+
+from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError
-from weftnet.base.ip import Family, Interface
+from weftnet.containers.records import Attachment
+from weftnet.contract.networks import NamedNetwork
+from weftnet.docker.duties import Duty
 from weftnet.docker.endpoints import Endpoints, offered, port_of
-from weftnet.docker.messages import EndpointRequest, Reply
+from weftnet.docker.messages import EndpointOptions, EndpointRequest, Reply, options_of
 from weftnet.docker.networks import Networks
+from weftnet.docker.routes import overlap
 from weftnet.docker.sandboxes import Sandboxes
-from weftnet.docker.settings import Network
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 
-#: Docker's types of a route, with a gateway and without.
-_NEXT_HOP, _CONNECTED = 0, 1
+#: The route type 1 has no gateway.
+_MULTICAST: Final = {"Destination": str(req.MULTICAST), "RouteType": 1}
+#: Gives the host an address in a network, from a range if there is one.
+JoinHost = Callable[[NamedNetwork, IPv4Network | None], Awaitable[IPv4Address]]
 
 
 class Joins:
-    """The handlers of both calls."""
+    """The handlers of both calls. They raise WeftError."""
 
     def __init__(
-        self, plan: AddressPlan, networks: Networks, endpoints: Endpoints, sandboxes: Sandboxes
+        self,
+        plan: AddressPlan,
+        networks: Networks,
+        endpoints: Endpoints,
+        sandboxes: Sandboxes,
+        join_host: JoinHost,
     ) -> None:
         self._plan = plan
         self._networks = networks
         self._endpoints = endpoints
         self._sandboxes = sandboxes
+        self._duties = sandboxes.layouts.duties
+        self._join_host = join_host
+        self._options: dict[str, EndpointOptions] = {}
+
+    async def create(self, request: EndpointRequest) -> Reply:
+        """Create an endpoint, and keep its options: Join has only those of the container."""
+        options = options_of(request)
+        reply = await self._endpoints.create(request)
+        if options.ifname or options.sysctls:
+            self._options[port_of(request.endpoint)] = options
+        return reply
+
+    def keep_only(self, ports: Mapping[str, object]) -> None:
+        """Forget all endpoints but those with these host ends."""
+        self._options = {port: each for port, each in self._options.items() if port in ports}
+        self._sandboxes.keep_only(ports)
 
     async def join(self, request: EndpointRequest) -> Reply:
         """Name the interface that Docker has to move, and its routes."""
-        if (record := self._endpoints.find(port_of(request.endpoint))) is None:
+        port, path = port_of(request.endpoint), request.sandbox_key
+        if (record := self._endpoints.find(port)) is None:
             raise ConfigError(f"endpoint {request.endpoint} is not attached")
-        network = self._networks.get(request.network)
-        gateways = {each.version: self._gateway(network, each) for each in record.addresses}
-        routes: list[Reply] = []
-        if request.sandbox_key not in self._sandboxes:  # the kernel takes a route only once
-            if network.multicast and 4 in gateways:
-                routes.append({"Destination": str(req.MULTICAST), "RouteType": _CONNECTED})
-            # Docker before 28, known by the missing namespace, ignores a gateway of IPv6 alone;
-            # later versions refuse this route
-            is_alone = gateways.get(6) and not gateways.get(4)
-            if is_alone and not self._sandboxes.exists(request.sandbox_key):
-                hop = gateways.pop(6)
-                routes.append({"Destination": "::/0", "RouteType": _NEXT_HOP, "NextHop": hop})
-            elif is_alone and 4 in gateways:
-                # with any gateway, later versions omit docker_gwbridge and its IPv4 default route
-                number = self._plan.number(IPv6Interface(gateways[6]))
-                gateways[4] = "" if number is None else str(number.ip)
-        await self._sandboxes.join(request.sandbox_key, record)
-        return {
-            "InterfaceName": {"SrcName": offered(request.endpoint), "DstPrefix": DEFAULT_IFNAME},
-            "Gateway": gateways.get(4, ""),
-            "GatewayIPv6": gateways.get(6, ""),
-            "StaticRoutes": routes,
-        }
-
-    def _gateway(self, network: Network, address: Interface) -> str:
-        """Return the gateway for an address; without IPv4, the gateway's mapped address."""
-        if (gateway := network.gateway_for(address)) or Family.IPV4 in self._plan.families:
-            return gateway
-        number = self._plan.number(address)
-        gateway = "" if number is None else network.gateway_for(number)
-        return gateway and str(self._plan.mapped(IPv4Address(gateway)))
+        self._sandboxes.leave(port)
+        exists = self._sandboxes.exists(path)
+        duty = replace(await self._duty(request, record), placed=self._conflicts(path, record))
+        options = self._options.get(port, EndpointOptions())
+        has_ipv4 = record.addresses[0].version == 4
+        reply: Reply = {}
+        if not duty.placed:
+            reply["InterfaceName"] = _names(request.endpoint, options.ifname)
+            is_first = not self._sandboxes.records(path)  # the kernel takes a route only once
+            if is_first and has_ipv4 and self._networks.get(request.network).multicast:
+                reply["StaticRoutes"] = [_MULTICAST]
+        # With a gateway, Docker omits docker_gwbridge and may revoke the ports of another bridge.
+        # It also needs a route to the gateway when it sets up the namespace.
+        if duty.hop is not None and not duty.bindings and (exists or not duty.placed):
+            if record.addresses[-1].version == 6 and (has_ipv4 or duty.gateway):
+                reply["GatewayIPv6"] = str(self._plan.mapped(duty.hop))
+            if has_ipv4:  # Docker before 28 ignores a gateway of IPv6 alone
+                reply["Gateway"] = str(duty.hop)
+                duty = Duty(placed=duty.placed)
+        await self._enter(path, record, duty, options)
+        return reply
 
     async def leave(self, request: EndpointRequest) -> Reply:
         """Let go of the container's namespace."""
         self._sandboxes.leave(port_of(request.endpoint))
         return {}
+
+    async def _enter(
+        self, path: str, record: Attachment, duty: Duty, options: EndpointOptions
+    ) -> None:
+        port = record.host_ifname
+        try:
+            self._duties.put(port, duty)
+            if port in self._duties:
+                await self._duties.save()
+            if duty.placed:
+                self._sandboxes.layouts.unplaced[port] = options
+            await self._sandboxes.join(path, record)
+            await self._sandboxes.place(port)
+        except BaseException:
+            self._sandboxes.leave(port)
+            raise
+
+    def _conflicts(self, path: str, record: Attachment) -> bool:
+        """Return whether Docker would find a route that overlaps with an endpoint's subnet."""
+        exists = self._sandboxes.exists(path)
+        return any(
+            overlap(record.addresses, other.addresses)
+            for port, other in self._sandboxes.records(path).items()
+            if exists or not self._duties.get(port).placed
+        )
+
+    async def _duty(self, request: EndpointRequest, record: Attachment) -> Duty:
+        """Return an endpoint's next hops and ports, as if Docker took care of none."""
+        settings = self._networks.get(request.network)
+        bindings = () if settings.internal else options_of(request).bindings or ()
+        named = self._networks.named(request.network)
+        own = [each for each in map(self._plan.number, record.addresses) if each is not None]
+        host, ipv6, gateway = None, None, None if named is None else named.gateway
+        if named is not None and named.isolated:
+            if named.internal:
+                return Duty()
+            ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
+            host = await self._join_host(named, ip_range)
+            if settings.ipv6 and isinstance(last := record.addresses[-1], IPv6Interface):
+                ipv6 = last.ip
+        else:  # each host may have its own gateway for such a network
+            texts = (*settings.gateways, *settings.gateways6)
+            given = (self._plan.number(ip_interface(each)) for each in texts)
+            subnets = {each.network for each in own}
+            gateway = next((one.ip for one in given if one and one.network in subnets), None)
+        if any(each.ip == gateway for each in own):
+            gateway = None
+        return Duty(host=host, gateway=gateway, bindings=bindings, ipv6=ipv6)
+
+
+def _names(endpoint: str, ifname: str) -> Reply:
+    """Name an interface; a Docker that ignores ``DstName`` appends a number to the prefix."""
+    prefix = ifname.rstrip(string.digits)[:13] or DEFAULT_IFNAME
+    return {"SrcName": offered(endpoint), "DstPrefix": prefix, "DstName": ifname}

@@ -21,6 +21,7 @@ WAIT_S: Final = 25.0
 _MAC: Final = r"\A([0-9a-f]{2}(:[0-9a-f]{2}){5})?\Z"
 
 Id = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-z]{9,64}\Z")]
+_Port = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
 #: The body of a response.
 Reply = dict[str, Any]
 
@@ -81,6 +82,36 @@ class EndpointRequest(msgspec.Struct, rename="pascal"):
     interface: EndpointInterface | None = None
     sandbox_key: str = ""
     options: dict[str, Any] | None = None
+
+
+class PortBinding(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=True):
+    """A port to publish, by any host port from ``host_port`` to ``host_port_end``; 0 is unset."""
+
+    proto: Annotated[int, msgspec.Meta(ge=0, le=0xFF)]
+    port: _Port
+    host_ip: str | None = msgspec.field(default="", name="HostIP")
+    host_port: _Port = 0
+    host_port_end: _Port = 0
+
+
+class EndpointOptions(msgspec.Struct, frozen=True):
+    """The options of CreateEndpoint and Join. ``sysctls`` are separated by commas."""
+
+    ifname: Annotated[str, msgspec.Meta(pattern=r"\A[-.0-9A-Z_a-z]{0,15}\Z")] = msgspec.field(
+        default="", name="com.docker.network.endpoint.ifname"
+    )
+    sysctls: str = msgspec.field(default="", name="com.docker.network.endpoint.sysctls")
+    bindings: tuple[PortBinding, ...] | None = msgspec.field(
+        default=None, name="com.docker.network.portmap"
+    )
+
+
+def options_of(request: EndpointRequest) -> EndpointOptions:
+    """Read the options of a request. Raises ConfigError if one is invalid."""
+    try:
+        return msgspec.convert(request.options or {}, EndpointOptions)
+    except msgspec.ValidationError as err:
+        raise ConfigError(f"invalid option of the endpoint: {err}") from err
 
 
 def parsed(kind: Callable[[str], _T], text: str, what: str) -> _T:

@@ -45,8 +45,10 @@ _FIXED: Final = {
     f"{_DOCKER}bridge.default_bridge": "false",
     f"{_DOCKER}container_iface_prefix": DEFAULT_IFNAME,
 }
-#: The endpoint options that Docker itself adds or applies.
-_OF_ENDPOINTS: Final = frozenset({f"{_DOCKER}endpoint.macaddress", f"{_DOCKER}endpoint.sysctls"})
+#: The endpoint options that Docker adds or applies, and the name of the interface.
+_OF_ENDPOINTS: Final = frozenset(
+    f"{_DOCKER}endpoint.{each}" for each in ("macaddress", "sysctls", "ifname")
+)
 
 
 class Network(msgspec.Struct, frozen=True):

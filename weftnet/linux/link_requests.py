@@ -26,6 +26,7 @@ MULTICAST6: Final = ipaddress.IPv6Network("ff00::/8")
 _IFF_UP: Final = 1
 _SKIP_STATS: Final = 8
 _NODAD: Final = 0x02
+_IFA_FLAGS, _NOPREFIXROUTE = 8, 0x200
 _SCOPE_LINK: Final = 253
 _TABLE_MAIN: Final = 254
 _TABLE_LOCAL: Final = 255
@@ -169,6 +170,11 @@ def rename(index: int, name: str) -> list[Request]:
     return [down, named, set_up(index, name)]
 
 
+def move(index: int, name: str, netns_fd: int) -> Request:
+    """Request that a link goes to another namespace; ``%d`` in its new name is a free number."""
+    return Request(rt.NEWLINK, _link({_IFLA_NET_NS_FD: netns_fd, _IFLA_IFNAME: name}, index), name)
+
+
 def delete_link(index: int, name: str) -> Request:
     """Request the deletion of a link; deleting one end of a veth pair deletes both."""
     return Request(rt.DELLINK, _link({}, index), name)
@@ -179,13 +185,18 @@ def _address(index: int, address: Interface, flags: int = 0) -> bytes:
     return head + _pack({_IFA_LOCAL: address.packed, _IFA_ADDRESS: address.packed})
 
 
-def add_address(index: int, address: Interface, label: str | None = None) -> Request:
-    """Request another address for a link.
+def add_address(
+    index: int, address: Interface, label: str | None = None, *, has_route: bool = True
+) -> Request:
+    """Request another address for a link, and with ``has_route`` the route to its subnet.
 
     An IPv6 address is valid at once, without duplicate address detection, since no two peers
     allocate the same address.
     """
-    body = _address(index, address, _NODAD if address.version == 6 else 0)
+    flags = _NODAD if address.version == 6 else 0
+    body = _address(index, address, flags)
+    if not has_route:
+        body += attribute(_IFA_FLAGS, flags | _NOPREFIXROUTE)
     if address.version == 4 and address.network.prefixlen < 31:
         body += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
     return Request(rt.NEWADDR, body + _pack({_IFA_LABEL: label}), str(address), rt.MAKE)

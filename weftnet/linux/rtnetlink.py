@@ -33,13 +33,17 @@ NEWADDR: Final = 20
 DELADDR: Final = 21
 GETADDR: Final = 22
 NEWROUTE: Final = 24
+DELROUTE: Final = 25
 GETROUTE: Final = 26
+NEWRULE: Final = 32
+DELRULE: Final = 33
+GETRULE: Final = 34
 GETQDISC: Final = 38
 GETTFILTER: Final = 46
 GETNSID: Final = 90
 #: The request for conntrack entries, in the protocol NETFILTER.
 GETFLOW: Final = 0x101
-_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETQDISC, GETTFILTER, GETFLOW)
+_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETRULE, GETQDISC, GETTFILTER, GETFLOW)
 
 #: Flags of a request that creates an object.
 MAKE: Final = nl.CREATE | nl.EXCL

@@ -40,13 +40,15 @@ class Publisher:
             ports = tuple(one for each in self.desired.values() for one in each)
             # the previous process has left the rules of the first call in the kernel
             before = ports if self._applied is None else self._applied
-            if ports and not before:
+            # only the ports of IPv4 bring the rules that guard the loopback addresses
+            has, had = (any(one.address.version == 4 for one in each) for each in (ports, before))
+            if has and not had:
                 self._owns_localnet = sysctl.read(self._localnet) != "1"
-            elif before and not ports and self._owns_localnet:
+            elif had and not has and self._owns_localnet:
                 sysctl.ensure(self._localnet, "0")
             yield ports
             self._applied = ports
-            if ports:
+            if has:
                 sysctl.ensure(self._localnet, "1")
             changed = [each for each in {*ports} ^ {*before} if each.protocol == "udp"]
             if numbers := {port for each in changed for port in each.host_ports}:

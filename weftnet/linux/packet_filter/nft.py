@@ -23,6 +23,7 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError
+from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.nft_chains import KernelRule, dump_chains, dump_rules, has_owner
 
 OLDEST: Final = (1, 0, 2)
@@ -44,7 +45,9 @@ Command = dict[str, Any]
 Listing = list[dict[str, Any]]
 
 
-async def run_tool(argv: Sequence[str], content: str = "") -> tuple[int, str, str]:
+async def run_tool(
+    argv: Sequence[str], content: str = "", netns: Netns | None = None
+) -> tuple[int, str, str]:
     """Run a command to completion; return its exit status, standard output and standard error.
 
     Cancellation waits for the command to exit, so the caller knows whether a transaction was
@@ -53,6 +56,8 @@ async def run_tool(argv: Sequence[str], content: str = "") -> tuple[int, str, st
     Raises:
         NftError: the command is missing, cannot be run, or takes too long.
     """
+    if netns is not None:
+        return await anyio.to_thread.run_sync(netns.run, lambda: _run(argv, content))
     return await anyio.to_thread.run_sync(_run, argv, content)
 
 
@@ -110,8 +115,10 @@ def _named(release: tuple[int, ...]) -> str:
     return f"{_NAME} {'.'.join(map(str, release))}".strip()
 
 
-async def transact(commands: Sequence[Command], *, check: bool = False) -> None:
-    """Execute all commands in one transaction, or none of them.
+async def transact(
+    commands: Sequence[Command], *, check: bool = False, netns: Netns | None = None
+) -> None:
+    """Execute all commands in one transaction, or none of them; in ``netns`` if it is given.
 
     With ``check``, the kernel processes the transaction without committing it.
 
@@ -120,14 +127,16 @@ async def transact(commands: Sequence[Command], *, check: bool = False) -> None:
     """
     if not commands:
         return
-    status, _, stderr = await _execute(commands, *(["--check"] if check else []))
+    status, _, stderr = await _execute(commands, *(["--check"] if check else []), netns=netns)
     if status != 0:
         raise await _failure("change", "nftables", status, stderr)
 
 
-async def _execute(commands: Sequence[Command], *options: str) -> tuple[int, str, str]:
+async def _execute(
+    commands: Sequence[Command], *options: str, netns: Netns | None = None
+) -> tuple[int, str, str]:
     content = msgspec.json.encode({"nftables": commands}).decode()
-    return await run_tool((_NAME, *options, "-j", "-f", "-"), content)
+    return await run_tool((_NAME, *options, "-j", "-f", "-"), content, netns)
 
 
 async def list_table(family: str, name: str, *, with_elements: bool = True) -> Listing | None:

@@ -9,6 +9,8 @@ namespace that the thread has entered.
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -71,6 +73,18 @@ def enable_ipv6(ifname: str) -> None:
     for name in ("lo", ifname):
         _set(NET / "ipv6/conf" / name / "disable_ipv6", "0")
     _set(NET / "ipv6/conf" / ifname / "keep_addr_on_down", "1")
+
+
+def set_all(ifname: str, settings: Iterable[str]) -> None:
+    """Write an interface's settings, each as ``net.ipv4.conf.IFNAME.forwarding=1``.
+
+    Raises:
+        NetlinkError: a setting has another form, or cannot be written.
+    """
+    for each in settings:
+        if (found := re.fullmatch(r"net\.(\w+)\.(\w+)\.\w+\.(\w+)=(.*)", each)) is None:
+            raise NetlinkError("write", each, "not a setting of an interface")
+        _set(NET / found[1] / found[2] / ifname / found[3], found[4])
 
 
 def guard_problems(ifname: str) -> list[str]:

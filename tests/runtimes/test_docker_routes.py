@@ -1,0 +1,243 @@
+"""Gateways, published ports and overlapping subnets of Docker's containers.
+
+The second host stands for the LAN. Servers and clients are sockets of the test, opened in the
+containers' namespaces.
+
+Ref: docs/protocol/docker.md#routes, #published-ports.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+from ipaddress import IPv4Address
+
+import pytest
+
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, start_dockers
+from tests.runtimes.docker_driver import SERVER, fetch, until_clean, until_network
+from tests.waiting import until
+from weftnet.base.address_plan import parse_plan
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.linux.netns import Netns
+
+pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
+
+PREFIX = "fd00:32::/56"
+HOST6, LAN6 = "fd00:1::1", "fd00:1::2"
+OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
+TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
+
+
+class Box:
+    """A running container."""
+
+    def __init__(self, docker: Docker, shown: dict) -> None:
+        self.settings = shown["NetworkSettings"]
+        self._path = (
+            f"/proc/{docker.daemon.pid}/root{self.settings['SandboxKey'].removeprefix('/var')}"
+        )
+
+    def call(self, function):
+        with Netns.open(self._path) as netns:
+            return netns.run(function)
+
+    def on(self, network: str) -> str:
+        return self.settings["Networks"][network]["IPAddress"]
+
+
+async def box(docker: Docker, name: str) -> Box:
+    return Box(docker, json.loads(await docker("inspect", "--type=container", name))[0])
+
+
+async def run(docker: Docker, name: str, *options: str) -> Box:
+    await docker("run", "-d", f"--name={name}", *options, *SERVER)
+    return await box(docker, name)
+
+
+def mapped(address: str) -> str:
+    return str(parse_plan(PREFIX).mapped(IPv4Address(address)))
+
+
+def exchange(client, server, target: tuple[str, int], bound=("", 90), kind=TCP) -> str:
+    """Return the client's address as the server sees it; "" unless the reply arrives."""
+    family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
+    ends = [each.call(lambda: socket.socket(family, kind)) for each in (client, server)]
+    with ends[0] as near, ends[1] as far, contextlib.suppress(OSError):
+        near.settimeout(0.5)
+        far.settimeout(0.5)
+        far.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        far.bind(bound)
+        if kind == TCP:
+            far.listen()
+        near.connect(target)
+        if kind == TCP:
+            accepted, source = far.accept()
+            accepted.close()
+        else:
+            near.send(b"?")
+            _, source = far.recvfrom(1)
+            far.sendto(b"!", source)
+            near.recv(1)
+        return source[0]
+    return ""
+
+
+async def reaches(client, server, address: str, port: int = 90, *, source="", **how) -> None:
+    def works() -> bool:
+        seen = exchange(client, server, (address, port), **how)
+        return seen == source if source else bool(seen)
+
+    await until(works, f"{address} port {port} responds to {source or 'the client'}", timeout_s=20)
+
+
+async def test_routes_and_ports() -> None:
+    async with Lab(2, containers=0) as lab:
+        host, lan = lab.hosts
+        for each, address in ((host, HOST6), (lan, LAN6)):
+            await each.run("sysctl", f"net.ipv6.conf.{each.uplink}.disable_ipv6=0")
+            await each.run("ip", "address", "add", f"{address}/64", "dev", each.uplink, "nodad")
+        (docker,) = await start_dockers(host, options=["--userland-proxy=false"])
+        await host.start_weft("--ipalloc-range6", PREFIX, peers=[], attach=False)
+        await until_network(docker)
+        plain = await run(docker, "plain", "--net=weave", "--ip=10.40.1.9", "-p=7090:90")
+        await reaches(lan, plain, host.address, 7090, bound=("10.40.1.9", 90), source=lan.address)
+        await docker(*OURS, "--ipv6", "--subnet=10.40.1.0/24", "front")
+        await docker(*OURS, "--subnet=10.40.2.0/24", "--gateway=10.40.2.1", "routed")
+        await docker("network", "create", "local")
+        app = await _the_host_is_the_gateway(docker, lan)
+        await _overlapping_subnets(docker, lan, app, plain)
+        web = await _published_ports(docker, lan, app)
+        await _a_container_as_gateway(docker, lan, web)
+        if int((await docker("version", "--format={{.Server.Version}}")).split(".")[0]) >= 28:
+            await _options_of_endpoints(docker, lan)
+        await _the_ports_outlast_changes(docker, lan, web)
+        await docker("rm", "-f", *(await docker("ps", "-aq")).split())
+        await until_clean(docker)
+
+        async def has_no_ports() -> bool:
+            return "dport 8090" not in (await host.run("nft", "list", "ruleset", "ip6")).stdout
+
+        await until(has_no_ports)
+        assert "cannot configure" not in host.weft.stderr()
+
+
+async def _the_host_is_the_gateway(docker: Docker, lan: Host) -> Box:
+    app = await run(docker, "app", "--net=front")
+    assert not [
+        name for _, name in app.call(socket.if_nameindex) if name[3:].isdigit() and "eth" in name
+    ]
+    await reaches(app, lan, lan.address, source=docker.host.address)
+    await reaches(app, lan, LAN6, source=HOST6)
+    await docker(*OURS, "--internal", "back")
+    routes = await docker("run", "--rm", "--net=back", IMAGE, "sh", "-c", "ip route; ip -6 route")
+    assert "ethwe0" in routes
+    assert "default" not in routes
+    return app
+
+
+async def _overlapping_subnets(docker: Docker, lan: Host, app: Box, plain: Box) -> None:
+    """``plain`` is on weave, with an address in the subnet of front."""
+
+    async def check(name: str) -> None:
+        proxy = await box(docker, name)
+        for server, network in ((app, "front"), (plain, "weave")):
+            for form in (str, mapped):
+                await reaches(
+                    proxy, server, form(server.on(network)), source=form(proxy.on(network))
+                )
+        await reaches(proxy, lan, lan.address)
+
+    for name, first, second in (("one", "weave", "front"), ("two", "front", "weave")):
+        await run(docker, name, f"--net={first}")
+        await docker("network", "connect", second, name)
+        assert await docker("exec", name, *fetch(app.on("front")))
+        await check(name)
+        await docker("restart", name)
+        await check(name)
+        await docker("network", "disconnect", first, name)
+        await reaches(await box(docker, name), lan, lan.address)
+        await docker("network", "connect", first, name)
+        await check(name)
+
+
+async def _published_ports(docker: Docker, lan: Host, app: Box) -> Box:
+    host = docker.host
+    ports = ("8090-8091:90-91", "8090:90/udp", "92", "127.0.0.1:8093:93")
+    web = await run(
+        docker, "web", "--net=front", "--expose=94", "-P", *(f"-p={each}" for each in ports)
+    )
+    own = web.on("front")
+    chosen = {port: int(web.settings["Ports"][f"{port}/tcp"][0]["HostPort"]) for port in (92, 94)}
+    for target, source, named in ((host.address, lan.address, own), (HOST6, LAN6, mapped(own))):
+        for bound in (("", 90), (named, 90)):
+            for kind in (TCP, UDP):
+                await reaches(lan, web, target, 8090, source=source, bound=bound, kind=kind)
+        for port, outer in {91: 8091, **chosen}.items():
+            await reaches(lan, web, target, outer, source=source, bound=("", port))
+        for neighbour in (app, web, host):
+            await reaches(neighbour, web, target, 8090)
+        assert not exchange(lan, web, (target, 8093), ("", 93))
+        await reaches(web, lan, source, source=target)
+    await reaches(host, web, "127.0.0.1", 8093, bound=(own, 93))
+    assert (await host.run("sysctl", "-n", "net.ipv4.conf.weave.route_localnet")).stdout == "0\n"
+    twice = await docker.run("run", "--rm", "--net=front", "-p=8090:90", IMAGE, "true", check=False)
+    assert "already allocated" in twice.stderr
+    await reaches(lan, web, HOST6, 8090, source=LAN6)
+    return web
+
+
+async def _a_container_as_gateway(docker: Docker, lan: Host, web: Box) -> None:
+    host = docker.host
+    shop = await run(docker, "shop", "--net=routed", "-p=6090:90")
+    await reaches(shop, web, host.address, 8090)
+    vpn = await run(docker, "vpn", "--net=routed", "--ip=10.40.2.1")
+    await reaches(vpn, lan, lan.address)
+    await reaches(lan, shop, host.address, 6090, source=lan.address)
+    assert "via 10.40.2.1 " in await docker("exec", "shop", "ip", "route", "get", lan.address)
+
+
+async def _options_of_endpoints(docker: Docker, lan: Host) -> None:
+    option = "driver-opt=com.docker.network.endpoint."
+    networks = (
+        f"--net=name=routed,gw-priority=1,{option}ifname=lan",
+        f"--net=name=weave,{option}ifname=wide,{option}sysctls=net.ipv4.conf.IFNAME.tag=7",
+        "--net=local",
+    )
+    for name, ports in (("ranked", ()), ("public", ("-p=5090:90",))):
+        ranked = await run(docker, name, *networks, *ports)
+
+        async def is_preferred(name: str = name) -> bool:
+            return "dev lan " in await docker("exec", name, "ip", "route", "get", lan.address)
+
+        await until(is_preferred)
+        assert await docker("exec", name, "cat", "/proc/sys/net/ipv4/conf/wide/tag") == "7"
+    await reaches(lan, ranked, docker.host.address, 5090, source=lan.address)
+
+
+async def _the_ports_outlast_changes(docker: Docker, lan: Host, web: Box) -> None:
+    host = docker.host
+    for verb, network in (("connect", "weave"), ("connect", "local"), ("disconnect", "local")):
+        await docker("network", verb, network, "web")
+        assert ":8090" in await docker("port", "web", "90")
+        for target, source in ((host.address, lan.address), (HOST6, LAN6)):
+            await reaches(lan, web, target, 8090, source=source)
+            await reaches(web, lan, source)
+    assert "cannot configure" not in host.weft.stderr()
+    await host.kill_weft()
+    with _without_api(docker):
+        await host.start_weft("--ipalloc-range6", PREFIX, peers=[], attach=False)
+        await reaches(lan, web, HOST6, 8090, source=LAN6)
+    await reaches(web, await box(docker, "plain"), "10.40.1.9")
+
+
+@contextlib.contextmanager
+def _without_api(docker: Docker):
+    """Hide Docker's API, so that the node has only its own state."""
+    hidden = docker.socket.rename(docker.socket.with_suffix(".hidden"))
+    try:
+        yield
+    finally:
+        hidden.rename(docker.socket)

@@ -1,0 +1,159 @@
+"""The reconciler of what the node configures in containers in Docker's stead.
+
+Source of truth: docs/protocol/docker.md#routes, #published-ports.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+from ipaddress import IPv4Address
+from typing import Any, Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import NftError
+from weftnet.base.ip import Address, Family
+from weftnet.base.log import kv
+from weftnet.containers.host_access import HostAccess
+from weftnet.containers.records import Attachment
+from weftnet.docker.duties import Duties, Duty
+from weftnet.docker.engine import Engine, EngineError
+from weftnet.docker.messages import EndpointOptions
+from weftnet.docker.placement import apply_layout
+from weftnet.docker.ports import HostPort, container_ports, ipv6_forwards, redirect_table
+from weftnet.docker.routes import Layout, Leg
+from weftnet.linux.interface_names import host_ifname
+from weftnet.linux.netns import Netns
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.settings import forwarding, sysctl
+from weftnet.networks.service import NetworkService
+
+log = logging.getLogger(__name__)
+
+#: Docker sets this only without its userland proxy.
+_HAIRPIN: Final = sysctl.NET / "ipv4/conf/docker_gwbridge/route_localnet"
+_REQUESTS_MAX: Final = 8
+
+
+class _Member(msgspec.Struct, rename="pascal"):
+    endpoint: str = msgspec.field(default="", name="EndpointID")
+    gateway: str = ""
+    gw_priority: int = 0
+
+
+class _Settings(msgspec.Struct, rename="pascal"):
+    networks: dict[str, _Member] | None = None
+    ports: dict[str, list[HostPort] | None] | None = None
+
+
+class Layouts:
+    """Derives a container's layout from its endpoints, and applies it. Methods raise WeftError."""
+
+    def __init__(
+        self,
+        host: HostAccess,
+        plan: AddressPlan,
+        networks: NetworkService,
+        duties: Duties,
+        engine: Engine,
+    ) -> None:
+        self.duties = duties
+        #: The interfaces that the node has yet to configure, by their host ends.
+        self.unplaced: dict[str, EndpointOptions] = {}
+        self._host = host
+        self._plan = plan
+        self._networks = networks
+        self._engine = engine
+        self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
+
+    def desired(self, records: Mapping[str, Attachment]) -> Layout:
+        """Return the layout of a container with these endpoints; the empty one if it needs none."""
+        duties = {port: self.duties.get(port) for port in records if port in self.duties}
+        if not duties:
+            return Layout()
+        routed = (port for port, duty in duties.items() if duty.hop is not None)
+        first = min(routed, key=lambda port: not duties[port].leads, default=None)
+        publishing = sorted(records, key=lambda port: not self.duties.get(port).bindings)
+        return Layout(
+            tuple(self._leg(record, is_first=port == first) for port, record in records.items()),
+            container_ports(self.duties.get(publishing[0]).bindings),
+            tuple(
+                one.ip for port in publishing for one in records[port].addresses if one.version == 4
+            ),
+        )
+
+    def _leg(self, record: Attachment, *, is_first: bool) -> Leg:
+        duty = self.duties.get(record.host_ifname)
+        network = self._networks.network_of(record.addresses[0])
+        outsiders = self._addresses(() if network is None else network.outsiders)
+        leg = Leg(record.host_ifname, record.addresses, duty.placed, frozenset(outsiders))
+        if not is_first or duty.hop is None:
+            return leg
+        if Family.IPV6 in self._plan.families:
+            leg = replace(leg, fallback=self._plan.mapped(duty.host or duty.hop))
+        # Docker's default route also leads through this host, which mostly is as good
+        is_elsewhere = duty.gateway is not None and (network is None or network.gateway_held)
+        blocks_neighbours = sysctl.read(_HAIRPIN) == "1"
+        if duty.leads is not False and (is_elsewhere or blocks_neighbours or duty.outranks):
+            leg = replace(leg, outbound=self._addresses([duty.hop]))
+        return leg
+
+    def _addresses(self, numbers: Collection[IPv4Address]) -> tuple[Address, ...]:
+        has_ipv6 = Family.IPV6 in self._plan.families
+        return (*numbers, *(self._plan.mapped(each) for each in numbers if has_ipv6))
+
+    async def apply(self, netns: Netns, layout: Layout) -> None:
+        """Give a namespace its interfaces and routes, and the host its forwarded ports."""
+        host = self._host
+        done = await host.run(apply_layout, host.netlink, netns, layout, dict(self.unplaced))
+        for port in done.placed:
+            self.unplaced.pop(port, None)
+        # otherwise the ports stay with Docker's proxy, or with a bridge of Docker that has IPv6
+        forwards = sysctl.read(forwarding.path_of(forwarding.FORWARDING[Family.IPV6])) == "1"
+        for leg in layout.legs:
+            duty = self.duties.get(leg.port)
+            is_forwarded = bool(forwards and done.routes_ipv6 and leg.fallback and duty.forwards)
+            self.duties.put(leg.port, replace(duty, is_forwarded=is_forwarded))
+
+    async def redirect(self, netns: Netns, layout: Layout) -> None:
+        """Lead published ports to servers that listen only on the container's overlay address."""
+        try:
+            await nft.transact(redirect_table(layout.ports, layout.targets), netns=netns)
+        except NftError as err:
+            message = "published ports reach only servers that listen on all addresses"
+            log.warning(message, extra=kv(netns=netns.path, err=err))
+
+    async def inspect(self, container: str) -> None:
+        """Ask Docker for what it does not pass to a driver: chosen ports, and priorities."""
+        found = await anyio.to_thread.run_sync(
+            self._engine.container, container, abandon_on_cancel=True, limiter=self._limiter
+        )
+        for port, duty in described(found or {}, self.duties).items():
+            self.duties.put(port, duty)
+
+
+def described(container: dict[str, Any], duties: Duties) -> dict[str, Duty]:
+    """Return the duties of a container's endpoints, updated from Docker's description of it."""
+    try:
+        seen = msgspec.convert(container.get("NetworkSettings") or {}, _Settings)
+    except msgspec.ValidationError as err:
+        raise EngineError(f"cannot read Docker's description of a container: {err}") from err
+    ranked = sorted((seen.networks or {}).items(), key=lambda one: (-one[1].gw_priority, one[0]))
+    members = {host_ifname(one.endpoint, "", legacy=True): one for _, one in ranked if one.endpoint}
+    first = next((port for port, one in members.items() if one.gateway or duties.get(port).hop), "")
+    dockers = next((one for one in members.values() if one.gateway), None)
+    return {
+        port: replace(
+            duty,
+            leads=port == first,
+            outranks=member.gw_priority > (0 if dockers is None else dockers.gw_priority),
+            forwards=ipv6_forwards(duty.bindings, seen.ports or {}) if duty.ipv6 else (),
+        )
+        for port, member in members.items()
+        if (duty := duties.get(port)).hop is not None
+    }

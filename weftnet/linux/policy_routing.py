@@ -1,0 +1,157 @@
+"""Routes in any table, and the rules that select tables, reconciled with a desired set.
+
+The node's entries have a protocol number of their own, so it finds them again without a record and
+leaves all others alone. Calls block, and raise NetlinkError.
+
+Source of truth: Linux include/uapi/linux/rtnetlink.h, fib_rules.h.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+import sys
+from collections.abc import Collection
+from ipaddress import ip_address, ip_network
+from typing import Final
+
+import msgspec
+
+from weftnet.base.ip import Address, Family, Network
+from weftnet.linux import rtnetlink as rt
+from weftnet.linux.netlink import HEADER, attribute, read_attributes
+from weftnet.linux.rtnetlink import Request, RouteSocket
+
+MAIN: Final = 254
+#: Not assigned in iproute2's rt_protos.
+PROTOCOL: Final = 119
+#: rtmsg: family, prefix lengths of destination and source, protocol, scope, type. A rule's header
+#: has its action in the place of the type.
+_HEAD: Final = struct.Struct("=BBB2xBBB4x")
+_RANGE: Final = struct.Struct("=HH")
+_DST, _SRC, _OIF, _GATEWAY, _PRIORITY, _SUPPRESS, _TABLE = 1, 2, 4, 5, 6, 14, 15
+_RULE_PROTOCOL, _IP_PROTO, _SPORT_RANGE = 21, 22, 23
+_UNICAST, _THROW, _TO_TABLE, _SCOPE_LINK = 1, 9, 1, 253
+
+
+class TableRoute(msgspec.Struct, frozen=True):
+    """A route through the link ``index``; with 0, the lookup goes on with the next rule.
+
+    The kernel turns the ``metric`` 0 into 1024 for IPv6, so give another one there.
+    """
+
+    destination: Network
+    index: int
+    gateway: Address | None = None
+    table: int = MAIN
+    metric: int = 0
+
+    def request(self, *, add: bool) -> Request:
+        """Request the addition or the deletion of the route."""
+        to = self.destination
+        scope = _SCOPE_LINK if self.index and self.gateway is None else 0
+        kind = _UNICAST if self.index else _THROW
+        body = _HEAD.pack(Family.of(to).af, to.prefixlen, 0, PROTOCOL, scope, kind)
+        body += attribute(_DST, to.network_address.packed) + attribute(_OIF, self.index)
+        body += attribute(_TABLE, self.table) + attribute(_PRIORITY, self.metric)
+        if self.gateway is not None:
+            body += attribute(_GATEWAY, self.gateway.packed)
+        what = f"route {to}"
+        return (
+            Request(rt.NEWROUTE, body, what, rt.APPEND) if add else Request(rt.DELROUTE, body, what)
+        )
+
+
+class Rule(msgspec.Struct, frozen=True):
+    """A rule that selects a table. ``ports`` are IP protocol, first and last source port."""
+
+    family: Family
+    priority: int
+    table: int
+    source: Address | None = None
+    ports: tuple[int, int, int] | None = None
+    skips_default: bool = False
+
+    def request(self, *, add: bool) -> Request:
+        """Request the addition or the deletion of the rule."""
+        length = 0 if self.source is None else self.family.bits
+        body = _HEAD.pack(self.family.af, 0, length, 0, 0, _TO_TABLE)
+        body += attribute(_TABLE, self.table) + attribute(_PRIORITY, self.priority)
+        body += attribute(_RULE_PROTOCOL, bytes([PROTOCOL]))
+        if self.source is not None:
+            body += attribute(_SRC, self.source.packed)
+        if self.ports is not None:
+            body += attribute(_IP_PROTO, bytes(self.ports[:1]))
+            body += attribute(_SPORT_RANGE, _RANGE.pack(*self.ports[1:]))
+        if self.skips_default:
+            body += attribute(_SUPPRESS, 0)
+        what = f"routing rule {self.priority}"
+        return Request(rt.NEWRULE, body, what, rt.MAKE) if add else Request(rt.DELRULE, body, what)
+
+
+Entry = TableRoute | Rule
+
+
+def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRoute]:
+    """Add the missing entries in order, and delete the node's others; return others' routes."""
+    ours: list[Entry] = []
+    others = []
+    for family in Family:
+        rules = (_read_rule(family, each) for each in _dump(netlink, rt.GETRULE, family))
+        ours += reversed([each for each in rules if each is not None])
+        for message in _dump(netlink, rt.GETROUTE, family):
+            protocol, route = _read_route(family, message)
+            if protocol == PROTOCOL:
+                ours.append(route)
+            else:
+                others.append(route)
+    wanted, present = dict.fromkeys(desired), set(ours)
+    # IPv6 would merge an old and a new next hop into one multipath route
+    early = [each for each in ours if isinstance(each, TableRoute) and each.gateway is not None]
+    steps: list[tuple[Entry, bool]] = [(each, False) for each in early if each not in wanted]
+    steps += [(each, True) for each in wanted if each not in present]
+    steps += [(each, False) for each in ours if each not in wanted and each not in early]
+    for entry, add in steps:
+        netlink.one(entry.request(add=add), errno.EEXIST, errno.ESRCH, errno.ENOENT)
+    return others
+
+
+def _dump(netlink: RouteSocket, kind: int, family: Family) -> list[bytes]:
+    request = Request(kind, _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routes and rules", rt.DUMP)
+    found = netlink.listed(request, bytes, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
+    # a kernel without IPv6 responds with the routes of all families
+    return [each[HEADER.size :] for each in found if each[HEADER.size] == family.af]
+
+
+def _read_route(family: Family, message: bytes) -> tuple[int, TableRoute]:
+    _, length, _, protocol, _, _ = _HEAD.unpack_from(message)
+    found = read_attributes(message[_HEAD.size :])
+    return protocol, TableRoute(
+        ip_network((found.get(_DST, bytes(family.bits // 8)), length), strict=False),
+        _number(found, _OIF),
+        ip_address(found[_GATEWAY]) if _GATEWAY in found else None,
+        _number(found, _TABLE),
+        _number(found, _PRIORITY),
+    )
+
+
+def _read_rule(family: Family, message: bytes) -> Rule | None:
+    found = read_attributes(message[_HEAD.size :])
+    if _number(found, _RULE_PROTOCOL) != PROTOCOL:
+        return None
+    ports = None
+    if _SPORT_RANGE in found:
+        first, last = _RANGE.unpack(found[_SPORT_RANGE])
+        ports = (found.get(_IP_PROTO, b"\0")[0], first, last)
+    return Rule(
+        family,
+        _number(found, _PRIORITY),
+        _number(found, _TABLE),
+        ip_address(found[_SRC]) if _SRC in found else None,
+        ports,
+        found.get(_SUPPRESS) == bytes(4),
+    )
+
+
+def _number(found: dict[int, bytes], kind: int) -> int:
+    return int.from_bytes(found.get(kind, b""), sys.byteorder, signed=True)
