@@ -94,9 +94,7 @@ async def _networks_with_ipv6(first: Docker, second: Docker) -> None:
     said = await second("run", "--rm", "--net=app", IMAGE, "sh", "-c", script)
     assert "bytes from fd00:32::a28:307" in said
     assert "default via fd00:32::a28:3fe" in said
-    major = int((await second("version", "--format={{.Server.Version}}")).split(".")[0])
-    # older versions keep docker_gwbridge, and with it their published ports
-    assert ("default via 10.40.3.254" if major >= 28 else "default via 172.") in said
+    assert "default via 10.40.3.254" in said
     twice = await second.run(
         "run", "--rm", "--net=app", "--ip6=fd00:32::a28:307", IMAGE, "true", check=False
     )

@@ -126,9 +126,7 @@ async def test_routes_and_ports() -> None:
 
 async def _the_host_is_the_gateway(docker: Docker, lan: Host) -> Box:
     app = await run(docker, "app", "--net=front")
-    assert not [
-        name for _, name in app.call(socket.if_nameindex) if name[3:].isdigit() and "eth" in name
-    ]
+    assert [name for _, name in app.call(socket.if_nameindex) if "eth" in name] == ["ethwe0"]
     await reaches(app, lan, lan.address, source=docker.host.address)
     await reaches(app, lan, LAN6, source=HOST6)
     await docker(*OURS, "--internal", "back")

@@ -59,13 +59,14 @@ def container_ports(bindings: Iterable[PortBinding]) -> tuple[PortRange, ...]:
 
 
 def ipv6_forwards(
-    bindings: Iterable[PortBinding], reserved: Mapping[str, list[HostPort] | None]
+    bindings: Sequence[PortBinding], reserved: Mapping[str, list[HostPort] | None]
 ) -> tuple[Forward, ...]:
     """Return the ports to forward by IPv6, of a container whose start has succeeded.
 
     Without its userland proxy, Docker reserves and lists only the ports of IPv4.
     """
     found = set()
+    restricted = {(each.proto, each.host_port) for each in bindings if each.host_ip}
     for binding in bindings:
         try:
             name, host_ip = _NAMES[binding.proto], IPv6Address(binding.host_ip or "::")
@@ -75,6 +76,7 @@ def ipv6_forwards(
         numbers = _reserved(binding, listed, str(host_ip))
         if not numbers and not binding.host_ip:
             numbers = _reserved(binding, listed, "0.0.0.0")
+            numbers = [each for each in numbers if (binding.proto, each) not in restricted]
         elif not numbers and binding.host_port and binding.host_port_end <= binding.host_port:
             numbers = [binding.host_port]
         found |= {Forward(name, host_ip, each, binding.port) for each in numbers}

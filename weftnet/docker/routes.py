@@ -23,6 +23,8 @@ _EARLY, _OUTBOUND = 6783, 6784
 _PRIORITY: Final = 32700
 #: Worse than Docker's, which fails to add a default route beside one of the same metric.
 _METRIC: Final = 2048
+#: The kernel refuses a rule with the last port.
+_PORT_MAX: Final = 0xFFFE
 
 
 class Leg(msgspec.Struct, frozen=True):
@@ -107,7 +109,11 @@ def _defaults(layout: Layout, leg: Leg, address: Interface, index: int) -> Itera
     for hop in (each for each in leg.outbound if each.version == address.version):
         yield TableRoute(everywhere, index, hop, _OUTBOUND, _METRIC)
         # replies of published ports return by the path of their requests
-        yield from (Rule(family, _PRIORITY + 1, MAIN, ports=each) for each in layout.ports)
+        for protocol, first, last in layout.ports:
+            if 0 < first <= _PORT_MAX:
+                yield Rule(
+                    family, _PRIORITY + 1, MAIN, ports=(protocol, first, min(last, _PORT_MAX))
+                )
         yield Rule(family, _PRIORITY + 2, MAIN, skips_default=True)
         # IPv4 has no source yet in a socket's first lookup; connections from Docker's address stay
         sources = (address.ip, IPv4Address(0)) if family is Family.IPV4 else (None,)

@@ -86,11 +86,6 @@ class Network(msgspec.Struct, frozen=True):
         """True if the node has to create the network again, with its own IPAM."""
         return self.dockers_ipam and not self.inherited
 
-    def gateway_for(self, address: ip.Interface) -> str:
-        """Return the gateway in the subnet of an address; "" leaves outbound access to Docker."""
-        found = map(ip_interface, (*self.gateways, *self.gateways6))
-        return next((str(each.ip) for each in found if each.network == address.network), "")
-
     def gateway_numbers(self, plan: AddressPlan) -> list[IPv4Address]:
         """List the gateways in the ring's form."""
         found = (plan.number(ip_interface(each).ip) for each in (*self.gateways, *self.gateways6))

@@ -1,0 +1,106 @@
+"""The ports that the node forwards for Docker's containers, and their stored form."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv6Address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from weftnet.base.errors import ConfigError
+from weftnet.docker.duties import Duties, Duty
+from weftnet.docker.endpoints import port_of
+from weftnet.docker.layouts import described
+from weftnet.docker.messages import EndpointRequest, PortBinding, options_of
+from weftnet.docker.ports import Forward, HostPort, container_ports, ipv6_forwards
+from weftnet.host.firewall.ports import Published
+from weftnet.state.store import StateStore
+
+ANY4, ANY6 = str(IPv4Address(0)), IPv6Address(0)
+HOST = IPv4Address("10.40.1.2")
+
+
+@pytest.fixture
+def state(tmp_path):
+    with StateStore.open(f"{tmp_path}/") as opened:
+        yield opened
+
+
+@pytest.mark.parametrize(
+    ("asked", "listed", "expected"),
+    [
+        ([("", 0)], [(ANY4, 32768), ("::", 32769)], [("::", 32769)]),
+        ([("", 8080)], [(ANY4, 8080)], [("::", 8080)]),
+        ([("", 8080)], [], []),
+        ([("", 8080)], [("127.0.0.1", 8080)], []),  # dockerd --ip
+        ([("127.0.0.1", 8080)], [("127.0.0.1", 8080)], []),
+        ([(ANY4, 8080), ("", 0)], [(ANY4, 8080), (ANY4, 32768)], [("::", 32768)]),
+        ([("fd00::1", 8080)], [], [("fd00::1", 8080)]),
+    ],
+)
+def test_ipv6_gets_only_the_ports_that_were_asked_for(asked, listed, expected):
+    bindings = [PortBinding(6, 80, address, port, port) for address, port in asked]
+    reserved = {"80/tcp": [HostPort(address, str(port)) for address, port in listed]}
+    found = ipv6_forwards(bindings, reserved)
+    assert [(str(each.host_ip), each.host_port) for each in found] == expected
+
+
+@given(st.dictionaries(st.integers(1, 9), st.integers(1, 9)))
+def test_ranges_hold_the_same_ports(targets):
+    bindings = [PortBinding(17, port, "::", outer, outer) for outer, port in targets.items()]
+    forwards = ipv6_forwards(bindings, {})
+    assert {f.host_port + at: f.port + at for f in forwards for at in range(f.count)} == targets
+    ports = [port for _, a, b in container_ports(bindings) for port in range(a, b + 1)]
+    assert ports == sorted(set(targets.values()))
+
+
+def test_a_range_is_one_rule():
+    bindings = [PortBinding(17, port, "::", port, port) for port in range(10000, 20000)]
+    assert ipv6_forwards(bindings, {}) == (Forward("udp", ANY6, 10000, 10000, 10000),)
+    assert container_ports(bindings) == ((17, 10000, 19999),)
+
+
+@pytest.mark.parametrize(
+    ("key", "value"), [("endpoint.ifname", "../all"), ("portmap", [{"Proto": 6, "Port": 1 << 16}])]
+)
+def test_an_invalid_option_is_named(key, value):
+    with pytest.raises(ConfigError, match=key):
+        options_of(EndpointRequest("n", "e", options={f"com.docker.network.{key}": value}))
+
+
+@pytest.mark.anyio
+async def test_a_restart_keeps_the_ports_of_existing_links(state):
+    duties = Duties(state, list)
+    for port, address in (("lo", "fd00::1"), ("vethweplgone", "fd00::2")):
+        forwards = (Forward("tcp", ANY6, 8080, 80),)
+        duties.put(
+            port, Duty(host=HOST, ipv6=IPv6Address(address), forwards=forwards, is_forwarded=True)
+        )
+    await duties.save()
+    calls = []
+    duties = Duties(state, lambda ports: calls.append(list(ports)))
+    duties.put("lo", Duty())
+    assert calls == [[Published("tcp", ANY6, 8080, IPv6Address("fd00::1"), 80)], []]
+    await duties.save()
+    assert not state.rows("SELECT * FROM setting WHERE key GLOB 'docker-*'")
+
+
+@pytest.mark.parametrize(
+    ("name", "priority", "expected"),
+    [
+        ("a", 0, (True, False)),
+        ("z", 0, (False, False)),
+        ("z", 1, (True, True)),
+        ("a", -1, (False, False)),
+    ],
+)
+def test_a_withheld_gateway_ranks_as_docker_would_rank_it(state, name, priority, expected):
+    duties = Duties(state, list)
+    duties.put(port_of("a" * 64), Duty(host=HOST))
+    networks = {
+        "local": {"EndpointID": "b" * 64, "Gateway": "172.18.0.1"},
+        name: {"EndpointID": "a" * 64, "GwPriority": priority},
+    }
+    (duty,) = described({"NetworkSettings": {"Networks": networks}}, duties).values()
+    assert (duty.leads, duty.outranks) == expected
