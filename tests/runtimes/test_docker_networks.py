@@ -14,7 +14,7 @@ import pytest
 
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
-from tests.runtimes.docker_driver import address_of, fetch, until_network
+from tests.runtimes.docker_driver import SERVER, address_of, fetch, until_network
 from tests.systemd.docker import COMPOSE
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -127,6 +127,15 @@ async def _upgrade(first: Docker, second: Docker) -> None:
         await compose(docker, "down")
         await compose(docker, "up", "-d", service)
         await until_projects_work(first, second)
+        if docker is first:
+            await first(*OURS, "other")
+            for each, name in ((second, "old"), (first, "new")):
+                await each(*OURS, "--subnet=10.40.3.0/24", "mixed")
+                await each("run", "-d", "--net=mixed", f"--name={name}", "-h", name, *SERVER)
+        await until_fetches(first, "new", "old", "old")
+        await until_fetches(second, "old", await address_of(first, "new", "mixed"), "new")
+    await until_status(second, '"mixed" is isolated on other hosts')
+    await together(first("rm", "-f", "new"), second("rm", "-f", "old"))
 
 
 async def _isolate(first: Docker, second: Docker) -> None:
@@ -189,7 +198,9 @@ async def _lose_the_state(first: Docker, second: Docker) -> None:
     await launch(first, second)
     await until_projects_work(first, second)
     assert "/22" in await new_address(first, "blog_default")
-    await until_status(first, '"shop_default" is isolated on other hosts')
+    shown = await first.host.weft_command("network", "ls", "--http-addr", first.host.http_socket)
+    assert any("shop_default" in line and "isolated" in line for line in shown.splitlines())
+    assert "isolated on other hosts" not in await first.host.weft_status()
 
 
 async def _roll_back(first: Docker, second: Docker, old: Path) -> None:

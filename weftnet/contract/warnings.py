@@ -398,7 +398,10 @@ class WarningCode(StrEnum):
     DOCKER_NETWORK = (
         "docker-network",
         _WARNING,
-        "The Docker network `weave` is missing or unusable, or a network has Docker's own IPAM.",
+        (
+            "The Docker network `weave` is missing or unusable, a network has Docker's own IPAM, "
+            "or its settings contradict those on another host."
+        ),
         (
             "Remove the network with `docker network rm`. The node creates `weave` again; create "
             "any other with `-d weave --ipam-driver weave`."

@@ -140,7 +140,10 @@ class MeshControl(Control):
 
             def list_networks() -> None:
                 self.host.addresses.set_networks(networks.own())
-                self.host.set_networks(networks.enforced(), networks.networks())
+                # a subnet that is open on this host stays so, even if other hosts isolate it
+                own = {each.subnet for each in networks.own()}
+                others = [each for each in networks.networks() if each.subnet not in own]
+                self.host.set_networks(networks.enforced(), others)
 
             networks.changed.connect(list_networks)
             list_networks()

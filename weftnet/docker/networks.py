@@ -24,9 +24,9 @@ from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.engine import Engine, EngineError, NetworkInfo
 from weftnet.docker.messages import WAIT_S, NetworkRequest, Reply
-from weftnet.docker.settings import Network, check_against, described, read_request
+from weftnet.docker.settings import Network, check_against, described, read_request, recovered
 from weftnet.docker.subnets import numbers_of
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.addresses import NETWORK_IDENT, Addresses
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 
@@ -145,7 +145,9 @@ class Networks:
         """Store what only Docker's API knows of a network, unless that is done."""
         async with self._writing:
             if not self.get(info.id).name and info.id not in self._deleted:
-                known = self._known.get(info.id)
+                if (known := self._known.get(info.id)) is None:
+                    own = await self._addresses.lookup(NETWORK_IDENT, self._addresses.universe)
+                    known = recovered(info, self._addresses, {each.network for each in own})
                 await self._store(info.id, described(known, info, self._addresses))
 
     def settled(self) -> set[str]:

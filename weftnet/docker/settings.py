@@ -6,7 +6,7 @@ Source of truth: docs/guides/docker.md#options.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, ip_interface, ip_network
 from typing import Final
 
@@ -130,9 +130,30 @@ def read_request(request: NetworkRequest, addresses: Addresses) -> Network:
     return network
 
 
-def described(network: Network | None, info: NetworkInfo, addresses: Addresses) -> Network:
-    """Complete the stored settings of a network, if any, by Docker's description of it."""
-    network = network or _recovered(info, addresses)
+def recovered(info: NetworkInfo, addresses: Addresses, joined: Collection[IPv4Network]) -> Network:
+    """Return the settings of a network without a record, as after the loss of the state file.
+
+    It was isolated if it has a placeholder, or if the host has its address in it: ``joined`` are
+    those subnets. The others keep the defaults, with which Weave Net's networks are served.
+    """
+    subnets = info.subnets()
+    signs = (is_placeholder(each) or addresses.plan.number(each) in joined for each in subnets)
+    if info.ipam.driver not in DRIVERS or not any(signs):
+        return Network()
+    options = info.options or {}
+    network = Network(_multicast(options), _mtu(options), ipv6=info.ipv6, inherited=False)
+    for subnet, config in subnets.items():
+        network = _with_gateway(network, subnet, config.gateway)
+    # containers that still run have the subnet, which the nodes need not choose again
+    for member in (info.containers or {}).values():
+        with contextlib.suppress(ValueError, ConfigError):
+            used = ip_interface(member.address6 or member.address).network
+            return replace(network, subnet=str(numbers_of(used, addresses)))
+    return network
+
+
+def described(network: Network, info: NetworkInfo, addresses: Addresses) -> Network:
+    """Complete the settings of a network by Docker's description of it."""
     network = replace(
         network, name=info.name, internal=info.internal, dockers_ipam=info.has_dockers_ipam
     )
@@ -204,26 +225,6 @@ def _with_gateway(network: Network, subnet: ip.Network, text: str) -> Network:
     if subnet.version == 4:
         return replace(network, gateways=network.gateways + given)
     return replace(network, gateways6=network.gateways6 + given)
-
-
-def _recovered(info: NetworkInfo, addresses: Addresses) -> Network:
-    """Return the settings of a network without a record; only a placeholder shows that it is new.
-
-    The others keep the defaults, with which Weave Net's networks have always been served.
-    """
-    subnets = info.subnets()
-    if info.ipam.driver not in DRIVERS or not any(map(is_placeholder, subnets)):
-        return Network()
-    options = info.options or {}
-    network = Network(_multicast(options), _mtu(options), ipv6=info.ipv6, inherited=False)
-    for subnet, config in subnets.items():
-        network = _with_gateway(network, subnet, config.gateway)
-    # containers that still run have the subnet, which the nodes need not choose again
-    for member in (info.containers or {}).values():
-        with contextlib.suppress(ValueError, ConfigError):
-            used = ip_interface(member.address6 or member.address).network
-            return replace(network, subnet=str(numbers_of(used, addresses)))
-    return network
 
 
 def _check_options(options: dict[str, str], request: NetworkRequest, *, internal: bool) -> None:
