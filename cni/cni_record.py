@@ -74,10 +74,18 @@ def published_ports(records: Iterable[Attachment]) -> list[Published]:
     """List the published ports of attachments, which are given oldest first.
 
     The newest comes first, since an older one with the same port is of a container that has ended.
+    Each network of a container has all its ports. They lead to the interface by which replies
+    leave: the oldest that has a default route.
     """
-    found = []
-    for record in reversed(list(records)):
+    chosen: dict[str, tuple[Attachment, CniRecord]] = {}
+    for record in records:
         cni_record = CniRecord.of(record)
+        if cni_record.ports or cni_record.ports6:
+            before, _ = chosen.get(record.container, (None, None))
+            if before is None or before.netns_id != record.netns_id or not _has_default(before):
+                chosen[record.container] = record, cni_record
+    found = []
+    for record, cni_record in reversed(chosen.values()):
         for version, ports in ((4, cni_record.ports), (6, cni_record.ports6)):
             found += [
                 Published(
@@ -93,6 +101,10 @@ def published_ports(records: Iterable[Attachment]) -> list[Published]:
                 for address in [each.ip for each in record.addresses if each.version == version][:1]
             ]
     return found
+
+
+def _has_default(record: Attachment) -> bool:
+    return any(not one.destination.prefixlen for one in record.routes)
 
 
 def compose(record: Attachment, bridge_mac: str, host_mac: str) -> Result:

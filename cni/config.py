@@ -24,6 +24,7 @@ from weftnet.cni.environment import (
 )
 from weftnet.cni.fields import Address, Interface, Network
 from weftnet.cni.result import Result, Route, decode, parse_routes, version_of
+from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.host.address_spec import is_host_address
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.options.common import DEFAULT_BRIDGE
@@ -84,6 +85,13 @@ class WeaveNetConfig(msgspec.Struct, frozen=True):
     dns: Mapping[str, Any]
     timeout_s: float
     previous: Result | None
+    network: str = ""
+    internal: bool | None = None
+
+    @property
+    def needs_network(self) -> bool:
+        """Whether a key asks for what only a named network gives."""
+        return bool(self.internal) or self.network not in ("", DEFAULT_NETWORK)
 
 
 def decode_object(given: bytes) -> dict[str, Any]:
@@ -253,6 +261,10 @@ def parse_weave_net(
         dns=fields.table(raw, "dns"),
         timeout_s=timeout_of(raw),
         previous=previous_result(base),
+        network=fields.text(raw, "network"),
+        internal=None
+        if raw.get("internal") is None
+        else fields.flag(raw, "internal", default=False),
     )
 
 

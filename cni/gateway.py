@@ -95,6 +95,7 @@ class Gateways:
         self._owner = host.addresses
         self._owner.removed.connect(bridges.changed)
         self.attaching = self._owner.attaching
+        self.join = self._owner.join
         self.publish = host.apply_published
         self._creating = KeyedLocks()
 

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 import anyio
+import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus, UNIXSocketStream
 
@@ -38,8 +39,10 @@ from weftnet.cni.gateway import Bridges, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal, StandaloneHostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.netavark.messages import DRIVER
+from weftnet.cni.netavark.networks import PodmanNetworks
 from weftnet.cni.netavark.plugin import NetavarkFront, PodmanNet
 from weftnet.cni.network_lists import NETWORKS
+from weftnet.cni.networks import CniNetworks
 from weftnet.cni.orphans import Orphans
 from weftnet.cni.plugin import Plugin, PodAddressing
 from weftnet.cni.readiness import LastReady, Readiness
@@ -58,6 +61,7 @@ from weftnet.cni.weave_net import Naming, Resolvers, WeaveNet
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
+from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.host.service import HostService
 from weftnet.linux.unix_sockets import listen_unix
@@ -88,6 +92,22 @@ class CniSettings(msgspec.Struct, frozen=True):
     networks: Path = NETWORKS
 
 
+class NamedNetworks(msgspec.Struct, frozen=True):
+    """The networks by name of both front ends; ``stored`` are the records before recovery."""
+
+    cni: CniNetworks
+    podman: PodmanNetworks
+    stored: list[Attachment]
+
+    async def run(self, *, task_status: TaskStatus[None]) -> None:
+        """Work until cancelled; the task counts as started when calls can be served."""
+        await anyio.to_thread.run_sync(self.cni.load, self.stored)
+        task_status.started()
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(self.podman.run)  # first, since its files have all settings
+            await self.cni.announce_inherited()
+
+
 class CniService:
     """The CNI side of a node; each object runs once.
 
@@ -115,7 +135,10 @@ class CniService:
         naming: Naming | None = None,
         addressing: PodAddressing | None = None,
         precondition: Precondition | None = None,
+        named: NamedNetworks | None = None,
     ) -> None:
+        self._named = named
+        for_cni, for_podman = (None, None) if named is None else (named.cni, named.podman)
         self._held = ExitStack()
         with self._held:
             files, locks = attachments.host.files, KeyedLocks()
@@ -137,9 +160,11 @@ class CniService:
             bridges = Bridges(attachments.host.netlink, attachments.host.run)
             gateways = Gateways(bridges, addresses, ipams, records.exposed, host, dns)
             parts = (attachments, ipams, gateways, bridges, host.addresses.own, readiness, mtu, dns)
+            podman = PodmanNet(*parts, naming, named=for_cni)
+            podman.networks = for_podman
             plugins: dict[str, Plugin] = {
-                "weave-net": WeaveNet(*parts, naming, addressing, settings.networks),
-                DRIVER: PodmanNet(*parts, naming),
+                "weave-net": WeaveNet(*parts, naming, addressing, settings.networks, for_cni),
+                DRIVER: podman,
                 "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
             }
             if weave is not None:
@@ -154,7 +179,9 @@ class CniService:
                 admission,
                 precondition=precondition,
             )
-            self._front = NetavarkFront(self._dispatcher, addresses, host.addresses.own, pending)
+            self._front = NetavarkFront(
+                self._dispatcher, addresses, host.addresses.own, pending, for_podman
+            )
             listener = listen_unix(settings.socket, 0o600, "--control-socket", "control")
             self._held.callback(listener.remove)
             self._held.callback(listener.socket.close)
@@ -172,6 +199,8 @@ class CniService:
             watch.watch_arrivals(self._pending.directory)
             left = await self._dispatcher.drain()
             async with anyio.create_task_group() as tasks:
+                if self._named is not None:
+                    await tasks.start(self._named.run)
                 tasks.start_soon(CniServer(self._front).serve, self._socket)
                 task_status.started()
                 await self._retry_pending(watch, left)

@@ -29,6 +29,7 @@ from weftnet.cni.cni_record import CniRecord, compose, expected_state
 from weftnet.cni.codes import Code, invalid, unsupported
 from weftnet.cni.config import (
     BUILT_IN_IPAM,
+    WeaveIpamConfig,
     WeaveNetConfig,
     allocation_timeout,
     gateways_of,
@@ -44,12 +45,13 @@ from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
 from weftnet.cni.network_lists import may_add_qdisc
+from weftnet.cni.networks import CniNetworks
 from weftnet.cni.plugin import Call, PodAddressing
 from weftnet.cni.readiness import Readiness
 from weftnet.cni.result import Ip, Result, merge
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.inventory import overlaps
+from weftnet.containers.inventory import Overlap, overlaps
 from weftnet.containers.records import Attachment, has_link
 from weftnet.containers.verify import problems
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
@@ -90,7 +92,8 @@ class WeaveNet:
     ``readiness`` returns the node's problem, if it has one. ``mtu`` and ``dns`` return the MTU and
     the resolver settings of containers on the node's own bridge whose configuration names none.
     ``naming`` is None on a node without DNS, ``addressing`` outside of a cluster. ``networks`` is
-    the directory of network lists; None for a runtime that chains no plugins.
+    the directory of network lists; None for a runtime that chains no plugins. ``named`` is None on
+    a node without networks by name.
     """
 
     def __init__(
@@ -106,7 +109,9 @@ class WeaveNet:
         naming: Naming | None = None,
         addressing: PodAddressing | None = None,
         networks: Path | None = None,
+        named: CniNetworks | None = None,
     ) -> None:
+        self._named = named
         self._networks = networks
         self._naming = naming
         self._addressing = addressing
@@ -148,6 +153,11 @@ class WeaveNet:
     async def add(self, call: Call) -> Result:
         """Attach the container; if it is attached already, return the same result again."""
         config = self._config(call)
+        is_overlay = config.bridge == self._own_bridge and call.base.ipam_type in BUILT_IN_IPAM
+        if config.needs_network and not (is_overlay and self._named):
+            key = "internal" if config.internal else "network"
+            remedy = "it needs the node's own bridge and IPAM, outside of Kubernetes"
+            raise unsupported(key, call.base.raw[key], remedy)
         await await_bridge(self._bridges, config, self._own_bridge, self._readiness)
         with self._netns(call) as netns, self._gateways.attaching():
             known = self._registry.get(call.container_id, call.ifname)
@@ -180,7 +190,14 @@ class WeaveNet:
 
         Without the warning nothing shows why packets take the wrong interface.
         """
-        for text in await self._host.run(describe_overlaps, self._host.netlink, record):
+        for one in await self._host.run(_overlaps, self._host.netlink, record):
+            if self._named is not None and self._named.is_harmless(one):
+                continue
+            text = (
+                f"subnet {one.subnet} of {record.ifname} overlaps with {one.other} of "
+                f"{one.other_ifname}: packets to addresses in both leave by one interface only; "
+                "give the networks subnets that do not overlap"
+            )
             call.notes.append(f"warning: {text}")
             log.warning("subnets overlap", extra=kv(container=call.container_id, reason=text))
 
@@ -190,10 +207,16 @@ class WeaveNet:
         """Attach the container with addresses from Weave's own IPAM."""
         if self._allocations.allocator is None:
             raise no_allocation()
-        ipam, mapping = (
-            parse_weave_ipam(call.base, call.environment.args),
-            self._allocations.mapping,
-        )
+        ipam = parse_weave_ipam(call.base, call.environment.args)
+        if self._named is None or config.bridge != self._own_bridge:
+            return await self._attach_in_subnet(call, config, netns, ipam)
+        async with self._named.entering(call, config, ipam) as completed:
+            return await self._attach_in_subnet(call, config, netns, completed)
+
+    async def _attach_in_subnet(
+        self, call: Call, config: WeaveNetConfig, netns: Netns, ipam: WeaveIpamConfig
+    ) -> Attachment:
+        mapping = self._allocations.mapping
         subnet, static = subnet_of(ipam, mapping), parse_static(ipam, mapping)
         specs: list[AddressSpec] = [FixedAddress(one) for one in static]
         if static:
@@ -492,21 +515,9 @@ def missing_bridge(bridge: str, own: str, code: Code = Code.BRIDGE_MISSING) -> C
     return CniError(code, f"bridge {bridge} is missing", remedy)
 
 
-def describe_overlaps(host: RouteSocket, record: Attachment) -> list[str]:
-    """Describe each overlap of an attachment's subnets with the container's other interfaces.
-
-    Blocking.
-
-    Raises:
-        NetlinkError: the kernel refused.
-    """
+def _overlaps(host: RouteSocket, record: Attachment) -> list[Overlap]:
     link = find_link(host, record.host_ifname)
-    return [
-        f"subnet {one.subnet} of {record.ifname} overlaps with {one.other} of {one.other_ifname}: "
-        "packets to addresses in both leave by one interface only; give the networks subnets that "
-        "do not overlap"
-        for one in ([] if link is None else overlaps(host, link))
-    ]
+    return [] if link is None else overlaps(host, link)
 
 
 def _has_link(netns: Netns, ifname: str) -> bool:

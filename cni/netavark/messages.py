@@ -22,6 +22,7 @@ from weftnet.cni.cni_record import PortMapping
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import timeout_of
 from weftnet.cni.result import Result, Route
+from weftnet.contract.networks import NamedNetwork
 from weftnet.host.address_spec import PREFIX_LEN_MAX
 from weftnet.ipam.mapping import AddressMapping
 
@@ -30,8 +31,9 @@ _T = TypeVar("_T")
 #: The plugin's file name, which podman calls the driver.
 DRIVER: Final = "weave"
 #: The stub reads the last three options, too.
-_OPTIONS: Final = ("mtu", "no_default_route", "timeout", "routerSocket", "pendingDir")
+_OPTIONS: Final = ("mtu", "isolate", "no_default_route", "timeout", "routerSocket", "pendingDir")
 _BOOLEANS: Final = {"1": True, "true": True, "0": False, "false": False}
+_ISOLATE: Final = _BOOLEANS | {"strict": True}
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _PORTS: Final = range(1, 1 << 16)
 _MTUS: Final = range(68, 1 << 16)
@@ -90,6 +92,8 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     ``subnet`` None means the node's default subnet, ``gateway`` None the bridge of each host, and
     ``mtu`` 0 that of the bridge. ``pool`` is the part of the subnet that ``--ip-range`` names.
     Subnets and addresses are the ring's numbers, in whichever family they were given.
+    ``isolated`` is the mark of :func:`as_named`, which the networks of earlier releases lack; the
+    subnet is ``automatic`` if the nodes chose it. ``isolate`` is the option of that name.
     """
 
     name: str
@@ -103,6 +107,9 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     upstream: tuple[str, ...]
     mtu: int
     timeout_s: float
+    isolated: bool
+    automatic: bool
+    isolate: bool | None
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
@@ -162,6 +169,30 @@ def create(
         "options": options,
         "ipam_options": shape.ipam_options,
     }
+
+
+def as_named(
+    created: dict[str, Any], named: NamedNetwork, mapping: AddressMapping
+) -> dict[str, Any]:
+    """Complete the result of :func:`create` with the settings that the network has on all hosts."""
+    plan, marks = mapping.plan, dict(created["ipam_options"])
+    subnets = [dict(one) for one in created.get("subnets") or ()]
+    if named.isolated:
+        marks |= {"isolated": "true"} if subnets else {"isolated": "true", "subnet": "automatic"}
+    if not subnets and named.subnet != mapping.default_subnet:
+        shown = plan.networks(named.subnet)[: None if created.get("ipv6_enabled") else 1]
+        subnets = [{"subnet": str(one)} for one in shown]
+    if named.gateway is not None:
+        for one in subnets:
+            marks.setdefault("gateway", str(named.gateway))
+            gateway = plan.mapped(named.gateway) if ":" in one["subnet"] else named.gateway
+            one["gateway"] = one.get("gateway") or str(gateway)
+    return created | {"ipam_options": marks, "subnets": subnets}
+
+
+def parse_network(given: Mapping[str, Any], mapping: AddressMapping) -> Network:
+    """Parse and validate a network that :func:`create` has returned."""
+    return _network(_convert(given, _Network), mapping)
 
 
 def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
@@ -235,11 +266,11 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
         raise invalid(
             _NO_IPV6, "leave out --ipv6 and IPv6 subnets, or add --ipalloc-range6 to its options"
         )
-    for key in sorted(options.keys() - _OPTIONS):
-        raise invalid(f"--opt: unknown option {key[:64]!r}", f"use {', '.join(_OPTIONS)}")
+    _check_options(options)
+    marks = shape.ipam_options or {}
     subnet, pool = _subnet_and_pool(subnets, mapping)
     gateway = None
-    if subnet is not None and (chosen := (shape.ipam_options or {}).get("gateway")):
+    if subnet is not None and (chosen := marks.get("gateway")):
         gateway = _number_of(chosen, "--gateway", mapping)
         if not subnet.network_address < gateway < subnet.broadcast_address:
             raise invalid(f"--gateway: {gateway} is not a host address of {subnet}")
@@ -269,7 +300,22 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
         upstream=tuple(map(_resolver, shape.network_dns_servers or ())),
         mtu=mtu,
         timeout_s=timeout_of({"timeout": _number(options, "timeout") or None}),
+        isolated=marks.get("isolated") == "true",
+        automatic=marks.get("subnet") == "automatic",
+        isolate=_ISOLATE.get(options.get("isolate", "").lower()),
     )
+
+
+def _check_options(options: Mapping[str, str]) -> None:
+    if "metric" in options:
+        raise invalid(
+            "--opt metric: a container has one default route on these networks",
+            "give its other networks --opt no_default_route=true",
+        )
+    for key in sorted(options.keys() - _OPTIONS):
+        raise invalid(f"--opt: unknown option {key[:64]!r}", f"use {', '.join(_OPTIONS)}")
+    if options.get("isolate", "true").lower() not in _ISOLATE:
+        raise invalid("--opt isolate: give true, strict or false")
 
 
 def _number(options: Mapping[str, str], key: str) -> int:

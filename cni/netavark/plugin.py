@@ -17,21 +17,32 @@ import anyio
 import msgspec
 
 from weftnet.base import ip
-from weftnet.base.errors import CniError
+from weftnet.base.errors import CniError, WeftError
 from weftnet.cni import fields
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import EXIT_FAILED, invalid
-from weftnet.cni.config import WeaveNetConfig, decode_object
+from weftnet.cni.config import WeaveNetConfig, allocation_timeout, decode_object
 from weftnet.cni.dispatch import Dispatcher
 from weftnet.cni.fields import Address
 from weftnet.cni.gateway import RoutePlan
 from weftnet.cni.ipams import no_allocation
-from weftnet.cni.netavark.messages import DRIVER, Network, Setup, create, parse_setup, status_block
+from weftnet.cni.netavark.messages import (
+    DRIVER,
+    Network,
+    Setup,
+    as_named,
+    create,
+    parse_network,
+    parse_setup,
+    status_block,
+)
+from weftnet.cni.netavark.networks import PodmanNetworks
 from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request, Response
 from weftnet.cni.result import Route, decode
 from weftnet.cni.weave_net import WeaveNet
 from weftnet.containers.records import Attachment
+from weftnet.contract.networks import NamedNetwork
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
@@ -58,8 +69,14 @@ class NetavarkFront:
     """
 
     def __init__(
-        self, dispatcher: Dispatcher, addresses: Addresses | None, bridge: str, pending: Path
+        self,
+        dispatcher: Dispatcher,
+        addresses: Addresses | None,
+        bridge: str,
+        pending: Path,
+        networks: PodmanNetworks | None,
     ) -> None:
+        self._networks = networks
         self._dispatcher = dispatcher
         self._addresses = addresses
         self._mapping = AddressMapping.of(addresses)
@@ -76,12 +93,25 @@ class NetavarkFront:
                     "this node allocates no addresses", "add --ipalloc-range to its options"
                 )
             if request.variables.get("CNI_COMMAND") == _CREATE:
-                given = decode_object(request.config)
-                return _response(0, create(given, self._mapping, self._bridge, str(self._pending)))
+                return _response(0, await self._create(request))
             add = _as_add(request, self._mapping)
             return _translated(await self._dispatcher.handle(add, netns_fd))
-        except CniError as err:
+        except WeftError as err:
             return _response(EXIT_FAILED, {"error": str(err)})
+
+    async def _create(self, request: Request) -> dict[str, Any]:
+        given, mapping = decode_object(request.config), self._mapping
+        created = create(given, mapping, self._bridge, str(self._pending))
+        network = parse_network(created, mapping)
+        if self._networks is not None:
+            return as_named(
+                created, await self._networks.create(network, request.variables), mapping
+            )
+        if network.isolate:
+            raise invalid(
+                "--opt isolate: a node on Kubernetes isolates no networks", "leave it out"
+            )
+        return created
 
     async def overdue(self, request: Request) -> Response:
         """Wait until the call times out; return an error response that names the cause."""
@@ -99,6 +129,7 @@ def _as_add(request: Request, mapping: AddressMapping) -> Request:
     given = decode_object(request.config)
     setup = parse_setup(given, mapping)
     variables = {
+        **request.variables,
         "CNI_COMMAND": "ADD",
         "CNI_CONTAINERID": setup.container,
         "CNI_IFNAME": setup.ifname,
@@ -131,6 +162,9 @@ def _response(status: int, shape: Mapping[str, Any], stderr: bytes = b"") -> Res
 class PodmanNet(WeaveNet):
     """The plugin behind netavark's ``setup``; the arguments are those of :class:`WeaveNet`."""
 
+    #: None on a node without networks by name.
+    networks: PodmanNetworks | None = None
+
     async def _attach_built_in(
         self, call: Call, config: WeaveNetConfig, netns: Netns
     ) -> Attachment:
@@ -139,8 +173,45 @@ class PodmanNet(WeaveNet):
         call.notes.extend(f"warning: {text}" for text in setup.warnings)
         if self._allocations.allocator is None:
             raise no_allocation()
-        subnet = network.subnet or self._allocations.allocator.default_subnet
+        named = None
+        if self.networks is not None:
+            named = await self.networks.enter(network, call.environment.variables)
+        subnet = (named or network).subnet or self._allocations.allocator.default_subnet
         specs = _specs(setup, subnet)
+        if named is not None and named.isolated:
+            plan, is_here = await self._plan_isolated(call, config, netns, setup, named)
+        else:
+            plan, is_here = await self._plan_open(call, config, netns, setup, subnet)
+        cni_record = CniRecord(
+            ports=setup.ports, ports6=setup.ports6, routed_here=network.default_route and is_here
+        )
+        record = await self._attach(
+            call, config, netns, plan, addresses=specs, cni_record=cni_record
+        )
+        if setup.ports or setup.ports6:
+            await self._publish(record)
+        return record
+
+    async def _plan_isolated(
+        self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, named: NamedNetwork
+    ) -> tuple[RoutePlan, bool]:
+        """Return the routes on an isolated network, and whether this host is their gateway."""
+        network, plan = setup.network, self._allocations.mapping.plan
+        own = await self._gateways.join(named, network.pool, allocation_timeout(network.timeout_s))
+        hop = own if named.gateway is None or named.gateway in setup.addresses else named.gateway
+        gateways: dict[int, Address | None] = {}
+        routes = list(network.routes)
+        for each in self._served(call, netns, plan.networks(named.subnet)):
+            gateway, local = (one if each.version == 4 else plan.mapped(one) for one in (hop, own))
+            gateways[each.version] = gateway
+            routes += _routes(network, each, gateway, local, self._usual_dns(config))
+        return RoutePlan(gateways, tuple(routes)), hop == own or not named.gateway_held
+
+    async def _plan_open(
+        self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, subnet: IPv4Network
+    ) -> tuple[RoutePlan, bool]:
+        """Expose the host in an open network; return as :meth:`_plan_isolated`."""
+        network = setup.network
         chosen = network.gateway
         is_here = (
             chosen is not None
@@ -159,19 +230,10 @@ class PodmanNet(WeaveNet):
             gateways[each.version] = gateway
             routes += _routes(network, each, gateway, local, self._usual_dns(config))
         await self._gateways.open(config.bridge, routes)
-        plan = RoutePlan(gateways, tuple(routes))
         # forwarding of IPv6 is left to the user, since it ends the use of router advertisements
         if not network.internal and 4 in gateways:
             sysctl.ensure(sysctl.NET / "ipv4" / "ip_forward", "1")
-        cni_record = CniRecord(
-            ports=setup.ports, ports6=setup.ports6, routed_here=network.default_route and is_here
-        )
-        record = await self._attach(
-            call, config, netns, plan, addresses=specs, cni_record=cni_record
-        )
-        if setup.ports or setup.ports6:
-            await self._publish(record)
-        return record
+        return RoutePlan(gateways, tuple(routes)), is_here
 
     async def _publish(self, record: Attachment) -> None:
         """Apply the rules for the ports, or detach: netavark sends no teardown after a failure."""

@@ -82,7 +82,8 @@ static int put(struct call *call, const char *text, size_t limit)
     return 0;
 }
 
-/* Put name and CNI variables into the request; control needs no others but PATH. Return 0 or -1. */
+/* Put name and CNI variables into the request; control needs no others but PATH, and podman's
+   CONTAINERS_CONF and CONTAINERS_CONF_OVERRIDE. Return 0 or -1. */
 int gather(struct call *call)
 {
     const size_t limit = HEADER_LEN + NAME_MAX_LEN + ENVIRONMENT_MAX;
@@ -90,7 +91,8 @@ int gather(struct call *call)
     if (strlen(call->name) >= NAME_MAX_LEN || put(call, call->name, limit) != 0)
         return -1;
     for (char **variable = environ; *variable; variable++) {
-        if (strncmp(*variable, "CNI_", 4) != 0 && strncmp(*variable, "PATH=", 5) != 0)
+        const int is_podmans = call->is_netavark && strncmp(*variable, "CONTAINERS_CONF", 15) == 0;
+        if (!is_podmans && strncmp(*variable, "CNI_", 4) != 0 && strncmp(*variable, "PATH=", 5) != 0)
             continue;
         if (put(call, *variable, limit) != 0)
             return -1;

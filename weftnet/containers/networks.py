@@ -52,7 +52,7 @@ class NetworkHolds:
     """The holds on networks. Call all methods in the event loop's thread.
 
     ``join`` gives the host its address in an isolated network. The functions in ``before_removal``
-    raise ConfigError to keep the network with that name.
+    raise ConfigError to keep the network with that name; those in ``after_removal`` are notified.
     """
 
     def __init__(
@@ -67,6 +67,7 @@ class NetworkHolds:
         self._joined = on_bridge.networks
         self.mapping = attachments.allocations.mapping
         self.before_removal: list[Callable[[str], Awaitable[None]]] = []
+        self.after_removal: list[Callable[[str], Awaitable[None]]] = []
         self._registry = attachments.registry
         #: The number of attaches under way, whose records do not show the network yet.
         self._pins: Counter[str] = Counter()
@@ -142,6 +143,8 @@ class NetworkHolds:
                 raise ConfigError(f'a container is being attached to the network "{name}"')
             for user in (ATTACH, CNI, PODMAN):
                 await self.service.release(name, user)
+        for notify in self.after_removal:
+            await notify(name)
 
     # --- weft attach -----------------------------------------------------------------------------
 

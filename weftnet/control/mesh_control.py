@@ -27,11 +27,13 @@ from weftnet.api.node_view import Membership, NodeView
 from weftnet.api.views.networks import NetworksView
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
+from weftnet.cni.netavark.networks import PodmanNetworks
 from weftnet.cni.network_lists import NETWORKS
+from weftnet.cni.networks import CniNetworks
 from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import Problem
-from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings
+from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
 from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.control.cni_readiness import cni_problem
@@ -304,6 +306,13 @@ class MeshControl(Control):
         precondition: Precondition | None = None,
     ) -> CniService:
         options = self.options
+        named, state, containers = None, self._store, self.containers
+        if (holds := containers.networks) is not None:
+            named = NamedNetworks(
+                CniNetworks(holds, state, networks, is_upgrade=options.adopt or not state.is_new),
+                PodmanNetworks(holds, state, containers.attachments.host.files),
+                containers.stored,
+            )
         return CniService(
             CniSettings(
                 options.control_socket.with_name(CNI_SOCKET),
@@ -321,6 +330,7 @@ class MeshControl(Control):
             None if self.names is None else self.names.attached_by_cni,
             addressing,
             precondition=precondition,
+            named=named,
         )
 
     async def _serve_cni(self, *, task_status: TaskStatus[None]) -> None:

@@ -110,6 +110,8 @@ class StateStore:
         self._disk = DiskWatch(path)
         self._file = file
         self.path = path
+        #: Whether :meth:`open` has created the file.
+        self.is_new = False
 
     @classmethod
     def open(cls, prefix: str) -> Self:
@@ -128,7 +130,7 @@ class StateStore:
     def _open(cls, path: Path) -> Self:
         try:
             make_directory(path.parent)
-            if not path.exists():
+            if is_new := not path.exists():
                 with new_file(path) as made:
                     _write_tables(made)
             elif path.stat().st_size == 0:
@@ -146,6 +148,7 @@ class StateStore:
             reason = err.strerror if isinstance(err, OSError) else str(err)
             raise ConfigError(f"--db-prefix: cannot open {path}: {reason}") from err
         store = cls(connection, path, file)
+        store.is_new = is_new
         try:
             store._prepare()
         except BaseException:
