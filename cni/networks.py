@@ -170,8 +170,7 @@ class CniNetworks:
             if name == DEFAULT_NETWORK or "K8S_POD_NAMESPACE" in call.environment.args:
                 return None
             if name in self._inherited:
-                with suppress(ConfigError):
-                    await self.holds.acquire(self._open(name, ipam), CNI)
+                await self.holds.acquire(self._open(name, ipam), CNI)
                 return None
         return await self._prefer(call, self._request(name, config, ipam), ipam)
 
@@ -232,13 +231,23 @@ class CniNetworks:
                     return await self.holds.acquire(request, CNI)
                 except ConfigError as err:
                     reason = str(err)
-            check_outside(self.holds, name, [subnet_of(ipam, self._mapping)])
-            await self.holds.acquire(self._open(name, ipam), CNI)
+            await self._record_as_open(name, ipam)
         if known is None or known.isolated:
             call.notes.append(f'warning: this container of "{name}" is not isolated: {reason}')
             fields = kv(container=call.container_id, network=name, reason=reason)
             log.warning("container is not isolated", extra=fields)
         return None
+
+    async def _record_as_open(self, name: str, ipam: WeaveIpamConfig) -> None:
+        """Record a new open network, unless its record would contest an isolated subnet."""
+        subnet = subnet_of(ipam, self._mapping)
+        if subnet != self._mapping.default_subnet:
+            for other in self._service.enforced():
+                if subnet.subnet_of(other.subnet):
+                    check_outside(self.holds, name, [other.subnet])
+                if subnet.overlaps(other.subnet):
+                    return
+        await self.holds.acquire(self._open(name, ipam), CNI)
 
     def _misfit(self, ipam: WeaveIpamConfig, subnet: IPv4Network | None) -> str:
         """Return which address of a configuration is outside of a network's subnet, or ""."""

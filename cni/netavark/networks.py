@@ -115,13 +115,8 @@ class PodmanNetworks:
                 named = await self.holds.acquire(replace(request, subnet=None), PODMAN)
             return named
         subnet = network.subnet or self.holds.mapping.default_subnet
+        await self.holds.acquire(replace(request, subnet=subnet, isolated=False), PODMAN)
         check_outside(self.holds, network.name, [subnet])
-        try:
-            await self.holds.acquire(replace(request, subnet=subnet, isolated=False), PODMAN)
-        except ConfigError as err:  # earlier releases let one name have several subnets
-            if self.holds.isolated_at(subnet) is not None:
-                raise
-            log.warning("network not recorded", extra=kv(name=network.name, err=err))
         return self.holds.isolated_at(subnet)
 
     async def _find_directories(self, variables: Mapping[str, str]) -> None:

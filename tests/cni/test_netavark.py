@@ -17,7 +17,8 @@ import pytest
 from weftnet.base.address_plan import IPV4_ONLY, parse_plan
 from weftnet.base.errors import CniError
 from weftnet.cni import install
-from weftnet.cni.netavark.messages import create, parse_setup
+from weftnet.cni.netavark.messages import create, parse_setup, as_named, parse_network
+from weftnet.contract.networks import NamedNetwork
 from weftnet.cni.releases import file_name
 from weftnet.cni.request import decode_request
 from weftnet.ipam.mapping import AddressMapping
@@ -68,6 +69,19 @@ def test_a_gateway_that_podman_fills_in_does_not_count() -> None:
     assert stored["ipam_options"] == {"driver": "weave"}
     stored["subnets"] = [SUBNET | {"gateway": "10.40.0.1"}]
     assert parse_setup(SETUP | {"network": stored}, SINGLE).network.gateway is None
+
+
+def test_a_new_network_is_stored_with_the_settings_of_all_hosts() -> None:
+    bare = created(NETWORK | {"subnets": None, "ipv6_enabled": True}, DUAL)
+    assert not parse_network(bare, DUAL).isolated  # as an earlier release has stored it
+    named = NamedNetwork("app", IPv4Network("10.40.0.0/16"), IPv4Address("10.40.0.7"))
+    stored = as_named(bare, named, DUAL)
+    assert stored["subnets"] == [
+        SUBNET | {"gateway": "10.40.0.7"},
+        MAPPED | {"gateway": "fd00:32::a28:7"},
+    ]
+    network = parse_network(stored, DUAL)
+    assert (network.isolated, network.automatic, network.gateway) == (True, True, named.gateway)
 
 
 def test_setup() -> None:
@@ -131,7 +145,9 @@ def test_refused_networks_with_ipv6(change: dict[str, Any], message: str) -> Non
             {"routes": [{"destination": "0.0.0.0/0", "gateway": "10.40.0.9", "metric": 5}]},
             "--route",
         ),
-        ({"options": {"isolate": "true"}}, "unknown option 'isolate'"),
+        ({"options": {"vlan": "5"}}, "unknown option 'vlan'"),
+        ({"options": {"isolate": "maybe"}}, "--opt isolate"),
+        ({"options": {"metric": "50"}}, "--opt metric.*no_default_route"),
         ({"options": {"mtu": "big"}}, "--opt mtu"),
         ({"options": {"mtu": "5"}}, "--opt mtu"),
         ({"ipam_options": {"driver": "host-local"}}, "--ipam-driver"),

@@ -195,13 +195,17 @@ class NetworkHolds:
             raise ConfigError("--network: an address is for one network; attach once for each")
         if len(subnets) > 1 or (subnet := subnets.pop()) is None:
             raise ConfigError("--network: give addresses of one subnet of the allocation range")
-        if (names[0] == DEFAULT_NETWORK) != (subnet == self.mapping.default_subnet):
-            known = self.service.get(names[0])
-            if known is None or known.subnet != subnet:
-                raise ConfigError(
-                    f'--network: {self.mapping.default_subnet} is the subnet of "{DEFAULT_NETWORK}"'
-                    "; leave out the address or the network"
-                )
+        default, universe = self.mapping.default_subnet, self.mapping.universe
+        if names[0] == DEFAULT_NETWORK:
+            if subnet != default:
+                raise ConfigError(f'--network: the subnet of "{DEFAULT_NETWORK}" is {default}')
+        elif self.service.get(names[0]) is None and (
+            default.subnet_of(subnet) or not subnet.subnet_of(universe)
+        ):
+            raise ConfigError(
+                f"--network: {subnet} cannot be isolated; give a part of {universe} other than "
+                "the default subnet, or no address"
+            )
         return [NetworkRequest(names[0], subnet)]
 
     def _subnet_of(self, spec: AddressSpec) -> IPv4Network | None:
