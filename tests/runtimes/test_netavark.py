@@ -120,8 +120,8 @@ async def test_options_of_networks(pair: Pair) -> None:
     assert len(addresses) == 2
     assert addresses < set(IPv4Network("10.42.7.0/28"))
     assert {(each["Gateway"], each["IPPrefixLen"]) for each in shown} == {("10.42.0.1", 16)}
-    with_gateway = ["10.42.0.1/16" in podman.shell("ip -4 addr").stdout for podman in pair]
-    assert with_gateway == [True, False]
+    with_gateway = [" 10.42.0.1/" in podman.shell("ip -4 addr").stdout for podman in pair]
+    assert with_gateway == [True, True]
     seen = second.inside("app1", f"ip link; ip route; ping -c1 -W20 {first.host.address}")
     assert "mtu 1300" in seen
     assert "192.0.2.0/24 via 10.42.0.9" in seen
@@ -181,6 +181,31 @@ async def test_published_ports(pair: Pair) -> None:
     first.shell("nft flush ruleset")
     await until(lambda: "published" in first.shell("nft list ruleset").stdout)
     assert second.fetch(here, 8080)
+
+
+async def test_networks_by_name(pair: Pair) -> None:
+    first, second = pair
+    first("network create -d weave weave")
+    first("network create -d weave -o isolate=true front")
+    first("network create -d weave --internal back")
+    (subnet,) = (one["subnet"] for one in json.loads(first("network inspect back"))[0]["subnets"])
+    first.start("proxy", "--network weave -p 8080:80", MIRROR)
+    first.shell("podman network connect front proxy; podman network connect back proxy")
+    assert subnet in second.refusal("network create -d weave --internal --subnet 10.46.0.0/24 back")
+    assert "internal" in second.refusal("network create -d weave back")
+    second("network create -d weave --internal back")
+    second.start("db", "--network back")
+    address = second.networks("db")["back"]["IPAddress"]
+    assert IPv4Address(address) in IPv4Network(subnet)
+    assert f"{address}:" in second.inside("db", f"nc {first.networks('proxy')['back']['IPAddress']} 80")
+    assert f"{second.host.address}:" in second.fetch(first.host.address, 8080)
+    first("network disconnect weave proxy")
+    await until(lambda: f"{second.host.address}:" in second.fetch(first.host.address, 8080))
+    first.inside("proxy", f"ping -c1 -W20 {second.host.address}")
+    for name, third in (("job", 1), ("job", 2), ("next", 2)):
+        first(f"network create -d weave --subnet 10.46.{third}.0/24 {name}; podman network rm {name}")
+    create = "podman network create -d weave --subnet 10.46.2.0/24 last"
+    await until(lambda: second.shell(create, check=False).returncode == 0)
 
 
 async def test_udp_flow_that_began_before_the_container(pair: Pair) -> None:

@@ -1,4 +1,4 @@
-"""Networks by name for ``weft attach`` and CNI, on two hosts with both families."""
+"""Networks by name for ``weft attach`` and CNI, on two hosts; the second gives only IPv6."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ import pytest
 
 from tests.netns.addresses import seeds
 from tests.netns.support import netns
+from contextlib import closing
+from pathlib import Path
+from tests.cni.calls.runtime import STUB, Pod
+from tests.netns.containers.cni_calls import call
 from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
@@ -22,7 +26,7 @@ async def lab(anyio_backend: object) -> AsyncIterator[Lab]:
         first, second = made.hosts
         options = ("--ipalloc-range6", "fd00:32::/56", *seeds(made.hosts))
         await first.start_weft(*options, peers=[])
-        await second.start_weft(*options, peers=[first.address])
+        await second.start_weft(*options, "--ip-families=ipv6", peers=[first.address])
         await second.wait_established(1)
         yield made
 
@@ -41,8 +45,7 @@ async def test_attach_and_detach(lab: Lab) -> None:
     assert len(set(given)) == 6
     await db.attach("--network=back", "--no-default-route")
     assert await default_routes(db) == ""
-    for address in back:
-        assert (await db.ping(address, count=1, wait_s=10.0)).ok
+    assert (await db.ping(back[1], count=1, wait_s=10.0)).ok
     routes = await default_routes(web)
     assert all(f"src {each} " in routes for each in front), routes
     assert await web.detach("--network=front") == front
@@ -61,3 +64,30 @@ async def test_a_network_lasts_as_long_as_its_attachments(lab: Lab) -> None:
         await named.attach("--network=job", "net:10.33.2.0/24")
     await by_subnet.detach("--network=job")
     assert (await named.attach("--network=job", "net:10.33.2.0/24"))[0].startswith("10.33.2.")
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--network=a", "--network=b", "net:10.33.3.0/24"], "an address is for one network"),
+        (["--network=a", "192.0.2.7/24"], "cannot be isolated"),
+        (["--network=a", "--bridge=other"], "leave out --bridge"),
+    ],
+)
+async def test_refusals(lab: Lab, words: list[str], message: str) -> None:
+    with pytest.raises(CommandError, match=message):
+        await lab.new_guest(lab.hosts[0], f"refused{len(message)}{len(words[1])}").attach(*words)
+
+
+async def test_cni_with_a_gateway(lab: Lab, tmp_path: Path) -> None:
+    (plugin := tmp_path / "weave-net").symlink_to(STUB)
+    keys = {"name": "shop", "ipam": {"subnet": "10.33.4.0/24", "gateway": "10.33.4.1"}}
+    with closing(Pod("one")) as one, closing(Pod("two")) as two:
+        dual = call(plugin, lab.hosts[0], "ADD", one, **keys).result
+        single = call(plugin, lab.hosts[1], "ADD", two, **keys).result
+        assert [route["gw"] for route in dual["routes"]] == ["10.33.4.1", "fd00:32::a21:401"]
+        assert single["routes"] == dual["routes"][1:]
+        for address in ("fd00:32::a21:401", dual["ips"][1]["address"].partition("/")[0]):
+            two.run("ping", "-c1", "-w10", address)
+        one.run("ping", "-c1", "-w10", lab.hosts[1].address)
+        call(plugin, lab.hosts[0], "CHECK", one, prevResult=dual, **keys).nothing()

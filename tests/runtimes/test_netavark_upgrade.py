@@ -1,0 +1,98 @@
+"""A podman host is upgraded to networks by name, and then shares them with a Docker host."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.cni.calls.runtime import Pod
+from tests.netns.containers.cni_calls import call
+from tests.releases import WITHOUT_RENEWAL, built
+from tests.runtimes.docker import NEEDS_DOCKER, start_dockers
+from tests.runtimes.docker_driver import SERVER, address_of, until_network
+from tests.runtimes.host import Node, wait_for_cleanup
+from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
+from tests.waiting import until
+from weftnet.lab.lab import Lab
+
+pytestmark = [*NEEDS_PODMAN_5, *NEEDS_DOCKER, pytest.mark.anyio, pytest.mark.xdist_group("netavark-upgrade")]
+
+
+@pytest.fixture(scope="module")
+async def upgraded(anyio_backend: object) -> AsyncIterator[tuple[Lab, Podman5]]:
+    old_code = await built(WITHOUT_RENEWAL)
+    with tempfile.TemporaryDirectory(prefix="weft-") as directory:
+        async with Lab(2, containers=0) as lab:
+            host = lab.hosts[0]
+            host.code = old_code
+            await host.start_weft(peers=[])
+            podman = Podman5(Node(host, Path(directory, host.name)))
+            try:
+                podman("network create -d weave plain")
+                podman("network create -d weave --subnet 10.41.0.0/24 --gateway 10.41.0.1 shop")
+                podman("network create -d weave --subnet 10.42.0.0/24 --internal storage")
+                podman.start("old", "--network plain")
+                podman.start("cart", "--network shop --ip 10.41.0.7")
+                podman.start("vault", "--network storage --ip 10.42.0.7")
+                await host.stop_weft()
+                host.code = None
+                await host.start_weft(peers=[])
+                yield lab, podman
+            finally:
+                podman.clear()
+                wait_for_cleanup(podman.node)
+
+
+def reaches(podman: Podman5, container: str, address: str) -> bool:
+    return not podman.shell(f"podman exec {container} ping -c1 -W1 {address}", check=False).returncode
+
+
+async def test_networks_of_the_last_release(upgraded: tuple[Lab, Podman5]) -> None:
+    lab, podman = upgraded
+    podman("network create -d weave weave")
+    podman.start("new", "--network weave")
+    address = podman.networks("new")["weave"]["IPAddress"]
+    await until(lambda: reaches(podman, "old", address))
+    podman("restart old cart")
+    assert podman.networks("old")["plain"]["IPPrefixLen"] == 12
+    assert podman.networks("cart")["shop"]["Gateway"] == "10.41.0.1"
+    for container in ("old", "cart"):
+        await until(lambda one=container: reaches(podman, one, address))
+    lan = lab.hosts[1]
+    lan.ip(f"route add 10.40.0.0/14 via {podman.host.address}")
+    try:
+        await lan.run("ping", "-c1", "-W10", "10.41.0.7")
+        assert (await lan.run("ping", "-c1", "-W1", "10.42.0.7", check=False)).returncode
+    finally:
+        lan.ip("route del 10.40.0.0/14")
+    await podman.host.run("ping", "-c1", "-W10", "10.42.0.7")
+
+
+async def test_all_runtimes_meet_on_one_name(upgraded: tuple[Lab, Podman5]) -> None:
+    lab, podman = upgraded
+    first, second = lab.hosts
+    (docker,) = await start_dockers(second)
+    await second.start_weft(peers=[first.address])
+    await second.wait_established(1)
+    await until_network(docker)
+    podman("network create -d weave --subnet 10.43.0.0/24 app")
+    podman.start("member", "--network app")
+    await docker("network", "create", "-d", "weave", "--ipam-driver=weave", "app")
+    await docker("run", "-d", "--name=web", "--net=app", *SERVER)
+    await docker("run", "-d", "--name=lasting", "--net=none", *SERVER)
+    (attached,) = await second.attach_guest("lasting", ["--network=app"])
+    await docker("restart", "lasting")
+    with closing(Pod("pod")) as pod:
+        (ip,) = call(podman.node.bin / "weave-net", second, "ADD", pod, name="app").result["ips"]
+        for address in (await address_of(docker, "web", "app"), attached, ip["address"][:-3]):
+            assert address.startswith("10.43.0.")
+            await until(lambda to=address: reaches(podman, "member", to))
+        assert not reaches(podman, "old", attached)
+        assert f"default via {ip['gateway']} " in await docker("exec", "lasting", "ip", "route")
+    (joined,) = await lab.new_guest(second, "buyer").attach("--network=shop")
+    assert joined.startswith("10.41.0.")
+    await until(lambda: reaches(podman, "cart", joined))
