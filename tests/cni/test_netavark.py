@@ -17,10 +17,10 @@ import pytest
 from weftnet.base.address_plan import IPV4_ONLY, parse_plan
 from weftnet.base.errors import CniError
 from weftnet.cni import install
-from weftnet.cni.netavark.messages import create, parse_setup, as_named, parse_network
-from weftnet.contract.networks import NamedNetwork
+from weftnet.cni.netavark.messages import as_named, create, parse_network, parse_setup
 from weftnet.cni.releases import file_name
 from weftnet.cni.request import decode_request
+from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.mapping import AddressMapping
 
 RANGE = IPv4Network("10.32.0.0/12")

@@ -40,7 +40,9 @@ class Runtime:
         self.holds = NetworkHolds(self.service, node.attachments, on_bridge)
         settings = CniSettings(directory / "cni.sock", directory, directory / "net.d")
         named = NamedNetworks(
-            CniNetworks(self.holds, node.state, settings.networks, is_upgrade=not node.state.is_new),
+            CniNetworks(
+                self.holds, node.state, settings.networks, is_upgrade=not node.state.is_new
+            ),
             PodmanNetworks(self.holds, node.state, HostFiles(str(directory))),
             node.containers.stored,
         )

@@ -197,13 +197,17 @@ async def test_networks_by_name(pair: Pair) -> None:
     second.start("db", "--network back")
     address = second.networks("db")["back"]["IPAddress"]
     assert IPv4Address(address) in IPv4Network(subnet)
-    assert f"{address}:" in second.inside("db", f"nc {first.networks('proxy')['back']['IPAddress']} 80")
+    assert f"{address}:" in second.inside(
+        "db", f"nc {first.networks('proxy')['back']['IPAddress']} 80"
+    )
     assert f"{second.host.address}:" in second.fetch(first.host.address, 8080)
     first("network disconnect weave proxy")
     await until(lambda: f"{second.host.address}:" in second.fetch(first.host.address, 8080))
     first.inside("proxy", f"ping -c1 -W20 {second.host.address}")
     for name, third in (("job", 1), ("job", 2), ("next", 2)):
-        first(f"network create -d weave --subnet 10.46.{third}.0/24 {name}; podman network rm {name}")
+        first(
+            f"network create -d weave --subnet 10.46.{third}.0/24 {name}; podman network rm {name}"
+        )
     create = "podman network create -d weave --subnet 10.46.2.0/24 last"
     await until(lambda: second.shell(create, check=False).returncode == 0)
 

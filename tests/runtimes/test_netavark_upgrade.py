@@ -19,7 +19,12 @@ from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*NEEDS_PODMAN_5, *NEEDS_DOCKER, pytest.mark.anyio, pytest.mark.xdist_group("netavark-upgrade")]
+pytestmark = [
+    *NEEDS_PODMAN_5,
+    *NEEDS_DOCKER,
+    pytest.mark.anyio,
+    pytest.mark.xdist_group("netavark-upgrade"),
+]
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +53,9 @@ async def upgraded(anyio_backend: object) -> AsyncIterator[tuple[Lab, Podman5]]:
 
 
 def reaches(podman: Podman5, container: str, address: str) -> bool:
-    return not podman.shell(f"podman exec {container} ping -c1 -W1 {address}", check=False).returncode
+    return not podman.shell(
+        f"podman exec {container} ping -c1 -W1 {address}", check=False
+    ).returncode
 
 
 async def test_networks_of_the_last_release(upgraded: tuple[Lab, Podman5]) -> None:

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import closing
 from ipaddress import ip_interface
+from pathlib import Path
 
 import pytest
 
-from tests.netns.addresses import seeds
-from tests.netns.support import netns
-from contextlib import closing
-from pathlib import Path
 from tests.cni.calls.runtime import STUB, Pod
+from tests.netns.addresses import seeds
 from tests.netns.containers.cni_calls import call
+from tests.netns.support import netns
 from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
