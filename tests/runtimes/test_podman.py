@@ -86,8 +86,7 @@ async def test_containers_of_two_hosts(short: Path) -> None:
 @pytest.mark.anyio
 async def test_documented_networks_on_two_hosts(short: Path) -> None:
     root = build_root(short)
-    launch = documented_launch("--ipalloc-default-subnet")
-    async with hosts(short, *launch) as (nodes, podmans):
+    async with hosts(short) as (nodes, podmans):
         everywhere = []
         for number, (node, podman) in enumerate(zip(nodes, podmans, strict=True), start=1):
             node.add_documented("storage")
@@ -144,12 +143,6 @@ async def test_host_local_and_the_reference_plugin_share_a_directory(short: Path
         reference(node, "DEL", config).nothing()
         assert list((node.data / "local").glob("10.*")) == []
         assert await node.attached() == {}
-
-
-def documented_launch(option: str) -> tuple[str, str]:
-    """Return an option of ``weft launch`` and its value from the documentation."""
-    (value,) = re.findall(rf"weft launch {option} (\S+)", DOCUMENT)
-    return option, value
 
 
 def reference(node: Node, command: str, config: Mapping[str, object]) -> Outcome:
