@@ -34,6 +34,7 @@ DRIVER: Final = "weave"
 _OPTIONS: Final = ("mtu", "isolate", "no_default_route", "timeout", "routerSocket", "pendingDir")
 _BOOLEANS: Final = {"1": True, "true": True, "0": False, "false": False}
 _ISOLATE: Final = _BOOLEANS | {"strict": True}
+_COMPOSE_LABEL: Final = "com.docker.compose.network"
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _PORTS: Final = range(1, 1 << 16)
 _MTUS: Final = range(68, 1 << 16)
@@ -68,6 +69,7 @@ class _Network(msgspec.Struct):
     dns_enabled: bool = False
     network_dns_servers: list[str] | None = None
     options: dict[str, str] | None = None
+    labels: dict[str, str] | None = None
     ipam_options: dict[str, str] | None = None
 
 
@@ -166,6 +168,8 @@ def create(
     return {
         **given,
         "network_interface": bridge,
+        # podman's Docker API, which has no such option, turns DNS off for all drivers but bridge
+        "dns_enabled": shape.dns_enabled or _COMPOSE_LABEL in (shape.labels or {}),
         "options": options,
         "ipam_options": shape.ipam_options,
     }
@@ -183,10 +187,12 @@ def as_named(
         shown = plan.networks(named.subnet)[: None if created.get("ipv6_enabled") else 1]
         subnets = [{"subnet": str(one)} for one in shown]
     if named.gateway is not None:
-        for one in subnets:
-            marks.setdefault("gateway", str(named.gateway))
-            gateway = plan.mapped(named.gateway) if ":" in one["subnet"] else named.gateway
-            one["gateway"] = one.get("gateway") or str(gateway)
+        marks.setdefault("gateway", str(named.gateway))
+    # podman's Docker API shows a missing gateway as "<nil>", which breaks every client's listing
+    number = named.gateway or named.subnet[1]
+    for one in subnets:
+        gateway = plan.mapped(number) if ":" in one["subnet"] else number
+        one["gateway"] = one.get("gateway") or str(gateway)
     return created | {"ipam_options": marks, "subnets": subnets}
 
 
@@ -203,7 +209,9 @@ def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
     warnings = []
     for one in shape.port_mappings or ():
         if network.internal:
-            warnings.append(f"port {one.host_port} is not published: {network.name} is internal")
+            warnings.append(
+                f"port {one.host_port} is not published on internal network {network.name}"
+            )
             continue
         families = [Family.of(one.host_ip)] if one.host_ip else list(ports)
         for family in families:

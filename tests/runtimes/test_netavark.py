@@ -18,7 +18,7 @@ import pytest
 from tests.cached_stream import CLIENT, SERVER, cached_packets
 from tests.docs.pages import Page, Step
 from tests.runtimes.host import Node, wait_for_cleanup
-from tests.runtimes.netavark import IMAGE, NEEDS_PODMAN_5, Podman5, quadlet_commands
+from tests.runtimes.netavark import CONDA, IMAGE, NEEDS_PODMAN_5, Podman5, quadlet_commands
 from tests.tree import ROOT
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -261,6 +261,34 @@ async def test_quadlet(pair: Pair, tmp_path: Path) -> None:
     first.shell(web["ExecStart"].replace("\\x20", " ").replace("--cgroups=split", ""))
     assert list(first.networks("web")) == ["weave"]
     await until(lambda: second.fetch(first.host.address, 8080) == "hello")
+
+
+async def test_compose(pair: Pair) -> None:
+    first, _ = pair
+    directory, run = first.node.directory, first.host.run_path
+    places = {"routerSocket": f"{run}/cni.sock"}
+    ours = {"driver": "weave", "ipam": {"driver": "weave"}, "driver_opts": places}
+    box = {"image": IMAGE, "pull_policy": "never", "command": ["sh", "-c", HELLO]}
+    project = {
+        "services": {
+            "web": box | {"networks": ["front", "back"]},
+            "db": box | {"networks": ["back"]},
+        },
+        "networks": {"front": ours, "back": ours | {"internal": True}},
+    }
+    (directory / "compose.yaml").write_text(json.dumps(project))
+    program = next(one for one in CONDA.rglob("docker-compose") if one.is_file())
+    compose = f"{program} -p shop -f {directory}/compose.yaml"
+    script = f"""
+        export DOCKER_HOST=unix://{directory}/api.sock DOCKER_CONFIG={directory}
+        podman system service -t 60 $DOCKER_HOST >/dev/null 2>&1 &
+        trap "kill $!" EXIT
+        until test -S {directory}/api.sock; do sleep 0.05; done
+        {compose} up -d
+        podman exec shop-web-1 nc db 80
+        {compose} down -t 0
+    """
+    assert first.shell(script).stdout == "hello\n"
 
 
 async def test_refusals(pair: Pair) -> None:
