@@ -204,7 +204,7 @@ class PodmanNet(WeaveNet):
         for each in self._served(call, netns, plan.networks(named.subnet)):
             gateway, local = (one if each.version == 4 else plan.mapped(one) for one in (hop, own))
             gateways[each.version] = gateway
-            routes += _routes(network, each, gateway, local, self._usual_dns(config))
+            routes += _routes(network, each, gateway, local, self._usual_dns(config, named.subnet))
         return RoutePlan(gateways, tuple(routes)), hop == own or not named.gateway_held
 
     async def _plan_open(

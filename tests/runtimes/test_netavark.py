@@ -76,7 +76,7 @@ def run_in_network(podman: Podman5, container: str, *argv: str) -> None:
 
 
 async def resolves(podman: Podman5, container: str, name: str, address: str) -> None:
-    lookup = f"podman exec {container} nslookup -type=a {name}.weave.local"
+    lookup = f"podman exec {container} nslookup -type=a {name}."
     await until(lambda: f"Address: {address}\n" in podman.shell(lookup, check=False).stdout)
 
 
@@ -151,7 +151,7 @@ async def test_life_of_a_container(pair: Pair) -> None:
         assert (shown["IPAddress"], shown["MacAddress"]) == ("10.44.0.5", mac)
         await until(lambda: second.fetch(first.host.address, 8080) == "hello")
     first("network connect --alias shop back web")
-    await resolves(first, "web", "shop", "10.44.0.5")
+    await resolves(first, "web", "shop", first.networks("web")["back"]["IPAddress"])
     first("network disconnect back web")
     await resolves(first, "web", "web", "10.44.0.5")
     first("network connect back web")
@@ -266,8 +266,14 @@ async def test_quadlet(pair: Pair, tmp_path: Path) -> None:
 async def test_compose(pair: Pair) -> None:
     first, _ = pair
     directory, run = first.node.directory, first.host.run_path
-    places = {"routerSocket": f"{run}/cni.sock"}
-    ours = {"driver": "weave", "ipam": {"driver": "weave"}, "driver_opts": places}
+    # podman's Docker API drops driver_opts, so a wrapper gives the plugin the lab's socket
+    (wrapper := directory / "compose" / "weave").parent.mkdir()
+    option = f'"options":{{"routerSocket":"{run}/cni.sock"}},'
+    edit = f"/routerSocket/!s|^{{|{{{option}|"
+    wrapper.write_text(f"#!/bin/sh\nsed '{edit}' | {first.plugin} \"$@\"\n")
+    wrapper.chmod(0o755)
+    (directory / "api.conf").write_text(f'[network]\nnetavark_plugin_dirs = ["{wrapper.parent}"]')
+    ours = {"driver": "weave", "ipam": {"driver": "weave"}}
     box = {"image": IMAGE, "pull_policy": "never", "command": ["sh", "-c", HELLO]}
     project = {
         "services": {
@@ -281,6 +287,7 @@ async def test_compose(pair: Pair) -> None:
     compose = f"{program} -p shop -f {directory}/compose.yaml"
     script = f"""
         export DOCKER_HOST=unix://{directory}/api.sock DOCKER_CONFIG={directory}
+        export CONTAINERS_CONF_OVERRIDE={directory}/api.conf
         podman system service -t 60 $DOCKER_HOST >/dev/null 2>&1 &
         trap "kill $!" EXIT
         until test -S {directory}/api.sock; do sleep 0.05; done
