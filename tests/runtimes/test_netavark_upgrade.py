@@ -18,6 +18,7 @@ from tests.runtimes.host import Node, wait_for_cleanup
 from tests.runtimes.netavark import NEEDS_PODMAN_5, Podman5
 from tests.waiting import until
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
 
 pytestmark = [
     *NEEDS_PODMAN_5,
@@ -43,8 +44,11 @@ async def upgraded(anyio_backend: object) -> AsyncIterator[tuple[Lab, Podman5]]:
                 podman.start("old", "--network plain")
                 podman.start("cart", "--network shop --ip 10.41.0.7")
                 podman.start("vault", "--network storage --ip 10.42.0.7")
+                host.code = None  # the command is new before the node is
+                for command in ("attach", "detach"):
+                    with pytest.raises(CommandError, match="without networks by name"):
+                        await host.ask_weft(command, "--network=shop", "old")
                 await host.stop_weft()
-                host.code = None
                 await host.start_weft(peers=[])
                 yield lab, podman
             finally:

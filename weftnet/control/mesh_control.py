@@ -54,6 +54,7 @@ from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.migration.leftovers import clean_up
 from weftnet.nameserver.scopes import Scopes
+from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
 from weftnet.options.node import ControlOptions
 
@@ -139,15 +140,17 @@ class MeshControl(Control):
             signals.duplicate_name.connect(ipam.set_duplicate_name)
         if ipam is not None and (networks := self.networks) is not None:
             ipam.allocator.set_container_names(partial(container_at, networks.endpoints))
+            closed = ClosedAddresses(networks, IpamAddresses(ipam, self.plan).default_subnet)
 
             def list_networks() -> None:
                 self.host.addresses.set_networks(networks.own())
                 # a subnet that is open on this host stays so, even if other hosts isolate it
                 own = {each.subnet for each in networks.own()}
                 others = [each for each in networks.networks() if each.subnet not in own]
-                self.host.set_networks(networks.enforced(), others)
+                self.host.set_networks(networks.enforced(), others, closed.addresses)
 
             networks.changed.connect(list_networks)
+            closed.changed.connect(list_networks)
             list_networks()
 
     def _connect_networks(self, networks: NetworkService, signals: MeshSignals) -> None:

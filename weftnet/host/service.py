@@ -14,7 +14,7 @@ import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from ipaddress import IPv4Interface, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
 import anyio
@@ -219,11 +219,14 @@ class HostService:
         self._ports = dict(ports)
 
     def set_networks(
-        self, enforced: Iterable[NamedNetwork], others: Iterable[NamedNetwork] = ()
+        self,
+        enforced: Iterable[NamedNetwork],
+        others: Iterable[NamedNetwork] = (),
+        closed: frozenset[IPv4Address] = frozenset(),
     ) -> None:
         """Set the networks of all hosts, as for :meth:`Isolation.of`; applied soon."""
         if self._universe is not None:
-            isolation = Isolation.of(self.settings.plan, self._universe, enforced, others)
+            isolation = Isolation.of(self.settings.plan, self._universe, enforced, others, closed)
             if isolation != self._isolation:
                 self._isolation = isolation
                 self._inputs_changed.set()

@@ -50,22 +50,25 @@ class Isolation:
         universe: IPv4Network,
         enforced: Iterable[NamedNetwork],
         others: Iterable[NamedNetwork] = (),
+        closed: frozenset[IPv4Address] = frozenset(),
     ) -> Isolation | None:
         """Describe networks whose subnets do not overlap; return None if there are none.
 
         ``others`` may overlap them. They have no members here, but their frames are not for all.
+        ``closed`` are the addresses of containers on open networks that are internal.
         """
         ours = {each.subnet: each for each in enforced}
-        if not ours:
+        if not ours and not closed:
             return None
         every = [*ours.values(), *(one for one in others if one.subnet not in ours)]
         spans = {each.subnet: _addresses(each) for each in every if each.isolated}
+        internal = (one for each in ours.values() if each.internal for one in spans[each.subnet])
         return Isolation(
             plan,
             universe,
             {subnet: spans[subnet] for subnet in ours},
             merged(one for each in spans.values() for one in each),
-            merged(one for each in ours.values() if each.internal for one in spans[each.subnet]),
+            merged((*internal, *singles(closed))),
             singles(one for each in ours.values() for one in each.outsiders),
             merged((int(a), int(b)) for each in ours.values() for a, b in each.foreign),
         )

@@ -1,0 +1,48 @@
+"""The containers on internal networks of earlier releases, for which hosts forward nothing.
+
+Such a network is open, so containers of ``weave`` may have addresses in its subnet. These must keep
+their outbound access, which rules out closing the whole subnet.
+"""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv4Network
+
+from weftnet.base.signals import Signal
+from weftnet.ipam.mapping import number_of
+from weftnet.networks.service import NetworkService
+
+
+class ClosedAddresses:
+    """The ring's numbers of these containers on all hosts; ``changed`` follows each update."""
+
+    def __init__(self, service: NetworkService, default_subnet: IPv4Network) -> None:
+        self.addresses: frozenset[IPv4Address] = frozenset()
+        self.changed = Signal[[]]()
+        self._service = service
+        self._default_subnet = default_subnet
+        self._subnets: dict[str, list[IPv4Network]] = {}
+        service.changed.connect(self._find_networks)
+        service.endpoints_changed.connect(lambda _: self._find_addresses())
+        self._find_networks()
+
+    def _find_networks(self) -> None:
+        self._subnets = {}
+        for one in self._service.networks():
+            if one.internal and not one.isolated and not self._default_subnet.subnet_of(one.subnet):
+                self._subnets.setdefault(one.name, []).append(one.subnet)
+        self._find_addresses()
+
+    def _find_addresses(self) -> None:
+        by_host = self._service.endpoints().values() if self._subnets else ()
+        found = frozenset(
+            number
+            for endpoints in by_host
+            for endpoint in endpoints
+            for subnet in self._subnets.get(endpoint.network, ())
+            for number in map(number_of, endpoint.addresses)
+            if number in subnet
+        )
+        if found != self.addresses:
+            self.addresses = found
+            self.changed.emit()
