@@ -27,6 +27,7 @@ from bench.policy.size import SizeResult
 from bench.startup.run import StartupResult
 from bench.system.ciphers import CipherResult
 from bench.system.families import FamilyResult
+from bench.system.networks import NetworksResult
 from bench.system.run import SystemResult
 from bench.targets import Goal
 from bench.underlays.run import UnderlayResult
@@ -300,6 +301,13 @@ def add_attach(figures: Figures, result: AttachResult) -> None:
         if theirs := result.ways.get(name):
             medians = [list(map(statistics.median, each)) for each in (result.ways["weft"], theirs)]
             _ratio(figures, key, *medians)
+
+
+def add_networks(figures: Figures, result: NetworksResult) -> None:
+    """Add the cost of isolated networks, between two hosts and on one."""
+    rates = result.crr_per_s
+    _ratio(figures, "crr_200_networks_over_none", rates["named"], rates["none"])
+    _ratio(figures, "local_crr_200_networks_over_none", rates["named-local"], rates["none-local"])
 
 
 def add_docker(figures: Figures, result: DockerResult) -> None:

@@ -37,6 +37,7 @@ from bench.figures import (
     add_ipam,
     add_kubernetes,
     add_mesh,
+    add_networks,
     add_policy,
     add_policy_size,
     add_stages,
@@ -62,6 +63,8 @@ from bench.system.ciphers import CipherResult
 from bench.system.ciphers import run as run_ciphers
 from bench.system.families import FamilyResult
 from bench.system.families import run as run_families
+from bench.system.networks import NetworksResult
+from bench.system.networks import run as run_networks
 from bench.system.run import SystemResult
 from bench.system.run import run as run_system
 from bench.underlays.run import UnderlayResult
@@ -188,6 +191,13 @@ PARTS: Final = {
             FamilyResult,
             lambda: anyio.run(run_families),
             add_families,
+        ),
+        Part(
+            "networks",
+            "new connections with 200 isolated networks, and with none",
+            NetworksResult,
+            lambda: anyio.run(run_networks, BUILD),
+            add_networks,
         ),
         Part(
             "ipam",
