@@ -52,7 +52,11 @@ GOALS = (
     Goal("redis_over_vxlan", "Redis, requests/s ÷ kernel VXLAN"),
     Goal("tcp1_over_uncached", "TCP, 1 stream ÷ with --no-flow-cache"),
     Goal("rr_over_uncached", "requests/s ÷ with --no-flow-cache"),
-    Goal("crr_200_networks_over_none", "new connections/s with 200 named networks ÷ with none", reach=0.9),
+    Goal(
+        "crr_200_networks_over_none",
+        "new connections/s with 200 named networks ÷ with none",
+        reach=0.9,
+    ),
     Goal("local_crr_200_networks_over_none", "the same between containers of one host"),
     Goal("crr_over_uncached", "new connections/s ÷ with --no-flow-cache"),
     Goal(

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import socket
+import struct
 from contextlib import closing
 
 import pytest
 
 from tests.netns.addresses import seeds
 from tests.netns.support import Pinging, netns
+from weftnet.base.ip import pack
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
 pytestmark = netns()
+
+GROUP = "ff05::77"
 
 
 async def test_isolation_holds_through_a_restart_and_needs_the_packet_filter() -> None:
@@ -31,13 +36,17 @@ async def test_isolation_holds_through_a_restart_and_needs_the_packet_filter() -
         assert (await db.ping(second.address, count=1, wait_s=5.0)).ok
 
         # the router of a large network has to learn of listeners from their reports
-        db.ip("addr add ff05::77/128 dev ethwe autojoin")
-        await app.run("ping", "-c1", "-i0.2", "-w15", "-I", app.ipv6, "ff05::77")
+        with db.call(lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)) as listener:
+            index = struct.pack("i", db.call(lambda: socket.if_nametoindex("ethwe")))
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, pack(GROUP) + index)
+            await app.run("ping", "-c1", "-i0.2", "-w15", GROUP)
 
         mac = db.read("/sys/class/net/ethwe/address").strip()
         stranger.ip(f"neigh add {db.ipv4} lladdr {mac} dev ethwe")
         hook = "type filter hook prerouting priority 0"
-        await db.run("nft", f"table t {{ chain c {{ {hook}; ip saddr {stranger.ipv4} counter; }}; }}")
+        await db.run(
+            "nft", f"table t {{ chain c {{ {hook}; ip saddr {stranger.ipv4} counter; }}; }}"
+        )
         near = lab.new_guest(first, "near")
         await near.attach("--network=shop")
         with closing(stranger.spawn("ping", "-q", "-i0.01", "-w120", db.ipv4)):

@@ -16,7 +16,7 @@ FAMILY: Final = "bridge"
 
 
 def replace_table(rules: HostRules) -> list[Command]:
-    """Return one transaction that replaces the whole table, without the members of networks."""
+    """Return one transaction that replaces the whole table, with empty sets for networks."""
     where = {"family": FAMILY, "table": rules.table}
     return [
         *empty_table(FAMILY, rules.table),

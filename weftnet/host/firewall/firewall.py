@@ -29,7 +29,7 @@ from weftnet.host.firewall import (
     bridge_table,
     direct_access,
     firewalld,
-    members,
+    network_sets,
     reverse_path,
     ruleset,
     third_party,
@@ -42,7 +42,7 @@ from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.linux.packet_filter.nft_elements import ElementWriter
+from weftnet.linux.packet_filter.nft_elements import ElementChange, ElementWriter
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
 from weftnet.linux.packet_filter.own_changes import OwnChanges
 from weftnet.linux.settings.forwarding import uplinks
@@ -60,7 +60,7 @@ _RULES_PER_S: Final = 2000
 #: The families of the node's tables, with their numbers in notifications.
 TABLE_FAMILIES: Final = {Family.IPV4.nft: 2, bridge_table.FAMILY: 7, Family.IPV6.nft: 10}
 #: So many of the longest elements fit a netlink attribute.
-_MEMBERS_MAX: Final = 700
+_ELEMENTS_MAX: Final = 700
 _INET: Final = 1
 
 
@@ -119,11 +119,11 @@ class Firewall:
         self._installed: HostRules | None = None
         #: Family → fingerprint of the table after the last transaction.
         self._fingerprints: dict[str, str | None] = {}
-        #: Family → the commands for what the table has; and the elements for members of networks.
+        #: Family → the commands for what the table has; and the elements for isolated networks.
         self._tables: dict[str, list[Command]] = {}
-        self._elements: Set[members.Element] = set()
-        self._members = members.Members()
-        #: A socket that the owner may lend, which makes changes of members much faster.
+        self._elements: Set[network_sets.Element] = set()
+        self._contents = network_sets.Contents()
+        #: A socket that the owner may lend, which makes changes of elements much faster.
         self.writer: ElementWriter | None = None
         self._own_changes = OwnChanges()
         self._tracking_due_s = 0.0
@@ -273,45 +273,26 @@ class Firewall:
     async def _update(self, old: HostRules) -> None:
         """Go from the installed rules to the desired ones; ports and owned ranges change often."""
         new, self._installed = self.rules, None
-        if replace(old, ports=new.ports) == new:
-            is_same = bridge_table.for_ports(old) == bridge_table.for_ports(new)
-            if not (is_same and await self._write_members()):
-                await self._refill({bridge_table.FAMILY: bridge_table.replace_table(new)})
-        elif not await self._update_local_sets(old, new):
-            tables = desired_tables(new, self._families)
-            changed = {key: each for key, each in tables.items() if each != self._tables[key]}
-            if bridge_table.FAMILY not in changed and not await self._write_members():
-                changed = tables
-            await self._refill(changed)
+        only_ports = replace(old, ports=new.ports) == new
+        if only_ports and bridge_table.for_ports(old) == bridge_table.for_ports(new):
+            await self._change({})
+        elif only_ports or not await self._update_local_sets(old, new):
+            tables = desired_tables(new, () if only_ports else self._families)
+            await self._change(
+                {key: one for key, one in tables.items() if one != self._tables[key]}
+            )
         self._installed = new
 
-    async def _write_members(self) -> bool:
-        """Change the members of networks by netlink; return False if nft has to do it."""
-        wanted = self._members.elements(self.rules.isolation, self.rules.ports)
-        if wanted == self._elements:
-            return True
-        if self.writer is None or len(wanted ^ self._elements) > _MEMBERS_MAX:
-            return False
-        changes = members.changes(self.rules.table, self._elements, wanted)
-        try:
-            self._own_changes.record(*await anyio.to_thread.run_sync(self.writer.write, changes))
-        except OSError as err:
-            log.debug("nftables transaction refused", extra=kv(err=str(err)))
-            return False
-        self._elements = wanted
-        return True
-
-    def _fill_members(self) -> list[Command]:
-        """Return the commands that follow those for a new table of the family bridge."""
-        self._elements = self._members.elements(self.rules.isolation, self.rules.ports)
-        return members.fill_sets(self.rules.table, self._elements)
-
-    async def _refill(self, tables: dict[str, list[Command]]) -> None:
-        """Replace the content of some tables in one transaction."""
-        refills = (refill_table(self._tables[key], each) for key, each in tables.items())
-        commands = [command for each in refills for command in each]
-        if bridge_table.FAMILY in tables:
-            commands += self._fill_members()
+    async def _change(self, tables: dict[str, list[Command]]) -> None:
+        """Give some tables new content, and the sets of the others their elements."""
+        before = self._elements
+        self._compute_elements()
+        changes = network_sets.changes(self.rules.table, before, self._elements)
+        if not await self._write([each for each in changes if each.family not in tables]):
+            tables = self._tables | tables
+        commands: list[Command] = []
+        for family, table in tables.items():
+            commands += refill_table(self._tables[family], table) + self._fill_sets(family)
         try:
             await self._own_changes.transact(commands)
         except NftError:  # another program has changed a table
@@ -319,6 +300,25 @@ class Firewall:
             return
         for family, table in tables.items():
             await self._take_fingerprint(family, table)
+
+    async def _write(self, changes: list[ElementChange]) -> bool:
+        """Change elements by netlink; return False if nft has to do it."""
+        count = sum(len(each.added) + len(each.deleted) for each in changes)
+        if self.writer is None or not 0 < count <= _ELEMENTS_MAX:
+            return not count
+        try:
+            self._own_changes.record(*await anyio.to_thread.run_sync(self.writer.write, changes))
+        except OSError as err:
+            log.debug("nftables transaction refused", extra=kv(err=str(err)))
+            return False
+        return True
+
+    def _compute_elements(self) -> None:
+        rules = self.rules
+        self._elements = self._contents.elements(rules.isolation, rules.anycast, rules.ports)
+
+    def _fill_sets(self, family: str) -> list[Command]:
+        return network_sets.fill_sets(family, self.rules.table, self._elements)
 
     async def _update_local_sets(self, old: HostRules, new: HostRules) -> bool:
         """Change only the owned ranges; return False if more differs, or the kernel refuses."""
@@ -334,8 +334,8 @@ class Firewall:
         """Replace all tables at once; if the kernel refuses, replace each that it accepts."""
         self._installed = None
         tables = desired_tables(self.rules, self._families)
-        bridged = tables[bridge_table.FAMILY] + self._fill_members()
-        transactions = list((tables | {bridge_table.FAMILY: bridged}).values())
+        self._compute_elements()
+        transactions = [commands + self._fill_sets(family) for family, commands in tables.items()]
         try:
             await nft.transact([command for commands in transactions for command in commands])
         except NftError:
@@ -361,11 +361,12 @@ class Firewall:
                 return False
         if self.rules.isolation is None:
             return True
-        return await anyio.to_thread.run_sync(members.read, self.rules.table) == self._elements
+        where = self.rules.table, self.rules.isolation
+        return await anyio.to_thread.run_sync(network_sets.read, *where) == self._elements
 
     async def _list(self, family: str) -> nft.Listing | None:
         listing = await nft.list_table(family, self.rules.table)
-        members.remove_elements(listing or [])
+        network_sets.remove_elements(family, listing or [])
         return listing
 
 

@@ -24,13 +24,13 @@ from weftnet.host.firewall.expressions import (
     payload,
     saddr,
 )
-from weftnet.host.firewall.networks import Isolation, span_set
+from weftnet.host.firewall.network_sets import INTERNAL, NAMED, OUTSIDERS, name_in
+from weftnet.host.firewall.networks import Isolation
 from weftnet.linux.packet_filter.nft import Command
 
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-_NAMED, _INTERNAL, _OUTSIDERS = "named", "internal", "outsiders"
 _FROM_HOST: Final = match({"fib": {"result": "type", "flags": ["saddr"]}}, "local")
 
 
@@ -60,15 +60,8 @@ class Gateway:
         #: Whether the host has an address in any network.
         self.is_member = any(self._own)
 
-    def _among(self, field: str, name: str = _NAMED, op: str = "==") -> Command:
-        return match(payload(self._family.nft, field), f"@{name}", op)
-
-    def sets(self, where: Command) -> Iterator[Command]:
-        """Yield the commands for the sets in the new table ``where`` (family and table)."""
-        known, family = self._isolation, self._family
-        contents = {_NAMED: known.named, _INTERNAL: known.internal, _OUTSIDERS: known.outsiders}
-        for name, numbers in contents.items():
-            yield from span_set(where, name, family, known.spans_in(family, numbers))
+    def _among(self, field: str, name: str = NAMED, op: str = "==") -> Command:
+        return match(payload(self._family.nft, field), f"@{name_in(self._family, name)}", op)
 
     def routed(self, docker_bridges: Iterable[str]) -> _Rules:
         """Yield the filter for postrouting, where bridged packets differ from routed ones."""
@@ -79,8 +72,8 @@ class Gateway:
             yield "neighbour discovery", [match(payload("ip6", "hoplimit"), 255), ACCEPT]
         else:
             yield "IGMP", [meta("l4proto", socket.IPPROTO_IGMP), _FROM_HOST, ACCEPT]
-        yield "into an internal network", [into, self._among("daddr", _INTERNAL), DROP]
-        yield "out of an internal network", [out_of, self._among("saddr", _INTERNAL), DROP]
+        yield "into an internal network", [into, self._among("daddr", INTERNAL), DROP]
+        yield "out of an internal network", [out_of, self._among("saddr", INTERNAL), DROP]
         yield "published ports", [DNATED, ACCEPT]
         yield "from a network to the overlay", [into, named, DROP]
         yield "from the overlay to a network", [out_of, into, self._to_named, DROP]
@@ -98,9 +91,9 @@ class Gateway:
         if self._isolation.internal:
             asked = {"ct": {"key": f"{self._family.nft} daddr", "dir": "original"}}
             for name, is_internal in (
-                ("from", self._among("saddr", _INTERNAL)),
-                ("to", self._among("daddr", _INTERNAL)),
-                ("by the host's address in", match(asked, f"@{_INTERNAL}")),
+                ("from", self._among("saddr", INTERNAL)),
+                ("to", self._among("daddr", INTERNAL)),
+                ("by the host's address in", match(asked, f"@{name_in(self._family, INTERNAL)}")),
             ):
                 yield f"NAT {name} an internal network", [DNATED, self._out_of, is_internal, DROP]
 
@@ -133,7 +126,7 @@ class Gateway:
         for each, is_masqueraded in self._exposed.items():
             inside = each.network
             if each not in self._opened:
-                to_outsider = [self._into, self._among("daddr", _OUTSIDERS), daddr(inside)]
+                to_outsider = [self._into, self._among("daddr", OUTSIDERS), daddr(inside)]
                 yield f"outsiders of {each}", [*to_outsider, self._from_named, _snat(each)]
             elif is_masqueraded:
                 yield f"gateway {each}", [saddr(inside, "!="), daddr(inside), _snat(each)]

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from weftnet.base.ip import Family
-from weftnet.host.firewall import members
+from weftnet.host.firewall import network_sets as sets
 from weftnet.host.firewall.advertisements import UNMANAGED_SET
 from weftnet.host.firewall.chain_flows import PORTS
 from weftnet.host.firewall.expressions import (
@@ -32,10 +32,8 @@ from weftnet.host.firewall.networks import (
     Isolation,
     Spans,
     interval,
-    singles,
     solicited,
     span_of,
-    span_set,
     without,
 )
 from weftnet.host.firewall.ruleset import HostRules
@@ -51,7 +49,7 @@ _PRIORITY: Final = -240
 _IN: Final[Command] = {"meta": {"key": "iifname"}}
 _OUT: Final[Command] = {"meta": {"key": "oifname"}}
 _FROM_ROUTER, _TO_ROUTER = match(_IN, PORT), match(_OUT, PORT)
-_FROM_CLOSED, _TO_CLOSED = match(_IN, f"@{members.CLOSED}"), match(_OUT, f"@{members.CLOSED}")
+_FROM_CLOSED, _TO_CLOSED = match(_IN, f"@{sets.CLOSED}"), match(_OUT, f"@{sets.CLOSED}")
 #: The frame was sent to the host's MAC address.
 _FOR_HOST: Final = meta("pkttype", "host")
 # Kernels look behind one VLAN tag or two, and a receiver strips any number of tags with VLAN 0.
@@ -74,7 +72,7 @@ class _Field:
 
     def __init__(self, load: Command, family: Family, named: str, universe: Spans) -> None:
         self._load, self._family = load, family
-        self.is_named, self.is_unnamed = match(load, f"@{named}"), match(load, f"@{named}", "!=")
+        self.is_named, self.is_unnamed = self.among(named), self.among(named, "!=")
         whole, last = universe[0], universe[0][1]
         self.in_range = match(load, interval(family, whole))
         self.off_range = match(load, interval(family, whole), "!=")
@@ -84,11 +82,12 @@ class _Field:
 
     def among(self, name: str, op: str = "==") -> Command:
         """Match the addresses of a set."""
-        return match(self._load, f"@{_set_name(name, self._family)}", op)
+        return match(self._load, f"@{sets.name_in(self._family, name)}", op)
 
     def of(self, port: Command) -> Command:
         """Match the addresses of a port's networks."""
-        return match({"concat": [port, self._load]}, f"@{members.ADDRESSES[self._family]}")
+        name = sets.name_in(self._family, sets.PORT_NETWORKS)
+        return match({"concat": [port, self._load]}, f"@{name}")
 
 
 #: The conditions for a kind of frames, and its source and destination.
@@ -98,7 +97,7 @@ _Kind = tuple[list[Command], _Field, _Field]
 def isolate(where: Command, rules: HostRules) -> list[Command]:
     """Return commands for sets and chains in the new table ``where`` (family and table).
 
-    The sets of :mod:`weftnet.host.firewall.members` stay empty.
+    The sets of :mod:`weftnet.host.firewall.network_sets` stay empty.
     """
     if (isolation := rules.isolation) is None:
         return []
@@ -127,8 +126,7 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
     hooked = {"type": "filter", "prio": _PRIORITY, "policy": "accept"}
     hooks = {f"networks-{hook}": hooked | {"hook": hook} for hook in bases}
     return [
-        *members.add_sets(where),
-        *_sets(where, rules, isolation),
+        *sets.add_sets(where, isolation),
         *({"add": {"chain": where | {"name": name} | hooks.get(name, {})}} for name in chains),
         *(
             {"add": {"rule": where | {"chain": name, "comment": comment, "expr": statements}}}
@@ -138,33 +136,13 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
     ]
 
 
-def _set_name(name: str, family: Family) -> str:
-    return name if family is Family.IPV4 else f"{name}6"
-
-
-def _sets(where: Command, rules: HostRules, isolation: Isolation) -> Iterator[Command]:
-    contents = {
-        "named": isolation.named,
-        "outsiders": isolation.outsiders,
-        "foreign": isolation.foreign,
-        "anycast": singles(rules.anycast),
-    }
-    for family in isolation.families:
-        for name, numbers in contents.items():
-            groups = solicited(numbers) if (name, family) == ("foreign", Family.IPV6) else ()
-            spans = isolation.spans_in(family, numbers) + groups
-            yield from span_set(where, _set_name(name, family), family, spans)
-        if family is Family.IPV6:
-            yield from span_set(where, "solicited", family, solicited(isolation.named))
-
-
 def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
     universe = (span_of(isolation.universe),)
 
     def kind(protocol: str, family: Family, suffix: str = "") -> _Kind:
-        spans, named = isolation.spans_in(family, universe), _set_name("named", family)
+        spans = isolation.spans_in(family, universe)
         source, destination = (
-            _Field(payload(protocol, each + suffix), family, named, spans)
+            _Field(payload(protocol, each + suffix), family, sets.NAMED, spans)
             for each in ("saddr", "daddr")
         )
         return [meta("protocol", protocol)], source, destination
@@ -174,7 +152,7 @@ def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
         # nft 1.0.2 cannot look up the target of a solicitation, but its group stands for it
         ipv6, to = kind("ip6", Family.IPV6), payload("ip6", "daddr")
         is_to_group = match(to, interval(Family.IPV6, solicited(((0, 0xFFFFFFFF),))[0]))
-        group = _Field(to, Family.IPV6, "solicited", solicited(universe))
+        group = _Field(to, Family.IPV6, sets.SOLICITED, solicited(universe))
         yield "nd", ([*_discovery(isolation, _SOLICITATION), is_to_group], ipv6[1], group)
         yield "ip6", ipv6
     yield "arp", kind("arp", Family.IPV4, " ip")
@@ -229,8 +207,8 @@ def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
 def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
     """Yield the checks of a frame before the bridge learns its source."""
     mac = payload("ether", "saddr")
-    not_own = match({"concat": [_IN, mac]}, f"@{members.PORT_MACS}", "!=")
-    yield "a member's MAC", [not_own, match(mac, f"@{members.MACS}"), DROP]
+    not_own = match({"concat": [_IN, mac]}, f"@{sets.PORT_MACS}", "!=")
+    yield "a member's MAC", [not_own, match(mac, f"@{sets.MACS}"), DROP]
     yield "other EtherTypes", [_IS_OTHER, _FROM_CLOSED, DROP]
     for name, (conditions, source, _) in kinds.items():
         if name == "nd":
@@ -243,7 +221,7 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
 
 
 def _check_sender(source: _Field, to: _Field) -> _Rules:
-    yield "the gateway's address", [source.among("anycast"), DROP]
+    yield "the gateway's address", [source.among(sets.ANYCAST), DROP]
     yield "within a network", [source.of(_IN), to.of(_IN), RETURN]
     yield "to a router or a group", [to.off_range, source.of(_IN), RETURN]
     yield "to the host", [_FOR_HOST, source.of(_IN), to.is_unnamed, RETURN]
@@ -255,17 +233,17 @@ def _check_sender(source: _Field, to: _Field) -> _Rules:
 
 
 def _check_remote(source: _Field, to: _Field) -> _Rules:
-    yield "the gateway's address", [source.among("anycast"), DROP]
-    foreign = [source.among("foreign"), source.is_named]
+    yield "the gateway's address", [source.among(sets.ANYCAST), DROP]
+    foreign = [source.among(sets.FOREIGN), source.is_named]
     yield "within another network", [*foreign, to.is_named, DROP]
     yield "to its routers and groups", [to.off_range, *foreign, DROP]
-    yield "from its routers", [source.off_range, to.among("foreign"), to.is_named, DROP]
+    yield "from its routers", [source.off_range, to.among(sets.FOREIGN), to.is_named, DROP]
     yield "to the host in a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
 
 
 def _is_intruding(source: _Field, to: _Field) -> list[Command]:
     # the host's route to an outsider has its address in the network as the source
-    return [to.is_named, source.in_range, source.is_unnamed, source.among("outsiders", "!=")]
+    return [to.is_named, source.in_range, source.is_unnamed, source.among(sets.OUTSIDERS, "!=")]
 
 
 def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:
@@ -299,7 +277,7 @@ def _for_host(kinds: dict[str, _Kind]) -> _Rules:
 
 
 def _delivered(step: str, kinds: dict[str, _Kind]) -> _Rules:
-    yield "other EtherTypes", [_IS_OTHER, match(_OUT, f"@{members.PORTS}"), DROP]
+    yield "other EtherTypes", [_IS_OTHER, match(_OUT, f"@{sets.PORTS}"), DROP]
     for name, (conditions, _, _) in kinds.items():
         yield name, [*conditions, _goto(f"{step}-{name}")]
     yield "IPv6 without a prefix", [_TO_CLOSED, DROP]
@@ -313,7 +291,7 @@ def _check_receiver(source: _Field, to: _Field) -> _Rules:
 
 
 def _check_hosts_receiver(source: _Field, to: _Field) -> _Rules:
-    yield "the gateway's address", [_TO_ROUTER, source.among("anycast"), DROP]
+    yield "the gateway's address", [_TO_ROUTER, source.among(sets.ANYCAST), DROP]
     yield "the receiver's host decides", [_TO_ROUTER, RETURN]
     yield "to a member", [to.is_named, to.of(_OUT), RETURN]
     yield "to a group", [to.off_range, source.of(_OUT), RETURN]

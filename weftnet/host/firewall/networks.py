@@ -14,9 +14,7 @@ from typing import Any, Final
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.contract.networks import NamedNetwork
-from weftnet.host.firewall.expressions import address_type
 from weftnet.host.firewall.ports import Port
-from weftnet.linux.packet_filter.nft import Command
 
 #: The first and the last of consecutive addresses, as integers.
 Span = tuple[int, int]
@@ -177,11 +175,3 @@ def interval(family: Family, span: Span) -> Any:
     """Return a span as an expression of nft."""
     first, last = (str(address_at(family, each)) for each in span)
     return first if first == last else {"range": [first, last]}
-
-
-def span_set(where: Command, name: str, family: Family, spans: Spans) -> Iterator[Command]:
-    """Yield the commands for a set of addresses in the new table ``where`` (family and table)."""
-    named = where | {"name": name}
-    yield {"add": {"set": named | {"type": address_type(family), "flags": ["interval"]}}}
-    if spans:
-        yield {"add": {"element": named | {"elem": [interval(family, each) for each in spans]}}}

@@ -54,6 +54,7 @@ from weftnet.host.firewall.expressions import (
     transport_bytes,
 )
 from weftnet.host.firewall.gateway import Gateway
+from weftnet.host.firewall.network_sets import add_sets
 from weftnet.host.firewall.networks import Isolation
 from weftnet.host.firewall.ports import Ports, Published
 from weftnet.linux.interface_names import HOST_PREFIX
@@ -220,7 +221,7 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
         {"add": {"set": where | {"name": PLAIN_SET} | kind}},
         *_elements(where, "add", PLAIN_SET, list(plain)),
         *_local_elements(rules, family, "add", rules.local_ranges or ()),
-        *(gateway.sets(where) if (gateway := rules.gateway(family)) else ()),
+        *add_sets(where, rules.isolation),
     ]
     for name, hook, chain_type, priority, content in _chains(rules, family):
         hooked = {"type": chain_type, "hook": hook, "prio": priority, "policy": "accept"}

@@ -37,16 +37,29 @@ _NEW_ELEMENTS, _GET_ELEMENTS, _DELETE_ELEMENTS = 12, 13, 14
 _TABLE, _SET, _ELEMENTS = 1, 2, 3
 #: NFTA_LIST_ELEM, NFTA_SET_ELEM_KEY and NFTA_DATA_VALUE have the same number.
 _FIRST: Final = 1
-_KEY_END: Final = 10
+_FLAGS, _KEY_END = 3, 10
+_INTERVAL_END: Final = (1).to_bytes(4)
 _NESTED: Final = 0x8000
 _GENERIC: Final = struct.Struct("!BBH")
 
-#: A key in the kernel's form. In a set of concatenated intervals, the first and the last one.
-Key = bytes | tuple[bytes, bytes]
+
+class Interval(msgspec.Struct, frozen=True, order=True):
+    """The keys from ``first`` to ``last``, which must not be the greatest of all.
+
+    For the kernel it is one element if keys have several fields. Otherwise it is two, of which the
+    second has the key after the last, and a flag.
+    """
+
+    first: bytes
+    last: bytes
+    is_concatenated: bool = False
+
+
+Key = bytes | Interval
 
 
 class ElementChange(msgspec.Struct, frozen=True):
-    """The keys to delete from a set, and those to add. Plain intervals are not supported."""
+    """The keys to delete from a set, and those to add, in the kernel's form."""
 
     family: str
     table: str
@@ -64,18 +77,28 @@ def encode(changes: Iterable[ElementChange]) -> Iterator[tuple[int, int, bytes]]
             (_NEW_ELEMENTS, CREATE, change.added),
         ):
             if keys:
-                elements = b"".join(_nest(_encode_key(key)) for key in keys)
+                elements = b"".join(map(_elements, keys))
                 yield SUBSYSTEM << 8 | kind, flags, head + _nest(elements, _ELEMENTS)
 
 
-def read_keys(family: str, table: str, name: str) -> Iterator[Key]:
-    """Yield the keys of a set. Blocks.
+def read_keys(family: str, table: str, name: str) -> list[Key]:
+    """List the keys of a set. Blocks.
 
     Raises:
         OSError: the kernel refused, or has no such set.
     """
+    found: list[Key] = []
+    for key, is_start, last in sorted(_read_elements(_head(family, table, name))):
+        if is_start:
+            found.append(Interval(key, last, is_concatenated=True) if last else key)
+        elif found and isinstance(first := found[-1], bytes):  # nft also writes an end at 0
+            found[-1] = Interval(first, _shifted(key, -1))
+    return found
+
+
+def _read_elements(head: bytes) -> Iterator[tuple[bytes, bool, bytes]]:
     with NetlinkSocket(NETFILTER) as kernel:
-        for message in kernel.stream(SUBSYSTEM << 8 | _GET_ELEMENTS, _head(family, table, name)):
+        for message in kernel.stream(SUBSYSTEM << 8 | _GET_ELEMENTS, head):
             listed = read_attributes(message[HEADER.size + _GENERIC.size :]).get(_ELEMENTS, b"")
             for _, element in each_attribute(listed):
                 parts = read_attributes(element)
@@ -83,17 +106,28 @@ def read_keys(family: str, table: str, name: str) -> Iterator[Key]:
                     bytes(read_attributes(parts.get(each, b"")).get(_FIRST, b""))
                     for each in (_FIRST, _KEY_END)
                 )
-                yield (first, last) if last else first
+                yield first, parts.get(_FLAGS) != _INTERVAL_END, last
 
 
 def _head(family: str, table: str, name: str) -> bytes:
     return _GENERIC.pack(FAMILIES[family], 0, 0) + attribute(_TABLE, table) + attribute(_SET, name)
 
 
-def _encode_key(key: Key) -> bytes:
+def _elements(key: Key) -> bytes:
     if isinstance(key, bytes):
-        return _nest(attribute(_FIRST, key))
-    return _encode_key(key[0]) + _nest(attribute(_FIRST, key[1]), _KEY_END)
+        return _nest(_value(key))
+    if key.is_concatenated:
+        return _nest(_value(key.first) + _value(key.last, _KEY_END))
+    end = _value(_shifted(key.last, 1)) + attribute(_FLAGS, _INTERVAL_END)
+    return _elements(key.first) + _nest(end)
+
+
+def _shifted(key: bytes, by: int) -> bytes:
+    return (int.from_bytes(key) + by).to_bytes(len(key))
+
+
+def _value(key: bytes, kind: int = _FIRST) -> bytes:
+    return _nest(attribute(_FIRST, key), kind)
 
 
 def _nest(content: bytes, kind: int = _FIRST) -> bytes:

@@ -1,0 +1,85 @@
+"""The sets for isolated networks, as networks and containers come and go."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from ipaddress import IPv4Interface, IPv4Network, IPv6Address
+from unittest import mock
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.host.netns_host import in_netns
+from weftnet.base.address_plan import parse_plan
+from weftnet.contract.networks import NamedNetwork
+from weftnet.host.firewall import network_sets
+from weftnet.host.firewall.firewall import Firewall, desired_tables
+from weftnet.host.firewall.networks import Isolation, merged, solicited, without
+from weftnet.host.firewall.ports import Port
+from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.nft_elements import ElementWriter
+
+PLAN, RANGE = parse_plan("fd00:32::/56"), IPv4Network("10.32.0.0/12")
+SUBNETS = list(RANGE.subnets(new_prefix=24))
+
+
+def some_rules(chance: random.Random, count: int) -> HostRules:
+    """Return rules for networks that are often adjacent, and have holes."""
+    networks = [
+        NamedNetwork(
+            str(each),
+            each,
+            internal=not number % 2,
+            outsiders=frozenset(each[n] for n in chance.sample(range(6), chance.randrange(3))),
+            foreign=((each[chance.randrange(99, 102)], each[255]),),
+        )
+        for number, each in enumerate(chance.sample(SUBNETS[: 2 * count], count))
+    ]
+    ports = {
+        f"vethwepl{n}": Port(
+            f"02:00:00:00:00:0{chance.randrange(9)}",
+            PLAN.addresses(IPv4Interface((chance.choice(networks).subnet[9 + n], 24))),
+        )
+        for n in range(chance.randrange(5))
+    }
+    return HostRules(isolation=Isolation.of(PLAN, RANGE, networks), ports=ports)
+
+
+@given(st.lists(st.integers(0, 30)))
+def test_spans_hold_all_but_the_holes(holes):
+    spans = tuple(without((5, 25), holes))
+    assert {n for a, b in spans for n in range(a, b + 1)} == set(range(5, 26)) - set(holes)
+    assert merged((n, n) for a, b in spans for n in range(a, b + 1)) == spans
+
+
+def test_solicited_node_groups_wrap_around():
+    base = int(IPv6Address("ff02::1:ff00:0"))
+    last = base + 0xFFFFFF
+    assert solicited(((0xAFFFFFF, 0xB000001),)) == ((base, base + 1), (last, last))
+    assert solicited(((5, 0xB000001),)) == ((base, last),)
+
+
+def test_the_rules_do_not_depend_on_the_networks():
+    chance = random.Random(1)
+    assert desired_tables(some_rules(chance, 2)) == desired_tables(some_rules(chance, 2000))
+    only_open = Isolation.of(PLAN, RANGE, (), [NamedNetwork("old", SUBNETS[1], isolated=False)])
+    assert "named" not in str(desired_tables(HostRules(isolation=only_open)))
+
+
+@in_netns
+async def test_changes_by_netlink_leave_what_nft_would():
+    chance, firewall = random.Random(1), Firewall(HostRules())
+    await firewall.apply(some_rules(chance, 3))
+    with ElementWriter() as firewall.writer:
+        with mock.patch.object(nft, "transact", side_effect=AssertionError):
+            for _ in range(30):
+                await firewall.apply(rules := some_rules(chance, 3))
+        assert not await firewall.reconcile()
+        written = network_sets.read("weave", rules.isolation)
+        await Firewall(rules).reconcile()
+        assert written == network_sets.read("weave", rules.isolation)
+        for each in (some_rules(chance, 200), replace(rules, isolation=None), rules):
+            await firewall.apply(each)
+            assert not await firewall.reconcile()

@@ -1,0 +1,215 @@
+"""The sets for isolated networks: their addresses, and which ports are on which.
+
+They change with every container of the host and every network of the mesh. So their elements are
+written and read by netlink, and are no part of the tables' commands and fingerprints.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from contextlib import suppress
+from ipaddress import IPv4Address, ip_address
+from typing import Any, Final
+
+from weftnet.base.ip import Family
+from weftnet.host.firewall.expressions import address_type
+from weftnet.host.firewall.networks import Isolation, Spans, address_at, merged, singles, solicited
+from weftnet.host.firewall.ports import Port, Ports
+from weftnet.linux.packet_filter.nft import Command, Listing
+from weftnet.linux.packet_filter.nft_elements import ElementChange, Interval, Key, read_keys
+
+#: The ports on any isolated network, and those that are on no other network.
+PORTS, CLOSED = "member-ports", "closed-ports"
+MACS, PORT_MACS = "member-macs", "member-port-macs"
+# The following sets exist for each family; see name_in.
+#: Each port with the addresses of its networks; in IPv6 also with their solicited-node groups.
+PORT_NETWORKS: Final = "port-networks"
+#: The spans of :class:`Isolation`, and the gateways that every host has.
+NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST = (
+    "named",
+    "internal",
+    "outsiders",
+    "foreign",
+    "anycast",
+)
+#: The solicited-node groups of NAMED.
+SOLICITED: Final = "solicited"
+
+_BRIDGE: Final = "bridge"
+_NAME_LEN, _MAC_LEN = 16, 6
+
+#: The family of a table, and the name of a set in it.
+_Place = tuple[str, str]
+Element = tuple[_Place, Key]
+
+
+def name_in(family: Family, name: str) -> str:
+    """Return the name of a set for the addresses of one family."""
+    return name if family is Family.IPV4 else f"{name}6"
+
+
+def _definitions(families: Iterable[Family]) -> dict[_Place, Command]:
+    found: dict[_Place, Command] = {
+        (_BRIDGE, PORTS): {"type": "ifname"},
+        (_BRIDGE, CLOSED): {"type": "ifname"},
+        (_BRIDGE, MACS): {"type": "ether_addr"},
+        (_BRIDGE, PORT_MACS): {"type": ["ifname", "ether_addr"]},
+    }
+    for family in families:
+        spans: Command = {"type": address_type(family), "flags": ["interval"]}
+        found[_BRIDGE, name_in(family, PORT_NETWORKS)] = spans | {"type": ["ifname", spans["type"]]}
+        found |= {(table, name_in(family, name)): spans for table, name in _span_sets(family)}
+    return found
+
+
+def _span_sets(family: Family) -> Iterator[_Place]:
+    yield from ((_BRIDGE, name) for name in (NAMED, OUTSIDERS, FOREIGN, ANYCAST))
+    yield from ((family.nft, name) for name in (NAMED, OUTSIDERS, INTERNAL))
+    if family is Family.IPV6:
+        yield _BRIDGE, SOLICITED
+
+
+class Contents:
+    """Computes the elements of all sets, and keeps those whose inputs have not changed."""
+
+    def __init__(self) -> None:
+        self._inputs: tuple[Isolation, Collection[IPv4Address]] | None = None
+        self._of_networks: frozenset[Element] = frozenset()
+        self._of_ports: Mapping[str, tuple[Port, frozenset[Element]]] = {}
+
+    def elements(
+        self, isolation: Isolation | None, anycast: Collection[IPv4Address], ports: Ports
+    ) -> Set[Element]:
+        """Return the elements for these fields of ``HostRules``."""
+        if isolation is None:
+            return frozenset()
+        if self._inputs != (isolation, anycast):
+            self._inputs, self._of_ports = (isolation, anycast), {}
+            self._of_networks = frozenset(_of_networks(isolation, singles(anycast)))
+        known = self._of_ports
+        self._of_ports = {
+            name: known[name]
+            if name in known and known[name][0] == port
+            else (port, frozenset(_of_port(isolation, name, port)))
+            for name, port in ports.items()
+        }
+        return self._of_networks.union(*(each for _, each in self._of_ports.values()))
+
+
+def _of_networks(isolation: Isolation, anycast: Spans) -> Iterator[Element]:
+    numbers = {
+        NAMED: isolation.named,
+        INTERNAL: isolation.internal,
+        OUTSIDERS: isolation.outsiders,
+        FOREIGN: isolation.foreign,
+        ANYCAST: anycast,
+    }
+    for family in isolation.families:
+        spans = {name: isolation.spans_in(family, each) for name, each in numbers.items()}
+        if family is Family.IPV6:
+            spans[SOLICITED] = solicited(isolation.named)
+            spans[FOREIGN] += solicited(isolation.foreign)
+        for table, name in _span_sets(family):
+            place = table, name_in(family, name)
+            yield from ((place, each) for each in _intervals(family, spans[name]))
+
+
+def _of_port(isolation: Isolation, name: str, port: Port) -> Iterator[Element]:
+    subnets = set(filter(None, map(isolation.subnet_of, port.addresses)))
+    if not subnets:
+        return
+    ifname = name.encode().ljust(_NAME_LEN, b"\0")
+    yield (_BRIDGE, PORTS), ifname
+    if not isolation.open_addresses(port):
+        yield (_BRIDGE, CLOSED), ifname
+    if mac := bytes.fromhex(port.mac.replace(":", "")):
+        yield (_BRIDGE, MACS), mac
+        yield (_BRIDGE, PORT_MACS), ifname + mac + bytes(2)  # each field is padded to four bytes
+    numbers = merged(one for each in subnets for one in isolation.subnets[each])
+    for family in isolation.families:
+        groups = solicited(numbers) if family is Family.IPV6 else ()
+        for each in _intervals(family, isolation.spans_in(family, numbers) + groups, ifname):
+            yield (_BRIDGE, name_in(family, PORT_NETWORKS)), each
+
+
+def _intervals(family: Family, spans: Spans, ifname: bytes = b"") -> Iterator[Interval]:
+    for span in spans:
+        first, last = (ifname + address_at(family, each).packed for each in span)
+        yield Interval(first, last, is_concatenated=bool(ifname))
+
+
+def _by_set(elements: Iterable[Element]) -> defaultdict[_Place, list[Key]]:
+    found = defaultdict[_Place, list[Key]](list)
+    for place, key in sorted(elements):
+        found[place].append(key)
+    return found
+
+
+# By nft ------------------------------------------------------------------------------------------
+
+
+def add_sets(where: Command, isolation: Isolation | None) -> list[Command]:
+    """Return the commands for the empty sets in the new table ``where`` (family and table)."""
+    return [
+        {"add": {"set": where | {"name": name} | definition}}
+        for (family, name), definition in (
+            _definitions(isolation.families) if isolation else {}
+        ).items()
+        if family == where["family"]
+    ]
+
+
+def fill_sets(family: str, table: str, elements: Set[Element]) -> list[Command]:
+    """Return the commands that give a new table its share of the elements."""
+    where = {"family": family, "table": table}
+    return [
+        {"add": {"element": where | {"name": name, "elem": list(map(_expression, keys))}}}
+        for (_, name), keys in _by_set(one for one in elements if one[0][0] == family).items()
+    ]
+
+
+def _expression(key: Key) -> Any:
+    if isinstance(key, Interval):
+        start = _NAME_LEN if key.is_concatenated else 0
+        first, last = (str(ip_address(each[start:])) for each in (key.first, key.last))
+        addresses = first if first == last else {"range": [first, last]}
+        return {"concat": [_expression(key.first[:start]), addresses]} if start else addresses
+    if len(key) == _MAC_LEN:
+        return key.hex(":")
+    name, mac = key[:_NAME_LEN].rstrip(b"\0").decode(), key[_NAME_LEN:][:_MAC_LEN]
+    return {"concat": [name, mac.hex(":")]} if mac else name
+
+
+def remove_elements(family: str, listing: Listing) -> None:
+    """Remove the elements of these sets from the listing of a table."""
+    places = _definitions(Family)
+    for each in listing:
+        if "set" in each and (family, each["set"]["name"]) in places:
+            each["set"].pop("elem", None)
+
+
+# By netlink --------------------------------------------------------------------------------------
+
+
+def changes(table: str, old: Set[Element], new: Set[Element]) -> list[ElementChange]:
+    """Return the changes from some elements to others."""
+    gone, added = _by_set(old - new), _by_set(new - old)
+    return [ElementChange(one[0], table, one[1], gone[one], added[one]) for one in {*gone, *added}]
+
+
+def read(table: str, isolation: Isolation) -> Set[Element] | None:
+    """Read the elements from the kernel; return None if that fails. Blocks."""
+    with suppress(OSError):
+        return {
+            ((family, name), _as_defined(key, definition))
+            for (family, name), definition in _definitions(isolation.families).items()
+            for key in read_keys(family, table, name)
+        }
+    return None
+
+
+def _as_defined(key: Key, definition: Command) -> Key:
+    if isinstance(key, bytes) and "flags" in definition:  # nft may omit an end that is the start
+        return Interval(key, key, is_concatenated=True)
+    return key
