@@ -17,6 +17,7 @@ import errno
 import socket
 import struct
 from collections.abc import Iterable
+from functools import lru_cache
 from ipaddress import ip_interface
 from typing import Final
 
@@ -130,6 +131,7 @@ def _addition(index: int, address: Interface) -> Request:
     return Request(NEWADDR, body, str(address), MAKE)
 
 
+@lru_cache(maxsize=4096)  # each new container causes a listing
 def _address_in(body: bytes) -> Interface:
     packed = read_attributes(body[_ADDRESS.size :])[_IFA_ADDRESS]
     return ip_interface((packed, _ADDRESS.unpack_from(body)[1]))
