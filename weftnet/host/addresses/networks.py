@@ -97,6 +97,10 @@ class NetworkAddresses:
         """Set the networks that the host has, for the next round."""
         self._networks = {each.subnet: _settings(each) for each in networks if each.isolated}
 
+    def is_gateway(self, number: IPv4Address) -> bool:
+        """Return whether a number is the given gateway of one of these networks."""
+        return any(each.gateway == number for each in self._networks.values())
+
     async def join(
         self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
     ) -> IPv4Address:

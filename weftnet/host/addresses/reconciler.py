@@ -282,6 +282,8 @@ class BridgeAddresses:
                 return await run_sync(bridges.read, self.own), ipv6_problem(self.own)
             case do.ReadGateways():
                 return await run_sync(kernel.list_gateways)
+            case do.ReadUse(number) if self.networks.is_gateway(number):
+                return Use.UNUSED  # never allocated, and anycast again once it is released
             case do.ReadUse(number):
                 return await self.read_use(number) if self.read_use else Use.UNKNOWN
             case do.Add(self.own, address, of_range):
