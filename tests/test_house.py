@@ -26,7 +26,7 @@ ARROWS: dict[str, set[str]] = {
     "crypto": {"base", "native"},
     "mesh": {"base", "crypto", "options"},
     "router": {"base", "capture", "contract", "crypto", "linux", "native", "options"},
-    "ipam": {"base", "mesh", "options", "state"},
+    "ipam": {"base", "contract", "mesh", "options", "state"},
     "nameserver": {"base", "contract", "linux", "mesh", "options", "state"},
     "networks": {"base", "contract", "ipam", "mesh", "state"},
     "host": {"base", "contract", "ipam", "linux", "options", "state"},

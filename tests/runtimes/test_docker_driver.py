@@ -122,7 +122,8 @@ async def test_chosen_addresses(pair):
     for text in ("10.40.3.7/24", "02:00:00:00:03:07", "mtu 1300", "default via 10.40.3.254"):
         assert text in inside
     twice = await second.run("run", "--rm", *chosen, IMAGE, "true", check=False)
-    assert "give another --ip" in twice.stderr
+    assert "by container fixed; give another --ip" in twice.stderr
+    assert "--ipam-driver" not in twice.stderr
     await second("run", "-d", "--net=app", "--name=any", *SERVER)
     assert IPv4Address(await address_of(second, "any", "app")) in IPv4Network("10.40.3.128/28")
     assert await second("exec", "any", *fetch("10.40.3.7"))
