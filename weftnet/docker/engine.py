@@ -167,9 +167,9 @@ class Engine:
         """Return the description of a container."""
         return self._get(f"/containers/{quote(ident)}/json", dict[str, Any])
 
-    def stopped_on(self, network: str) -> list[str]:
-        """Return the ids of the containers of a network that do not run."""
-        filters = quote(json.dumps({"network": [network], "status": ["exited"]}))
+    def stopped(self) -> list[str]:
+        """Return the ids of the containers that have exited."""
+        filters = quote(json.dumps({"status": ["exited"]}))
         found = self._get(f"/containers/json?all=1&filters={filters}", list[dict[str, Any]])
         return [str(each.get("Id")) for each in found or ()]
 

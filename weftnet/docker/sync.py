@@ -45,6 +45,7 @@ from weftnet.docker.engine import (
 )
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.pools import Pools
+from weftnet.docker.restarts import failed_starts
 from weftnet.docker.specs import default_spec, defect, with_our_ipam
 from weftnet.nameserver.local import EndpointNames
 from weftnet.nameserver.service import NameService
@@ -70,22 +71,8 @@ class _Settings(msgspec.Struct, rename="pascal"):
     networks: dict[str, Member] | None = None
 
 
-class _Policy(msgspec.Struct, rename="pascal"):
-    name: str = ""
-
-
-class _HostConfig(msgspec.Struct, rename="pascal"):
-    restart_policy: _Policy
-
-
-class _State(msgspec.Struct, rename="pascal"):
-    error: str = ""
-
-
 class _Container(msgspec.Struct, rename="pascal"):
     name: str
-    state: _State
-    host_config: _HostConfig
     network_settings: _Settings
 
 
@@ -112,6 +99,7 @@ class EngineSync:
         self._identifying = KeyedLocks()
         self._tasks = tasks
         self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
+        self._starts = anyio.Semaphore(_REQUESTS_MAX // 2)
         # each comparison checks these watches, so they need no timers
         source = Source(self._query_endpoints, Rule(retry_s=(math.inf, math.inf)))
         self._unlisted = liveness.subscribe(source, self._remove_lost)
@@ -208,9 +196,9 @@ class EngineSync:
             problem = None if is_reset else await self._create_default_network()
         self.warnings = warnings if problem is None else [problem, *warnings]
         if self._is_new:
-            for network in networks:
-                for container in await self._request(self._engine.stopped_on, network.name):
-                    self._tasks.start_soon(_logged, self._retry_start, container)
+            names = {each.name for each in networks}
+            failed = await self._request(failed_starts, self._engine, names)
+            self._tasks.start_soon(self._retry_starts, failed)
             self._is_new = False
 
     async def _compare_endpoints(self, networks: list[NetworkInfo]) -> None:
@@ -273,18 +261,17 @@ class EngineSync:
         self._names.namespaces.describe(settings.sandbox_key, found, internal)
         await self._names.local.name_endpoints(container, endpoints, former - {""})
 
-    async def _retry_start(self, container: str) -> None:
-        """Start a container whose restart failed, as it does while the node is down.
+    async def _retry_starts(self, groups: list[list[str]]) -> None:
+        for group in groups:
+            async with anyio.create_task_group() as starts:
+                for container in group:
+                    starts.start_soon(_logged, self._retry_start, container)
 
-        Docker does not try again after a failed start, whatever the restart policy says.
-        """
-        if (found := await self._request(self._engine.container, container)) is not None:
-            seen = _read(found)
-            if seen.state.error and seen.host_config.restart_policy.name not in ("", "no"):
-                log.info(
-                    "starting a container that Docker could not", extra=kv(container=seen.name)
-                )
-                await self._request(self._engine.start, container)
+    async def _retry_start(self, container: str) -> None:
+        # the other requests stay free for the names of those that have started
+        async with self._starts:
+            log.info("starting a container that Docker could not", extra=kv(container=container))
+            await self._request(self._engine.start, container)
 
     async def _create_default_network(self) -> NodeWarning | None:
         """Create the network "weave" unless it exists; return a warning if it cannot serve."""
