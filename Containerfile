@@ -1,12 +1,12 @@
-# The image of a Kubernetes node's pod: weft, nft, and the CNI plugins that a bare host lacks.
+# The image of a node, for Kubernetes or Docker: weft, nft, and the CNI plugins that a bare host lacks.
 #
 # `make image` builds it on a machine that reaches no registry of images. Elsewhere any builder does:
 #
 #     podman build --build-arg COMMIT=$(git rev-parse HEAD) -t localhost/weftnet .
 #
-# It starts whatever `weft` can do: `weft kube-init`, `weft kube-node`, `weft status`. The last stage
+# It starts whatever `weft` can do: `weft kube-node`, `weft docker-node`, `weft status`. The last stage
 # begins empty, so that neither compiler nor package manager reaches it.
-# docs/start/kubernetes.md shows how it is used.
+# docs/start/kubernetes.md and docs/guides/node-container.md show how it is used.
 
 # Debian 12 with apt; nothing else of it is needed.
 ARG BASE=docker.io/library/debian:12-slim

@@ -17,7 +17,7 @@ Try (root)
   bench            the figures of docs/benchmarks.md, into bench/results
 Build; ARCH=arm64 for that CPU family
   deb              the Debian package, build/weftnet_*.deb
-  image            the image for Kubernetes, build/weftnet.tar (root)
+  image            the image for Kubernetes and Docker, build/weftnet.tar (root)
   wheel            the Python package, dist/weftnet-*.whl
   install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
   docs             the manual as a site with search, build/site/index.html
@@ -32,7 +32,7 @@ Test: docs/internals/testing.md
   test-all         every suite but the last two, with coverage (root)
   test-system      whole nodes and container runtimes (root)
   test-kubernetes  the image under its manifest, on a real Kubernetes (root)
-  test-package     the Debian package on bare hosts that boot (root)
+  test-package     the Debian package and the image on bare hosts that boot (root)
   test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
   test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
   test-versions    the oldest and newest supported nft, Python and Docker (root)
@@ -95,7 +95,8 @@ test-upstream:
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/upstream)
 
 test-package:
-	@tools/setup.sh test-package
+	@tools/setup.sh test-package image
+	@tools/image.sh
 	@$(PYTHON) -m pytest -n 3 --dist loadgroup $(or $(PYTEST_ARGS),tests/systemd)
 
 test-versions:

@@ -115,6 +115,7 @@ ARROWS: dict[str, set[str]] = {
         "containers",
         "contract",
         "control",
+        "docker",
         "doctor",
         "host",
         "ipam",

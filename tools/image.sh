@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Build the image of a Kubernetes node's pod as an OCI archive: build/weftnet.tar.
+# Build the image of a node as an OCI archive that docker load takes too: build/weftnet.tar.
 #
 #   tools/image.sh                                        based on a Debian 12 that debootstrap installs
 #   BASE=docker.io/library/debian:12-slim tools/image.sh  based on another image, local or of a registry
@@ -92,6 +92,7 @@ id=$(podman image inspect --format '{{.Id}}' "$name")
 if [[ ! -e $image ]] || ! stamp_is "$work/.image" "$id"; then
     rm -f "$image"
     podman save --quiet --format oci-archive --output "$image" "$name" >/dev/null
+    python3 tools/docker_manifest.py "$image" "$name"
     echo "$id" >"$work/.image"
 fi
 size=$(podman image inspect --format '{{.Size}}' "$name")

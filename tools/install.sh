@@ -53,7 +53,7 @@ install_files() {
     gzip -9nf "$man"/*.1
     install -D -m 644 -t "$share/man/man1" "$man"/*.1.gz
     # as in the source, so that links between the pages, and the example's kustomization, work
-    find ./*.md LICENSE docs examples deploy/kubernetes -type f -exec install -D -m 644 {} "$share/doc/weftnet/{}" \;
+    find ./*.md LICENSE docs examples deploy/docker deploy/kubernetes -type f -exec install -D -m 644 {} "$share/doc/weftnet/{}" \;
     # what "weft --show-completion" prints for the shell that it runs in
     local script='import sys; from typer.completion import get_completion_script as make
 print(make(prog_name="weft", complete_var="_WEFT_COMPLETE", shell=sys.argv[1]))'

@@ -42,8 +42,8 @@ for ARCH in ${ARCHES:-amd64 arm64}; do
 done
 build/tools/bin/python tools/sbom.py "$out.new" "$out.new"/*.{whl,deb,tar}
 cp build/sdist/*.tar.gz deploy/kubernetes/weave-rights.yaml "$out.new"
-for manifest in weave-net.yaml uninstall.yaml; do
-    sed "s|image: localhost/weftnet:|image: $image:|" "deploy/kubernetes/$manifest" >"$out.new/$manifest"
+for manifest in kubernetes/weave-net.yaml kubernetes/uninstall.yaml docker/compose.yaml; do
+    sed "s|image: localhost/weftnet:|image: $image:|" "deploy/$manifest" >"$out.new/${manifest#*/}"
 done
 (cd "$out.new" && sums=$(sha256sum -- *) && echo "$sums" >SHA256SUMS)
 mv "$out.new" "$out"

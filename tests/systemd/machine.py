@@ -39,7 +39,7 @@ for group in $GROUPS; do mkdir -p "$group/$ID"; echo $$ >"$group/$ID/cgroup.proc
 cd "$DIRECTORY"
 mount -t overlay overlay -o "lowerdir=$LOWER,upperdir=upper,workdir=work" root
 exec systemd-nspawn --quiet --boot --directory=root --machine="$ID" --hostname="$NAME" \\
-    --system-call-filter='@keyring bpf' --capability=CAP_BPF,CAP_PERFMON \\
+    --system-call-filter='@keyring bpf' --capability=CAP_BPF,CAP_PERFMON $OPTIONS \\
     --register=no --keep-unit --network-bridge="$BRIDGE" --link-journal=no --console=read-only
 """
 _NETWORK = """\
@@ -117,6 +117,12 @@ class Machine:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")
 
+    def add_disk(self, path: str) -> None:
+        """From the next boot on, give a directory a file system that overlay mounts can use."""
+        disk = self._directory / "disk"
+        disk.mkdir()
+        self._environ["OPTIONS"] = f"--bind={disk}:{path}"
+
     def set_address(self, address: str) -> None:
         """Set the address from the next boot on; "" for a host that gets none."""
         text = _NETWORK.format(address=address)
@@ -181,7 +187,8 @@ class Machine:
         """Shut the host down in order; after ``patience_s``, kill all its processes."""
         if self._nspawn is None:
             return
-        self._nspawn.send_signal(signal.SIGTERM)
+        if patience_s:
+            self._nspawn.send_signal(signal.SIGTERM)
         try:
             self._nspawn.wait(patience_s)
         except subprocess.TimeoutExpired:

@@ -1,17 +1,30 @@
-"""Other versions of programs than this machine's, installed below build/versions."""
+"""Other versions of programs than this machine's, below build/versions or in the cache."""
 
 from __future__ import annotations
 
 import fcntl
+import os
 import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.cache import cached
 from tests.tree import ROOT
 
 STORE = ROOT / "build" / "versions"
+#: Docker's release, the version of its Go module, and the Go that builds it.
+ENGINE, MODULE_VERSION, GO = "29.8", "v2.0.0-beta.24", "1.26.8"
+#: Programs from conda-forge. This engine asks for time namespaces, which Debian 12's runc lacks.
+COMPANIONS = {"docker": "docker-cli=29.5.2", "runc": "runc=1.4.1"}
+_MODULE = "github.com/moby/moby/v2"
+_GO_INSTALL = f"""
+say() {{ echo "$*"; }}
+source tools/go.sh
+use_go <(echo go {GO})
+"$go" install "$@"
+"""
 
 
 def conda_prefix(name: str, *specs: str) -> Path:
@@ -31,3 +44,25 @@ def conda_prefix(name: str, *specs: str) -> Path:
         subprocess.run([*create, "--prefix", prefix, *channel, *specs], check=True)
         stamp.write_text(" ".join(specs))
     return prefix
+
+
+def newest_docker() -> Path:
+    """Return a layer for a Debian's root with the engine, a client and runc."""
+    return cached("docker", f"{MODULE_VERSION} {COMPANIONS}", _build_docker)
+
+
+def _build_docker(top: Path) -> None:
+    programs = top / "usr/sbin"
+    prefix = conda_prefix("docker-companions", *COMPANIONS.values())
+    flags = (
+        "-gcflags=all=-N -l -dwarf=false",  # optimising takes most of the build's time
+        f"-ldflags=-s -w -X {_MODULE}/dockerversion.Version={ENGINE}",
+    )
+    names = (f"{_MODULE}/cmd/{each}@{MODULE_VERSION}" for each in ("dockerd", "docker-proxy"))
+    argv = ["bash", "-ec", _GO_INSTALL, "go-install", *flags, *names]
+    subprocess.run(argv, cwd=ROOT, env=os.environ | {"GOBIN": str(programs)}, check=True)
+    for name in COMPANIONS:
+        shutil.copy(prefix / "bin" / name, programs)
+    libraries = top / f"usr/lib/{os.uname().machine}-linux-gnu"
+    libraries.mkdir(parents=True)
+    shutil.copy(prefix / "lib/libseccomp.so.2", libraries)  # for runc

@@ -6,6 +6,7 @@ No distribution that the set-up uses packages this engine, so it is built from i
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -15,19 +16,15 @@ import pytest
 
 from tests.runtimes.docker import NEEDS_DOCKER, search_path
 from tests.tree import ROOT
-from tests.versions.programs import STORE, conda_prefix
+from tests.versions.programs import (
+    COMPANIONS,
+    ENGINE,
+    MODULE_VERSION,
+    STORE,
+    conda_prefix,
+    newest_docker,
+)
 
-#: Docker's release, the version of its Go module, and the Go that builds it.
-ENGINE, MODULE_VERSION, GO = "29.8", "v2.0.0-beta.24", "1.26.8"
-#: Programs from conda-forge. This engine asks for time namespaces, which Debian 12's runc lacks.
-COMPANIONS = {"docker": "docker-cli=29.5.2", "runc": "runc=1.4.1"}
-_MODULE = "github.com/moby/moby/v2"
-_GO_INSTALL = f"""
-say() {{ echo "$*"; }}
-source tools/go.sh
-use_go <(echo go {GO})
-"$go" install "$@"
-"""
 _TESTS = sorted(
     each for each in ROOT.glob("tests/runtimes/test_*.py") if "NEEDS_DOCKER" in each.read_text()
 )
@@ -41,13 +38,8 @@ def newest() -> Path:
     prefix = conda_prefix("docker-companions", *COMPANIONS.values())
     programs = STORE / f"docker-{MODULE_VERSION}"
     if not (programs / "runc").exists():
-        flags = (
-            "-gcflags=all=-N -l -dwarf=false",  # optimising takes most of the build's time
-            f"-ldflags=-s -w -X {_MODULE}/dockerversion.Version={ENGINE}",
-        )
-        names = (f"{_MODULE}/cmd/{each}@{MODULE_VERSION}" for each in ("dockerd", "docker-proxy"))
-        argv = ["bash", "-ec", _GO_INSTALL, "go-install", *flags, *names]
-        subprocess.run(argv, cwd=ROOT, env=os.environ | {"GOBIN": str(programs)}, check=True)
+        ignore = shutil.ignore_patterns(*COMPANIONS)  # here they need the libraries of their prefix
+        shutil.copytree(newest_docker() / "usr/sbin", programs, ignore=ignore, dirs_exist_ok=True)
         for name in COMPANIONS:
             (programs / name).symlink_to(os.path.relpath(prefix / "bin" / name, programs))
     return programs

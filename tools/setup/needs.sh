@@ -127,7 +127,7 @@ add_needs() {
         add_needs test-bare
         need_tree dev
         need_newer_programs
-        required+=(iproute2 tcpdump:tcpdump)
+        required+=(golang-go:go iproute2 tcpdump:tcpdump)
         unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
         ;;
     test-delivery)
@@ -143,7 +143,7 @@ add_needs() {
     image)
         require_root "building the image"
         need_podman
-        required+=(ca-certificates debootstrap:debootstrap)
+        required+=(ca-certificates debootstrap:debootstrap python3)
         [[ -z $cross ]] || unpacked+=(qemu-user-static)
         ;;
     publish)

@@ -11,6 +11,7 @@ import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.names import PeerName
+from weftnet.base.node_container import in_local_terms
 from weftnet.containers.attachments import AttachmentsView
 from weftnet.contract.docker import DriverView
 from weftnet.contract.ipc import (
@@ -127,7 +128,7 @@ class Remedies(msgspec.Struct, frozen=True):
 
     def adapt(self, warning: NodeWarning) -> NodeWarning:
         """Return a warning with a remedy that this node's operator can follow."""
-        return warning
+        return msgspec.structs.replace(warning, remedy=in_local_terms(warning.remedy))
 
     def blocked_allocations(self, status: IpamStatus) -> Iterator[NodeWarning]:
         """Yield a warning for each reason why containers get no address."""

@@ -24,6 +24,7 @@ from weftnet.base.http_request import (
     ServerDownError,
     request,
 )
+from weftnet.base.node_container import in_container
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_PREFIX
 
 JSON: Final = "application/json"
@@ -215,6 +216,9 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
     if pod.in_pod():
         text = f"the node does not respond at {where}; see 'kubectl logs' of this pod"
         return NodeUnreachableError(f"{text}; {pod.RESTART}", EXIT_NOT_RUNNING)
+    if in_container():
+        text = f"the node does not respond at {where}; wait for its start, or see 'docker logs'"
+        return NodeUnreachableError(text, EXIT_NOT_RUNNING)
     locks = {each.path: RunLock(each.path) for each in addresses if isinstance(each, UnixAddr)}
     # weft launch leaves its lock file next to the socket until weft reset or the next boot
     if not all(os.path.lexists(path) or os.path.lexists(lock.path) for path, lock in locks.items()):

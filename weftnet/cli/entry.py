@@ -9,7 +9,9 @@ import sys
 def main() -> int:
     """Run this process's command line and return the exit code."""
     try:
-        if {"launch", "control", "kube-node", "kube-spare"}.intersection(sys.argv[1:3]):
+        if {"launch", "control", "docker-node", "kube-node", "kube-spare"}.intersection(
+            sys.argv[1:3]
+        ):
             from weftnet.linux import core_dumps
 
             core_dumps.disable()

@@ -18,6 +18,7 @@ from typing import Annotated, Final
 import typer
 
 from weftnet.base.errors import AccessDeniedError, WeftError
+from weftnet.base.node_container import HOST_ROOT, in_container, in_local_terms
 from weftnet.cli.hints import command_first, command_line
 from weftnet.cli.terminal import tolerate_encoding
 from weftnet.cli.tree import AS_SERVICE, COMMANDS, Root
@@ -34,10 +35,11 @@ Connect containers across hosts, compatibly with Weave Net. To get started, run 
 
 \b
   weft launch --detach [PEER]    on each host; PEER is any host already in the network
-  weft attach CONTAINER          connect a running container
+  docker run --net=weave IMAGE   start a container, which others reach by its name
   weft status                    show this node and its peers
 
-A node is Weftnet running on one host. Its peers are the other nodes of the network.
+A node is Weftnet running on one host. Its peers are the other nodes of the network. For podman, see
+weft setup-cni; for a container that runs already, weft attach.
 """
 
 app = typer.Typer(
@@ -74,6 +76,8 @@ def _weft(
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line and return the exit code."""
     tolerate_encoding()
+    if in_container():
+        os.environ["HOST_ROOT"] = HOST_ROOT
     words = sys.argv[1:] if arguments is None else arguments
     if not _is_policy_query(words):
         return _run(words, EXIT_USER_ERROR)
@@ -107,7 +111,7 @@ def _run(words: list[str], failure: int) -> int:
             sys.stdout.flush()  # report a full disk here, before Python does so at exit
     except typer.TyperException as err:
         if message := _usage_error(err, words):
-            print(f"weft: {message}", file=sys.stderr)
+            print(f"weft: {in_local_terms(message)}", file=sys.stderr)
     except WeftError as err:
         return max(print_error(err), failure)
     except (KeyboardInterrupt, typer.Abort):
@@ -133,7 +137,7 @@ def print_error(err: WeftError) -> int:
 
     Returns the exit code.
     """
-    line = " ".join(str(err).split())
+    line = in_local_terms(" ".join(str(err).split()))
     if (err.denied or isinstance(err.__cause__, PermissionError)) and os.geteuid() != 0:
         line += f" ({command_line('sudo', 'weft', *sys.argv[1:]) or 'repeat it with sudo'})"
     print(f"weft: {line}", file=sys.stderr)

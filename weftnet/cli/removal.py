@@ -12,7 +12,9 @@ import anyio
 import msgspec
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.node_container import in_container
 from weftnet.cli.commands.stop import stop
+from weftnet.cli.container import installation
 from weftnet.cli.launch import service
 from weftnet.cli.launch.stored import Stored
 from weftnet.cni import install
@@ -79,7 +81,9 @@ class Removal(msgspec.Struct, frozen=True):
 
     def stop(self) -> None:
         """Stop the node, and keep it from starting at the next boot. Raises ConfigError."""
-        if self.control_socket == DEFAULT_CONTROL_SOCKET:
+        if in_container():
+            installation.RETIRED.touch()
+        elif self.control_socket == DEFAULT_CONTROL_SOCKET:
             service.disable()
             try:
                 Stored().save(None)
@@ -104,6 +108,12 @@ class Removal(msgspec.Struct, frozen=True):
             (self.directory / name).unlink(missing_ok=True)
         # a later --adopt would take this file for a state that is still to be taken over
         adopted_path(state_path(self.db_prefix)).unlink(missing_ok=True)
+
+    def remove_container_files(self, *, for_weave_net: bool = False) -> None:
+        """In a node's container, remove what it has installed on the host. Raises ConfigError."""
+        if in_container():
+            installation.uninstall(for_weave_net=for_weave_net)
+            self.warn(installation.REMOVE)
 
     @staticmethod
     def clean_host(bridge: str, keep: Keep) -> None:

@@ -52,6 +52,7 @@ COMMANDS: Final = {
     "demo": ("demo", _DIAGNOSIS),
     **dict.fromkeys(("version", "help"), ("about", _DIAGNOSIS)),
     **dict.fromkeys(("control", "router"), ("launch", _SERVICES)),
+    **dict.fromkeys(("docker-node", "docker-uninstall"), ("container", _SERVICES)),
     **dict.fromkeys(("kube-init", "kube-node", "kube-spare"), ("kube", _SERVICES)),
     "kube-uninstall": ("kube", _SERVICES),
 }

@@ -20,6 +20,7 @@ from typing import Final, Self
 import anyio
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
+from weftnet.base.node_container import in_container
 from weftnet.linux.lock_holder import lock_holder
 
 LOCK_NAME: Final = "launch.lock"
@@ -27,6 +28,12 @@ STANDBY_NAME: Final = "standby.lock"
 #: Pause between two attempts to take a lock that another process holds.
 _POLL_S: Final = 0.05
 _OPTION: Final = "--control-socket"
+
+
+def already_running(pid: int | None) -> ConfigError:
+    """Return the error for a launch next to the node with this pid."""
+    remedy = "remove its container first" if in_container(pid) else "stop it with weft stop"
+    return ConfigError(f"already running (pid {pid}); {remedy}")
 
 
 class RunLock:
@@ -57,7 +64,7 @@ class RunLock:
             self.release()
             if not isinstance(err, BlockingIOError | PermissionError):  # EAGAIN, EACCES
                 raise self._no_access(err) from err
-            raise ConfigError(f"already running (pid {pid}); stop it with weft stop") from None
+            raise already_running(pid) from None
 
     async def wait(self) -> None:
         """Take the lock as soon as it is free.

@@ -25,6 +25,7 @@ from weftnet.api.server import ApiServer
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.node_container import in_container
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
@@ -198,6 +199,8 @@ class DockerDriver:
         listener = listen_unix(self._plugins / f"{name}.sock", 0o600, name, "another driver")
         held.callback(listener.socket.close)
         held.callback(listener.remove)
+        if in_container():  # dockerd would wait at a stale socket before it starts the node
+            listener.tie_to_process()
         return listener.socket
 
     async def _start(self, tasks: TaskGroup) -> ApiServer:

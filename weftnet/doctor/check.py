@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.node_container import in_local_terms
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 
 OK: Final = "ok"
@@ -48,7 +49,9 @@ class Check(msgspec.Struct, frozen=True):
         """Return the check as text for people, with the remedy on a line of its own."""
         text = f"{self.state:<5} {self.name:<{_NAME_LEN}} {self.detail}"
         text += "" if self.code is None else f" [{self.code}]"
-        return f"{text}\n{'':<{_NAME_LEN + 7}}→ {self.remedy}" if self.remedy else text
+        return (
+            f"{text}\n{'':<{_NAME_LEN + 7}}→ {in_local_terms(self.remedy)}" if self.remedy else text
+        )
 
     def sentence(self) -> str:
         """Return the check as one sentence."""
@@ -60,7 +63,7 @@ class Check(msgspec.Struct, frozen=True):
             "Name": self.name,
             "State": self.state,
             "Detail": self.detail,
-            "Remedy": self.remedy,
+            "Remedy": in_local_terms(self.remedy),
             "Code": self.code or "",
         }
 

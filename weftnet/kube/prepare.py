@@ -60,10 +60,10 @@ def prepare(
                 f"{setting} cannot be set ({err.strerror}); on the host: {command}"
             )
     if files.root:
-        _install_drop_ins(files, into)
+        install_drop_ins(files, into)
 
 
-def _install_drop_ins(files: HostFiles, into: Report) -> None:
+def install_drop_ins(files: HostFiles, into: Report) -> None:
     """Install drop-ins for those programs whose configuration directory exists on the host."""
     for name, (directory, target, reload) in _DESTINATIONS.items():
         place = Path(files.path(directory))

@@ -8,6 +8,7 @@ removes the socket file only if the file is still its own.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import stat
 from pathlib import Path
@@ -16,6 +17,7 @@ from typing import Final
 from weftnet.base.errors import ConfigError, OptionError
 
 _PATH_LEN_MAX: Final = 107  # sun_path without its final zero
+_TIED: Final = re.compile("/proc/[0-9]+/fd/[0-9]+")
 
 
 class UnixListener:
@@ -25,6 +27,24 @@ class UnixListener:
         self.socket = sock
         self.path = path
         self._identity = self._identify()
+
+    def tie_to_process(self) -> None:
+        """Replace the file by a link to it in /proc, which dangles once this process is dead.
+
+        A client then has to be in this PID namespace, with the right to trace this process.
+
+        Raises:
+            ConfigError: the link cannot be created.
+        """
+        link = self.path.with_name(f".{self.path.name}")
+        try:
+            file = os.open(self.path, os.O_PATH)  # stays open: it becomes the file's only name
+            link.unlink(missing_ok=True)
+            link.symlink_to(f"/proc/{os.getpid()}/fd/{file}")
+            link.replace(self.path)
+            self._identity = self._identify()
+        except OSError as err:
+            raise ConfigError(f"cannot replace {self.path}: {err.strerror}") from err
 
     def remove(self) -> None:
         """Remove the socket file, unless another process has replaced it.
@@ -38,7 +58,7 @@ class UnixListener:
             pass
 
     def _identify(self) -> tuple[int, int, int]:
-        entry = self.path.stat()
+        entry = self.path.lstat()
         return entry.st_dev, entry.st_ino, entry.st_ctime_ns  # inode numbers are reused
 
 
@@ -84,7 +104,8 @@ def _remove_stale(path: Path, option: str, owner: str) -> None:
         kind = path.lstat().st_mode
     except FileNotFoundError:
         return
-    if not stat.S_ISSOCK(kind):
+    is_tied = stat.S_ISLNK(kind) and _TIED.fullmatch(str(path.readlink()))
+    if not (stat.S_ISSOCK(kind) or is_tied):
         raise OptionError(
             option, f"{path} exists and is not a socket; remove it or name another path"
         )
@@ -92,10 +113,8 @@ def _remove_stale(path: Path, option: str, owner: str) -> None:
         probe.setblocking(False)
         try:
             probe.connect(str(path))
-        except ConnectionRefusedError:
+        except (ConnectionRefusedError, FileNotFoundError):
             path.unlink(missing_ok=True)
-            return
-        except FileNotFoundError:
             return
         except BlockingIOError:
             pass  # its backlog is full, so its process is alive

@@ -18,6 +18,7 @@ import typer
 from msgspec.structs import replace
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
+from weftnet.base.node_container import in_container
 from weftnet.cli import options as opt
 from weftnet.cli.client import running_bridge
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
@@ -131,6 +132,8 @@ def setup_cni(
     from weftnet.cli import pod
     from weftnet.cni import install
 
+    if in_container():
+        raise ConfigError("setup-cni: a node's container serves Docker only; install the package")
     pod.refuse_in_pod("setup-cni", f"the node writes the CNI files itself; {pod.UNINSTALL}")
     directory = writable_plugin_dir("setup-cni", plugin_dir)
     into = install.Installed()

@@ -64,7 +64,7 @@ so on a terminal you are asked to confirm.
 If the node is not running, --force is needed. Its addresses then stay reserved until you run weft
 rmpeer on another host. On a host without any trace of a node, nothing happens.
 
-Refused in the node's own container. On Kubernetes, use the manifest uninstall.yaml.
+Refused in the node's own pod. On Kubernetes, use the manifest uninstall.yaml.
 
 Examples:
 
@@ -198,6 +198,7 @@ def reset(
     if kubernetes:
         node.remove_pod_files(HostFiles(), plugin_directory(plugin_dir), config_dir)
     node.clean_host(bridge, Keep.NOTHING)
+    node.remove_container_files()
 
 
 @app.command("hand-back", help=_HAND_BACK)
@@ -270,6 +271,7 @@ def hand_back(
         node.warn(f"TCP port {_WEAVE_NET_PORT} is already in use, so no interface is changed")
         keep |= Keep.LINKS
     node.clean_host(bridge, keep)
+    node.remove_container_files(for_weave_net=True)
     if kubernetes or Keep.LINKS in keep:
         return
     fast = not no_fastdp

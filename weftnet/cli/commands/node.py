@@ -246,10 +246,11 @@ def forget(
 def stop(control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET) -> None:
     """Stop the node."""
     from weftnet.cli import pod
-    from weftnet.cli.commands.stop import refuse_if_unsupervised
+    from weftnet.cli.commands.stop import refuse_if_container, refuse_if_unsupervised
     from weftnet.cli.commands.stop import stop as stop_launched
 
     pod.refuse_in_pod("stop", f"{pod.RESTART}; {pod.UNINSTALL}")
+    refuse_if_container(control_socket)
     if not stop_launched(control_socket, lambda line: print(line, file=sys.stderr)):
         refuse_if_unsupervised(control_socket)
         print(NOT_RUNNING, file=sys.stderr)

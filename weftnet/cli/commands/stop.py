@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
+from weftnet.base.node_container import in_container
 from weftnet.cli import pod
 from weftnet.control.run_lock import RunLock
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
@@ -71,11 +72,19 @@ def require_stoppable(command: str, control_socket: Path, *, force: bool = False
             "the node is the first process of this container, which would end with it; stop "
             "the container, and run this command in a new one"
         )
+    elif in_container(pid) and not in_container():
+        reason = "the node runs in a container; run this command there, by 'docker exec'"
     elif not force and pod.is_in_pod(pid):
         reason = f"the node runs in a pod, and the kubelet would start it again; {pod.UNINSTALL}"
     else:
         return
     raise ConfigError(f"{command}: {reason}")
+
+
+def refuse_if_container(control_socket: Path) -> None:
+    """Raise ConfigError if the node runs in a container, which Docker would start again."""
+    if in_container(RunLock(control_socket).holder()):
+        raise ConfigError("stop: the node runs in a container; stop that with 'docker stop'")
 
 
 def refuse_if_unsupervised(control_socket: Path) -> None:

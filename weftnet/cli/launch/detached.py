@@ -23,7 +23,7 @@ from weftnet.cli.launch.env_file import SECRETS, WITHOUT_OPTION
 from weftnet.cli.launch.stored import Launch, command_line, given, notify
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.password import VARIABLE, find_password
-from weftnet.control.run_lock import RunLock
+from weftnet.control.run_lock import RunLock, already_running
 from weftnet.linux.syscalls import pidfd_open
 from weftnet.options.node import LaunchOptions, RouterOptions
 from weftnet.state.password_record import PasswordRecord
@@ -43,7 +43,7 @@ def detach(options: LaunchOptions, launch: Launch | None = None) -> None:
         raise ConfigError("--detach: cannot be combined with --standby; omit one of them")
     options = options if launch is None else launch.options()
     if (pid := RunLock(options.control_socket).holder()) is not None:
-        raise ConfigError(f"already running (pid {pid}); stop it with weft stop")
+        raise already_running(pid)
     units = () if launch is None else service.units()
     variables = {} if launch is None else launch.stored.file.variables
     environ = os.environ | {k: v for k, v in variables.items() if not os.environ.get(k)}

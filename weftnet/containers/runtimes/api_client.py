@@ -29,6 +29,7 @@ from anyio.abc import SocketStream
 
 from weftnet.base import http_request
 from weftnet.base.http_request import Connection, Response, ServerDownError
+from weftnet.base.node_container import in_container
 
 #: Time in which systemd notices that a daemon has ended.
 _SETTLE_S: Final = 1.0
@@ -76,7 +77,7 @@ class Activation:
 
     def _is_deactivating(self) -> bool:
         """Ask systemd, since no file shows a stop in progress; False in a pod, which cannot ask."""
-        if self._root != Path("/") or not self.has_socket_unit():
+        if not (self._root == Path("/") or in_container()) or not self.has_socket_unit():
             return False
         if time.monotonic() < _stopping_until.get(self.name, 0.0):
             return True

@@ -1,0 +1,22 @@
+# A Weftnet node as a container: docs/guides/node-container.md
+#
+# Put the network's password into /etc/weft/password. On each host but the first, write a line such as
+# WEFT_ARGS=192.0.2.1 into the file .env next to this one. Then: docker compose up -d
+name: weft
+
+services:
+  weft:
+    image: localhost/weftnet:0.4.0.dev0
+    container_name: weft
+    # WEFT_ARGS has peers and options, as weft launch takes them.
+    command: docker-node --password-file /etc/weft/password ${WEFT_ARGS:-}
+    privileged: true
+    network_mode: host
+    pid: host
+    volumes:
+      - /:/host:rslave
+    restart: always
+    # When Docker shuts down, the node stops after the containers on its networks.
+    stop_grace_period: 60s
+    healthcheck:
+      test: [CMD, weft, status]

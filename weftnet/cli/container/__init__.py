@@ -1,0 +1,1 @@
+"""A node that runs as a container of Docker: ``weft docker-node``."""
