@@ -51,6 +51,8 @@ nav:
       - guides/addresses.md
       - guides/networks.md
       - guides/docker.md
+      - guides/reverse-proxy.md
+      - guides/node-container.md
       - guides/containers.md
       - guides/podman.md
       - guides/cni.md

@@ -1,20 +1,22 @@
-# A visit counter on two hosts. Copy this file to both, and start one service on each:
+# A visit counter in three tiers, on two hosts. Copy this file to both, and start some services on each:
 #
 #   host1$ docker compose up -d db
-#   host2$ docker compose up -d web
+#   host2$ docker compose up -d app web
 #   host1$ curl http://host2:8080
 name: counter
 
 services:
-  db:
-    image: redis:7
-    # No password: every container of the network can use it. It publishes no port.
-    command: redis-server --appendonly yes --protected-mode no
-    volumes:
-      - data:/data
+  web:
+    image: busybox
+    # Forwards each connection to the application.
+    command: nc -ll -p 80 -e nc app 80
+    init: true
+    networks: [front]
+    ports:
+      - "8080:80"
     restart: always
 
-  web:
+  app:
     image: busybox
     # The first line needs the database. If that is down, the service exits and Docker restarts it.
     command:
@@ -31,14 +33,21 @@ services:
         chmod +x /www/cgi-bin/index.cgi
         exec httpd -f -h /www
     init: true
-    ports:
-      - "8080:80"
+    networks: [front, back]
+    restart: always
+
+  db:
+    image: redis:7
+    # No password: of the containers, only those on the network back reach it.
+    command: redis-server --appendonly yes --protected-mode no
+    networks: [back]
+    volumes:
+      - data:/data
     restart: always
 
 volumes:
   data:
 
 networks:
-  default:
-    name: weave
-    external: true
+  front: {driver: weave, ipam: {driver: weave}}
+  back: {driver: weave, ipam: {driver: weave}, internal: true}

@@ -29,7 +29,9 @@ _VARIABLE: Final = re.compile(
     r"(?:\.dev[\w+.]+)?|[█░]+|^->|^<-|^Offloads: .*"
 )
 #: Commands that change nothing, and so may be repeated until the network has converged.
-_QUERY: Final = re.compile(r"^(?!podman run).*\b(weft (status|dns-)|ping |curl |tcpdump )")
+_QUERY: Final = re.compile(
+    r"^(?!podman run).*\b(weft (status|dns-|network (ls|ins)|ps --all)|ping |curl |tcpdump )"
+)
 _CONVERGENCE_S: Final = 90
 _RECORDING_CONVERGENCE_S: Final = 4
 

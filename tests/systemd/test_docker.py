@@ -9,48 +9,36 @@ import json
 import re
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 
 import pytest
 
-from tests.docs.pages import Page
-from tests.systemd import roots
-from tests.systemd.docker import COMPOSE, inspect, start_docker_host
-from tests.systemd.examples import ADDRESSES, allow_ssh, shell_on
-from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
+from tests.docs.pages import Page, Step
+from tests.systemd.docker import (
+    NEEDS_DOCKER_HOSTS,
+    SERVER_IMAGES,
+    Hosts,
+    docker_hosts,
+    inspect,
+    on_both,
+)
+from tests.systemd.examples import allow_ssh, shell_on
+from tests.systemd.machine import Machine
 from tests.systemd.streams import check_cached
 from tests.waiting import until_sync
 from weftnet.base import timer_scale
 
-pytestmark = [
-    *NEEDS_MACHINES,
-    pytest.mark.xdist_group("docker"),
-    pytest.mark.skipif(not COMPOSE.exists(), reason="needs Compose, which micromamba installs"),
-]
-
-Hosts = tuple[Machine, Machine]
+pytestmark = [*NEEDS_DOCKER_HOSTS, pytest.mark.xdist_group("docker")]
 
 EXAMPLE = "/usr/share/doc/weftnet/examples/compose/compose.yaml"
-DB, WEB = "counter-db-1", "counter-web-1"
+DB, APP = "counter-db-1", "counter-app-1"
 WAIT_S = 120
-
-
-def on_both(hosts: Hosts, step: Callable[[Machine], object]) -> None:
-    with ThreadPoolExecutor(2) as threads:
-        list(threads.map(step, hosts))
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
-    lower, directory = roots.with_docker(), tmp_path_factory.mktemp("hosts")
-    with ExitStack() as held:
-        switch = held.enter_context(Switch())
-        first, second = (Machine(*each, lower, directory, switch) for each in ADDRESSES.items())
-        for host in (first, second):
-            held.push(host)
-        on_both((first, second), start_docker_host)
-        yield first, second
+    with docker_hosts(tmp_path_factory.mktemp("hosts")) as both:
+        on_both(both, lambda host: host.shell(SERVER_IMAGES))
+        yield both
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +55,7 @@ def counter(hosts: Hosts) -> Counter:
             "the peer",
             timeout_s=WAIT_S,
         )
-    compose(second, "up", "-d", "web")
+    compose(second, "up", "-d", "app", "web")
     return made
 
 
@@ -76,25 +64,26 @@ def compose(host: Machine, *words: str) -> None:
 
 
 def until_named(host: Machine, name: str, *addresses: str) -> None:
-    """Wait until a host's node knows a name at these addresses, and no others."""
+    """Wait until a host's node knows a name at these addresses only, apart from ``front``."""
 
     def is_known() -> bool:
-        rows = (line.split() for line in host.ask("weft", "status", "dns").stdout.splitlines())
-        return {row[1] for row in rows if row[:1] == [name]} == set(addresses)
+        rows = json.loads(host.ask("weft", "ps", "--all-hosts", "--json").stdout or "[]")
+        named = (row for row in rows if name in row["Names"] and row["Network"] != "counter_front")
+        return {each.split("/")[0] for row in named for each in row["Addresses"]} == set(addresses)
 
     until_sync(is_known, f"{host.name} knows {name} at {addresses}", timeout_s=WAIT_S)
 
 
-def address_of(host: Machine, container: str, network: str = "weave") -> str:
+def address_of(host: Machine, container: str, network: str = "counter_back") -> str:
     return inspect(host, container, f".NetworkSettings.Networks.{network}.IPAddress")
 
 
 class Counter:
-    """The example application, with its database on one host and its web service on the other."""
+    """The example application, with its database on one host and the other tiers on the other."""
 
-    def __init__(self, db_host: Machine, web_host: Machine) -> None:
+    def __init__(self, db_host: Machine, app_host: Machine) -> None:
         self.db_host = db_host
-        self.web_host = web_host
+        self.app_host = app_host
 
     def until_db_is_known(self) -> None:
         """Wait until Redis serves, and the other host has its name."""
@@ -102,11 +91,11 @@ class Counter:
         until_sync(
             lambda: "Ready to accept" in self.db_host.run(*logs), "the database", timeout_s=WAIT_S
         )
-        until_named(self.web_host, "db", address_of(self.db_host, DB))
+        until_named(self.app_host, "db", address_of(self.db_host, DB))
 
     def visit(self) -> int:
         """Request the page from the other host until it has a count, and return that."""
-        argv = ("curl", "-s", "--max-time", "20", f"http://{self.web_host.address}:8080")
+        argv = ("curl", "-s", "--max-time", "20", f"http://{self.app_host.address}:8080")
         counts: list[str] = []
 
         def counted() -> bool:
@@ -117,33 +106,36 @@ class Counter:
         return int(counts[0])
 
     def check_first_attempt(self) -> None:
-        """Check that a new container of the web service has reached the database at once."""
+        """Check that a new container of the application has reached the database at once."""
         self.visit()
-        log = self.web_host.shell(f"docker logs {WEB} 2>&1")
+        log = self.app_host.shell(f"docker logs {APP} 2>&1")
         assert re.fullmatch(r":\d+\s+", log), "only Redis's response to the first instruction"
-        assert inspect(self.web_host, WEB, ".RestartCount") == "0"
+        assert inspect(self.app_host, APP, ".RestartCount") == "0"
 
-    def recreate_web(self) -> None:
+    def recreate_app(self) -> None:
         self.until_db_is_known()
-        old = inspect(self.web_host, WEB, ".Id")
-        compose(self.web_host, "up", "-d", "--force-recreate", "web")
-        assert inspect(self.web_host, WEB, ".Id") != old
+        old = inspect(self.app_host, APP, ".Id")
+        compose(self.app_host, "up", "-d", "--force-recreate", "app")
+        assert inspect(self.app_host, APP, ".Id") != old
         self.check_first_attempt()
 
     def starts(self) -> list[str]:
         """Return when each of the two containers was last started."""
-        places = ((self.db_host, DB), (self.web_host, WEB))
+        places = ((self.db_host, DB), (self.app_host, APP))
         return [inspect(host, name, ".State.StartedAt") for host, name in places]
 
     def check_return(self, starts: list[str], visits: int) -> None:
         """Check that both containers start again by themselves, with their data and names."""
         until_sync(lambda: not set(starts) & set(self.starts()), "new starts", timeout_s=WAIT_S)
         assert self.visit() > visits
-        until_named(self.db_host, "web", address_of(self.web_host, WEB))
-        self.recreate_web()
-        for host in (self.db_host, self.web_host):
+        until_named(self.db_host, "app", address_of(self.app_host, APP))
+        self.recreate_app()
+        # those of the endpoints, and the host's own in each network
+        for host, count in ((self.db_host, 2), (self.app_host, 5)):
             until_sync(
-                lambda host=host: len(allocated(host)) == 1, "no leaked address", timeout_s=WAIT_S
+                lambda host=host, count=count: len(allocated(host)) == count,
+                "no leaked address",
+                timeout_s=WAIT_S,
             )
 
 
@@ -160,13 +152,18 @@ def control_pid(host: Machine) -> str:
     return found[1] if found else ""
 
 
+def retrying_curl(hosts: Hosts) -> Callable[[Step], str]:
+    """Return a shell in which curl may fail, so that a replay waits for a service's start."""
+    return lambda step: shell_on(*hosts, may_fail=step.command.startswith("curl"))(step)
+
+
 def test_tutorial(hosts: Hosts) -> None:
     page = Page("start/two-hosts.md")
     (excerpt,) = page.listings("yaml")
     assert excerpt in hosts[0].path(EXAMPLE).read_text()
     allow_ssh(*hosts)
     try:
-        page.replay(shell_on(*hosts))
+        page.replay(retrying_curl(hosts))
         for host in hosts:
             assert "weave" not in host.shell("docker network ls; ip link")
     finally:
@@ -177,20 +174,27 @@ def test_the_first_instruction_reaches_the_other_host_by_name(counter: Counter) 
     counter.check_first_attempt()
 
 
+def test_only_the_application_reaches_the_database(counter: Counter) -> None:
+    counter.visit()
+    probe = ("sh", "-c", f"echo PING | nc -w 2 {address_of(counter.db_host, DB)} 6379")
+    assert "PONG" in counter.app_host.run("docker", "exec", APP, *probe)
+    assert counter.app_host.ask("docker", "exec", "counter-web-1", *probe).stderr.startswith("nc:")
+
+
 def test_a_stream_is_cached_next_to_the_rules_of_docker(counter: Counter) -> None:
     counter.visit()
-    web, db = (
+    app, db = (
         (host, f"/proc/{inspect(host, name, '.State.Pid')}/ns/net")
-        for host, name in ((counter.web_host, WEB), (counter.db_host, DB))
+        for host, name in ((counter.app_host, APP), (counter.db_host, DB))
     )
-    check_cached(web, db, address_of(counter.db_host, DB))
+    check_cached(app, db, address_of(counter.db_host, DB))
 
 
 def test_either_side_is_recreated(counter: Counter) -> None:
     visits = counter.visit()
     compose(counter.db_host, "up", "-d", "--force-recreate", "db")
     assert counter.visit() > visits
-    counter.recreate_web()
+    counter.recreate_app()
 
 
 def test_dockerd_and_nodes_are_killed(hosts: Hosts, counter: Counter) -> None:
@@ -206,20 +210,21 @@ def test_both_hosts_reboot(hosts: Hosts, counter: Counter) -> None:
     counter.check_return(starts, visits)
 
 
-@pytest.mark.parametrize("listing", [0, 1], ids=["the network weave", "a subnet of its own"])
+@pytest.mark.parametrize("listing", [0, 1], ids=["the network weave", "networks of its own"])
 def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> None:
     first, second = hosts
-    services = {
+    services: dict[str, dict[str, object]] = {
         "server": {"image": "busybox", "command": "httpd -f -h /etc", "hostname": "served"},
         "client": {"image": "busybox", "command": "wget -qO- http://server.shop/hostname"},
     }
+    for service in services.values():
+        service["networks"] = [("default", "back")[listing]]
     networks = Page("guides/docker.md").listings("yaml")[listing]
     for host in hosts:
         host.write("/root/shop/compose.yaml", f"services: {json.dumps(services)}\n{networks}")
     try:
         first.shell("cd /root/shop; docker compose up -d server")
-        address = address_of(first, "shop-server-1", ("weave", "shop_default")[listing])
-        assert listing == 0 or address.startswith("10.40.1.")
+        address = address_of(first, "shop-server-1", ("weave", "shop_back")[listing])
         until_named(second, "server.shop", address)
         assert second.shell("cd /root/shop; docker compose run --rm -T client") == "served\n"
     finally:
@@ -227,9 +232,26 @@ def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> 
     assert "shop" not in first.run("docker", "network", "ls")
 
 
+@pytest.mark.usefixtures("counter")
+def test_reverse_proxy(hosts: Hosts) -> None:
+    page = Page("guides/reverse-proxy.md")
+    texts = (*page.listings("yaml"), *page.listings("nginx"))
+    for host in hosts:
+        for name, text in zip(("site.yaml", "proxy.yaml", "nginx.conf"), texts, strict=True):
+            host.write(f"/root/{name}", text)
+    try:
+        page.replay(retrying_curl(hosts))
+        other = address_of(hosts[1], "blog-db-1", "blog_default")
+        probe = ("docker", "exec", "shop-web-1", "nc", "-w", "1", other, "80")
+        assert hosts[0].ask(*probe).stderr.startswith("nc:")
+    finally:
+        down = "for each in edge blog shop; do docker compose -p $each down --timeout 0; done"
+        on_both(hosts, lambda host: host.shell(f"{down}; docker network rm proxy"))
+
+
 def test_an_attached_container_is_restarted(counter: Counter) -> None:
     """The node's unit has only a read-only view of Docker's files."""
-    host = counter.web_host
+    host = counter.app_host
     host.shell("docker run -d --init --name=broker --hostname=broker busybox sleep 3600")
     try:
         address = host.run("weft", "attach", "--rewrite-hosts", "broker").strip()
@@ -247,7 +269,7 @@ def test_an_attached_container_is_restarted(counter: Counter) -> None:
 
 def test_a_stopped_docker_stays_stopped(counter: Counter) -> None:
     """Its socket unit goes on listening, and any connection would start dockerd again."""
-    host = counter.web_host
+    host = counter.app_host
 
     def state() -> str:
         return host.run("systemctl", "show", "-P", "ActiveState", "docker").strip()
@@ -274,4 +296,4 @@ def test_a_stopped_docker_stays_stopped(counter: Counter) -> None:
 
     host.run("systemctl", "start", "docker")
     counter.visit()
-    until_named(counter.db_host, "web", address_of(host, WEB))
+    until_named(counter.db_host, "app", address_of(host, APP))
