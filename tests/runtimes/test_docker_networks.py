@@ -18,6 +18,7 @@ from tests.runtimes.docker_driver import SERVER, address_of, fetch, until_networ
 from tests.systemd.docker import COMPOSE
 from tests.waiting import until
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
 
 pytestmark = [
     *NEEDS_DOCKER,
@@ -168,11 +169,17 @@ async def _other_networks(first: Docker, second: Docker) -> None:
     assert (
         "/22" in (await second.run("run", "--rm", "--net=plain", IMAGE, "true", check=False)).stderr
     )
+    to_node = f"--http-addr={first.host.http_socket}"
+    await first("create", "--net=other", "--name=stopped", *SERVER)
+    with pytest.raises(CommandError, match="remove them first: stopped"):
+        await first.host.weft_command("network", "rm", to_node, "other")
+    await first("rm", "stopped")
+    await first.host.weft_command("network", "rm", to_node, "other")
+    assert "other" not in await first("network", "ls")
     for docker in (second, first):
         assert "weave" in await docker("network", "prune", "-f")
         await until_network(docker)
     await until_status(first, "DockerDriver: ready, 3 networks")
-    to_node = f"--http-addr={first.host.http_socket}"
     said = await first.host.weft_command("doctor", to_node, check=False)
     assert "ok    Docker driver    ready, 3 networks" in said
 
