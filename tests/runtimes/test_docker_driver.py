@@ -103,7 +103,7 @@ async def test_subnets_separate_applications_and_their_names(pair):
             await create(docker, name, f"--subnet={subnet}")
         options = (f"--net={name}", f"--name={name}-db", "--network-alias=db")
         served[name] = await first("run", "-d", *options, *SERVER)
-        await until_named(second, f"{name}-db", await address_of(first, f"{name}-db", name))
+        await until_named(second, f"{name}-db.{name}", await address_of(first, f"{name}-db", name))
     for name, ident in served.items():
         four_times = ("sh", "-c", "for i in 1 2 3 4; do wget -qO- http://db/hostname; done")
         said = await second("run", "--rm", f"--net={name}", IMAGE, *four_times)
@@ -138,16 +138,16 @@ async def test_connect_and_disconnect_keep_the_names_of_other_networks(pair):
         await create(docker, "shared", "--subnet=10.40.7.0/24")
     far = await second("run", "-d", "--net=shared", "--name=far", *SERVER)
     await first("run", "-d", "--net=local", "--network-alias=private", "--name=proxy", *SERVER)
-    await until_named(first, "far", await address_of(second, "far", "shared"))
+    await until_named(first, "far.shared", await address_of(second, "far", "shared"))
     await first("network", "connect", "--alias=front", "shared", "proxy")
     await first("network", "connect", "more", "proxy")
     assert await first("exec", "proxy", *fetch("far")) == far[:12]
     assert await first("exec", "proxy", *fetch("near")) == near[:12]
-    await until_named(second, "front", await address_of(first, "proxy", "shared"))
+    await until_named(second, "front.shared", await address_of(first, "proxy", "shared"))
     await first("rename", "proxy", "door")
-    await until_named(second, "door", await address_of(first, "door", "shared"))
-    await until_named(second, "proxy", "")
-    await until_named(second, "private", "")
+    await until_named(second, "door.shared", await address_of(first, "door", "shared"))
+    await until_named(second, "proxy.shared", "")
+    await until_named(second, "private.shared", "")
     await first("rename", "door", "proxy")
 
     for network in ("shared", "more"):
@@ -155,7 +155,7 @@ async def test_connect_and_disconnect_keep_the_names_of_other_networks(pair):
     assert "ethwe" not in await first("exec", "proxy", "ip", "link")
     assert await first("exec", "proxy", *fetch("near")) == near[:12]
     await until_clean(first)
-    await until_named(second, "front", "")
+    await until_named(second, "front.shared", "")
 
 
 async def test_a_network_without_the_ipam_driver_gets_it(pair):

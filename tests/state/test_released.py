@@ -28,6 +28,7 @@ from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
 from weftnet.control import mac_history
 from weftnet.docker.networks import Networks
+from weftnet.docker.settings import Network
 from weftnet.host.addresses.core import AddressCore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
@@ -73,10 +74,17 @@ def test_every_format_that_a_release_wrote_has_its_file() -> None:
     assert found == set(range(3, SCHEMA_VERSION + 1))
 
 
+def _released(network: Network) -> dict[str, object]:
+    """Return the settings that releases without named networks have stored."""
+    assert network.inherited
+    keys = ("multicast", "mtu", "gateways", "gateways6", "ipv6")
+    return {key: getattr(network, key) for key in keys}
+
+
 def load_state_file(state: StateStore) -> dict[str, Any]:
     ipam = IpamStore(state).load()
     attachments = AttachmentStore(state).load()
-    networks = Networks(state, cast("Any", None))  # only a new network needs the pools
+    networks = Networks(state, *[cast("Any", None)] * 3)  # loading needs no other service
     ids = state.rows("SELECT substr(key, 16) FROM setting WHERE key GLOB 'docker-network:*'")
     history = state.setting(mac_history._SETTING)
     return {
@@ -108,7 +116,7 @@ def load_state_file(state: StateStore) -> dict[str, Any]:
             )
             for owner, one in sorted(NameStore(state).load().items())
         ],
-        "Docker networks": [(each, networks.get(each)) for (each,) in sorted(ids)],
+        "Docker networks": [(each, _released(networks.get(each))) for (each,) in sorted(ids)],
         "MAC history": history and msgspec.json.decode(history, type=mac_history._Stored),
         # without the setting, the loader would write one
         "allowed peers": state.setting("kube_peers") and node_gate._load(state),
