@@ -84,12 +84,12 @@ async def _a_network_that_is_older_than_the_prefix(first: Docker, second: Docker
 
 
 async def _networks_with_ipv6(first: Docker, second: Docker) -> None:
-    await first(*OURS, "--ipv6", "--subnet=10.40.3.0/24", "app")
+    await first(*OURS, "--ipv6", "--subnet=10.40.3.0/24", "--gateway=10.40.3.254", "app")
     await first("run", "-d", "--net=app", "--name=db", "--ip=10.40.3.7", *SERVER)
     assert await ipv6_of(first, "db", "app") == "fd00:32::a28:307"
     subnets = ("--subnet=10.40.3.0/24", "--subnet=fd00:32::a28:300/120")
     await second(*OURS, "--ipv6", *subnets, "--gateway=fd00:32::a28:3fe", "app")
-    await until_named(second, "db", "fd00:32::a28:307")
+    await until_named(second, "db.app", "fd00:32::a28:307")
     script = "ping -6 -c1 db; ip -6 route; ip -4 route"
     said = await second("run", "--rm", "--net=app", IMAGE, "sh", "-c", script)
     assert "bytes from fd00:32::a28:307" in said
@@ -102,8 +102,8 @@ async def _networks_with_ipv6(first: Docker, second: Docker) -> None:
 
     without = ("--net=app", "--name=off", "--sysctl=net.ipv6.conf.all.disable_ipv6=1")
     await first("run", "-d", *without, *SERVER)
-    await until_named(first, "off", await address_of(first, "off", "app"))
-    assert await first.host.ask_weft("dns-lookup", "-6", "off") == ""
+    await until_named(first, "off.app", await address_of(first, "off", "app"))
+    assert await first.host.ask_weft("dns-lookup", "-6", "off.app.weave.local") == ""
 
 
 async def _only_ipv6(first: Docker, second: Docker) -> None:
@@ -118,8 +118,12 @@ async def _only_ipv6(first: Docker, second: Docker) -> None:
         inside = await second("exec", name, "sh", "-c", "ip address show ethwe0; ip route")
         assert f"{mapped}/{length}" in inside
         assert "dev ethwe0" not in inside, "no IPv4 route leads into the network"
-        await until_named(first, name, mapped)
-        assert await first.host.ask_weft("dns-lookup", name) == f"{mapped}\n"
+        listed = name if network == "weave" else f"{name}.{network}"
+        await until_named(first, listed, mapped)
+        assert await first.host.ask_weft("dns-lookup", f"{listed}.weave.local") == f"{mapped}\n"
+    assert "default via fd00:32::a28:4" in await second("exec", "on-plain", "ip", "-6", "route")
+    await second("network", "connect", "weave", "on-plain")
+    assert await second("exec", "on-plain", *fetch("on-weave"))
     await until_network(first)
     await first("run", "-d", "--net=weave", "--name=client", "--ip6=fd00:32::a28:a", *SERVER)
     assert await first("exec", "client", *fetch("on-weave"))
