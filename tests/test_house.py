@@ -64,6 +64,7 @@ ARROWS: dict[str, set[str]] = {
         "base",
         "containers",
         "contract",
+        "host",
         "ipam",
         "linux",
         "nameserver",
