@@ -259,6 +259,15 @@ def test_an_exposed_address_opens_a_network_unless_it_is_internal(hosts):
     assert is_closed(hosts, "outside", "back3", address("back3"))
 
 
+def test_a_change_ends_remembered_verdicts_at_once(hosts):
+    served, within = hosts.served[0], partial(ipv4, address("front1"), address("front2"))
+    for port in ("vethwepl0", "vethwepl1"):
+        assert hosts.receivers("front1", mac("front2"), within) == {"front2"}
+        served.call(served.service.apply_ports, hosts.ports[0] | {port: Port()})
+        assert not hosts.receivers("front1", mac("front2"), within)
+        served.call(served.service.apply_ports, hosts.ports[0])
+
+
 def test_members_come_and_go_without_nft_and_are_restored(hosts, monkeypatch):
     served = hosts.served[0]
     port = Port("02:00:00:00:01:01", PLAN.addresses(IPv4Interface("10.40.1.60/24")))

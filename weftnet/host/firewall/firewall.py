@@ -287,7 +287,9 @@ class Firewall:
         """Give some tables new content, and the sets of the others their elements."""
         before = self._elements
         self._compute_elements()
-        changes = network_sets.changes(self.rules.table, before, self._elements)
+        changes = network_sets.changes(
+            self.rules.table, self.rules.isolation, before, self._elements
+        )
         if not await self._write([each for each in changes if each.family not in tables]):
             tables = self._tables | tables
         commands: list[Command] = []

@@ -104,8 +104,11 @@ class Gateway:
     def input(self) -> _Rules:
         """Yield the rule against packets from elsewhere whose replies would go into a network."""
         no_route = match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False)
-        elsewhere = meta("iifname", self._bridge, "!=")
-        yield "a network's address from elsewhere", [elsewhere, self._from_named, no_route, DROP]
+        elsewhere = [
+            saddr(self._isolation.range_in(self._family)),
+            meta("iifname", self._bridge, "!="),
+        ]
+        yield "a network's address from elsewhere", [*elsewhere, self._from_named, no_route, DROP]
 
     def from_joined(self) -> _Rules:
         """Yield the exceptions from the rule that joined bridges keep their sources."""

@@ -5,6 +5,9 @@ of its destination if the source is outside of the range, as behind a router. Th
 checks that the sender is a member, and the receiver's host that the receiver is one. All other
 frames are *open*, and a *closed* port, which is only on isolated networks, has no part in them.
 
+The checks would cost a fifth of the rate of short connections. So the addresses of a frame that has
+passed them go into a set, and later frames take one look-up at each hook.
+
 Not every kernel can match the bridge of a port, so the rules know ports by their names.
 
 Source of truth: docs/protocol/packet-filter.md#isolated-networks.
@@ -103,12 +106,13 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
         return []
     kinds = dict(_kinds(isolation))
     bases = {
-        "prerouting": _on_bridge(rules, _IN, _goto("sent")),
+        "prerouting": _prerouting(rules, isolation),
         "input": _on_bridge(rules, _IN, _goto("for-host")),
         "forward": _forward(rules, isolation),
         "output": _on_bridge(rules, _OUT, _goto("from-host")),
     }
     chains = {f"networks-{hook}": content for hook, content in bases.items()}
+    chains["new-sender"] = _check_and_remember(isolation, "sent", sets.SENT)
     chains["sent"] = _sent(isolation, kinds)
     chains["for-host"] = _for_host(kinds)
     chains["received"] = _delivered("received", kinds)
@@ -181,7 +185,35 @@ def _on_bridge(rules: HostRules, port: Command, verdict: Command) -> _Rules:
         yield "unmanaged ports", [match(port, f"@{UNMANAGED_SET}"), verdict]
 
 
+def _remembered(isolation: Isolation, cache: str) -> Iterator[tuple[list[Command], Command, str]]:
+    """Yield for each family the frames whose verdict follows from a key, that key, and its set."""
+    link = [_IN, payload("ether", "saddr"), {"meta": {"key": "pkttype"}}]
+    for family in isolation.families:
+        ends = [payload(family.nft, each) for each in ("saddr", "daddr")]
+        plain = [match(_ETHER_TYPE, family.nft)]
+        if family is Family.IPV6:
+            plain.append(meta("l4proto", socket.IPPROTO_ICMPV6, "!="))
+        key = {"concat": [*(link if cache == sets.SENT else [_OUT]), *ends]}
+        yield plain, key, f"@{sets.name_in(family, cache)}"
+
+
+def _check_and_remember(isolation: Isolation, chain: str, cache: str) -> _Rules:
+    yield "all checks", [_jump(chain)]
+    for plain, key, name in _remembered(isolation, cache):
+        yield f"add to {name}", [*plain, {"set": {"op": "add", "elem": key, "set": name}}]
+
+
+def _prerouting(rules: HostRules, isolation: Isolation) -> _Rules:
+    for plain, key, name in _remembered(isolation, sets.SENT):
+        yield f"in {name}", [*plain, match(key, name), RETURN]
+    yield from _on_bridge(rules, _IN, _goto("new-sender"))
+
+
 def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
+    for plain, key, name in _remembered(isolation, sets.RECEIVED):
+        checked = [match(_IN, PORTS), *plain]
+        yield f"no need for {name}", [_TO_ROUTER, *checked, RETURN]
+        yield f"in {name}", [*checked, match(key, name), RETURN]
     unmanaged = match(_IN, PORTS, "!=")
     yield "other bridges", [unmanaged, match(_OUT, PORTS, "!="), RETURN]
     if rules.joined:
@@ -198,7 +230,7 @@ def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
     if Family.IPV6 in isolation.families:
         yield "MLD of closed ports", [*_MLD_REPORT, _FROM_CLOSED, DROP]
         yield "MLD of other hosts' closed ports", [*_ICMPV6, match(_SOURCE6, _REPORTER), DROP]
-    yield "to a local port", [_goto("received")]
+    yield from _check_and_remember(isolation, "received", sets.RECEIVED)
 
 
 # Senders -----------------------------------------------------------------------------------------

@@ -35,7 +35,13 @@ NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST = (
 )
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"
+#: Caches of the frames that have passed the checks, which rules fill and every change empties.
+SENT, RECEIVED = "recently-sent", "recently-received"
 
+#: The fields of their keys before source and destination.
+_CACHES: Final = {SENT: ["ifname", "ether_addr", "pkt_type"], RECEIVED: ["ifname"]}
+#: The timeout also ends an entry that a frame has added in the very moment of a change.
+_CACHE: Final[Command] = {"flags": ["timeout"], "timeout": 1, "size": 8192}
 _BRIDGE: Final = "bridge"
 _NAME_LEN, _MAC_LEN = 16, 6
 
@@ -61,6 +67,14 @@ def _definitions(families: Iterable[Family]) -> dict[_Place, Command]:
         found[_BRIDGE, name_in(family, PORT_NETWORKS)] = spans | {"type": ["ifname", spans["type"]]}
         found |= {(table, name_in(family, name)): spans for table, name in _span_sets(family)}
     return found
+
+
+def _caches(families: Iterable[Family]) -> dict[_Place, Command]:
+    return {
+        (_BRIDGE, name_in(family, name)): _CACHE | {"type": fields + 2 * [address_type(family)]}
+        for family in families
+        for name, fields in _CACHES.items()
+    }
 
 
 def _span_sets(family: Family) -> Iterator[_Place]:
@@ -151,11 +165,12 @@ def _by_set(elements: Iterable[Element]) -> defaultdict[_Place, list[Key]]:
 
 def add_sets(where: Command, isolation: Isolation | None) -> list[Command]:
     """Return the commands for the empty sets in the new table ``where`` (family and table)."""
+    if isolation is None:
+        return []
+    every = _definitions(isolation.families) | _caches(isolation.families)
     return [
         {"add": {"set": where | {"name": name} | definition}}
-        for (family, name), definition in (
-            _definitions(isolation.families) if isolation else {}
-        ).items()
+        for (family, name), definition in every.items()
         if family == where["family"]
     ]
 
@@ -192,10 +207,16 @@ def remove_elements(family: str, listing: Listing) -> None:
 # By netlink --------------------------------------------------------------------------------------
 
 
-def changes(table: str, old: Set[Element], new: Set[Element]) -> list[ElementChange]:
-    """Return the changes from some elements to others."""
+def changes(
+    table: str, isolation: Isolation | None, old: Set[Element], new: Set[Element]
+) -> Iterator[ElementChange]:
+    """Yield the changes from some elements to others."""
     gone, added = _by_set(old - new), _by_set(new - old)
-    return [ElementChange(one[0], table, one[1], gone[one], added[one]) for one in {*gone, *added}]
+    for place in {*gone, *added}:
+        yield ElementChange(place[0], table, place[1], gone[place], added[place])
+    if isolation is not None and (gone or added):
+        for family, name in _caches(isolation.families):
+            yield ElementChange(family, table, name, (), (), flushes=True)
 
 
 def read(table: str, isolation: Isolation) -> Set[Element] | None:

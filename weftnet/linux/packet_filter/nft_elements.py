@@ -66,12 +66,16 @@ class ElementChange(msgspec.Struct, frozen=True):
     name: str
     deleted: Sequence[Key]
     added: Sequence[Key]
+    #: Whether all keys are deleted first.
+    flushes: bool = False
 
 
 def encode(changes: Iterable[ElementChange]) -> Iterator[tuple[int, int, bytes]]:
     """Yield type, flags and body of a message for each kind of change of each set."""
     for change in changes:
         head = _head(change.family, change.table, change.name)
+        if change.flushes:
+            yield SUBSYSTEM << 8 | _DELETE_ELEMENTS, 0, head
         for kind, flags, keys in (
             (_DELETE_ELEMENTS, 0, change.deleted),
             (_NEW_ELEMENTS, CREATE, change.added),
