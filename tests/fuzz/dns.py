@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from contextlib import suppress
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 
 import dns.exception
 import dns.message
@@ -19,8 +19,11 @@ from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.nameserver.catch_up import CatchUpChannel
 from weftnet.nameserver.channel import NameChannel
+from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
+from weftnet.nameserver.domain import Domain
+from weftnet.nameserver.embedded import addresses_in
 from weftnet.nameserver.exchange import UpstreamExchange, question_of
-from weftnet.nameserver.responder import DATAGRAM_LEN_MAX, Responder
+from weftnet.nameserver.responder import DATAGRAM_LEN_MAX, Responder, ScopedResponder
 from weftnet.nameserver.table import NameTable
 from weftnet.nameserver.wire import WIRE4, WIRE6, Wire, encode_request
 from weftnet.policy.domains.responses import decode_response
@@ -92,6 +95,12 @@ def dns_query(data: bytes) -> None:
             dns.message.from_wire(reply)
     again = responder.cached(data)
     assert again is None or len(again) == len(responder.respond(data) or b"")
+    members = (Membership("weave", (ip_network("10.32.0.0/12"),)),)
+    for runtime in Runtime:
+        scope = Scope(members, runtime, forwards=False)
+        scoped = ScopedResponder(Directory(tables, Domain()), scope, 1, random.Random(1))
+        assert scoped.respond(data) is not None
+    addresses_in(data)
     question_of(data)
     query = dns.message.make_query("www.example.org.", "A").to_wire()
     exchange = UpstreamExchange(query, ["192.0.2.1"], 0.0, 1.0)

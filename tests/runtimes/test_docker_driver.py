@@ -241,3 +241,37 @@ async def test_denies_in_docker_user_hold(pair):
             return not await is_named()
 
         await until(is_forgotten, "the warning is gone")
+
+
+async def test_names_belong_to_endpoints(pair):
+    first, second = pair
+    for docker in pair:
+        await create(docker, "mail", "--internal")
+    await second("network", "create", "--label=test", "wiki")
+    names = ("--name=smtp", "--network-alias=db", "--hostname=mx.example.org")
+    ident = await first("run", "-d", "--net=mail", *names, *SERVER)
+    await second("run", "-d", "--net=wiki", "--name=db", "-p", "53:53/udp", *SERVER)
+    await second("run", "-d", "--net=mail", "--name=web", "--link=smtp:relay", *SERVER)
+    remote, local = await address_of(first, "smtp", "mail"), await address_of(second, "db", "wiki")
+    pid = await second("inspect", "-f", "{{.State.Pid}}", "web")
+
+    async def resolves(name, *wanted):
+        async def is_so():
+            dig = ("dig", "+short", "+tries=1", "@127.0.0.11", *name.split())
+            done = await second.host.run("nsenter", "-n", "-t", pid, *dig, check=False)
+            return done.stdout.split() == list(wanted)
+
+        await until(is_so, f"{name} is {wanted}")
+
+    for name in ("db", "SMTP.mail", "mx.example.org", ident[:12], "relay"):
+        await resolves(name, remote)
+    await resolves(f"-x {remote}", "smtp.mail.")
+    await second("network", "connect", "wiki", "web")
+    await resolves("db", local)
+    await resolves("smtp", remote)
+    await second("network", "disconnect", "wiki", "web")
+    await resolves("db", remote)
+    await first("rename", "smtp", "post")
+    await resolves("post", remote)
+    await resolves("smtp")
+    assert await second.host.ask_weft("dns-lookup", "post.mail.weave.local") == f"{remote}\n"

@@ -17,6 +17,7 @@ import pytest
 
 from tests.cached_stream import CLIENT, SERVER, cached_packets
 from tests.docs.pages import Page, Step
+from tests.netns.containers.names import FOREIGN, UPSTREAM, start_upstream
 from tests.runtimes.host import Node, wait_for_cleanup
 from tests.runtimes.netavark import CONDA, IMAGE, NEEDS_PODMAN_5, Podman5, quadlet_commands
 from tests.tree import ROOT
@@ -343,3 +344,41 @@ async def test_node_is_down(pair: Pair) -> None:
     await until(lambda: "8081" not in first.shell("nft list table ip weave").stdout)
     assert list(await first.node.attached()) == [first("ps -q")]
     assert second.fetch(here, 8080) == "hello"
+
+
+async def test_names_next_to_those_of_a_bridge(pair: Pair) -> None:
+    podman, _ = pair
+    start_upstream(podman.host)
+    podman(f"network create -d weave --dns {UPSTREAM} ours")
+    podman(f"network create -d weave --dns {UPSTREAM} --internal vault")
+    podman("network create --internal --ipv6 blog")
+    podman.start("near", "--network blog --network-alias db")
+    podman.start("web", "--network vault --network-alias db")
+    near, web = (
+        podman.networks(name)[on]["IPAddress"] for name, on in (("near", "blog"), ("web", "vault"))
+    )
+    fields = "{{.State.Pid}} {{.ResolvConfPath}}"
+    pid, path = podman(f"container inspect --format '{fields}' web").split()
+
+    async def every_resolver_has(name: str, *wanted: str) -> None:
+        servers = podman.shell(f"sed -n 's/^nameserver//p' {path}").stdout.split()
+        assert servers
+        for server in servers:
+            dig = f"nsenter -n -t {pid} dig +short +tries=1 @{server} {name}"
+            await until(
+                lambda dig=dig: {*podman.shell(dig, check=False).stdout.split()} == {*wanted}, dig
+            )
+
+    await every_resolver_has("www.example.org")
+    podman("network connect blog web")
+    await every_resolver_has("db", near, web)
+    await every_resolver_has("near.dns.podman +tcp", near)
+    await every_resolver_has("www.example.org")
+    podman("network connect ours web")
+    await every_resolver_has("www.example.org", FOREIGN)
+    podman("network disconnect vault web")
+    await every_resolver_has("db", near)
+    await every_resolver_has("www.example.org", FOREIGN)
+    podman("network disconnect blog web")
+    await every_resolver_has("db")
+    await every_resolver_has("www.example.org", FOREIGN)

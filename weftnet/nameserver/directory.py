@@ -136,7 +136,7 @@ class Directory:
         found = [entry for each in scope.networks for entry in self._on(each, name)]
         if scope.runtime is Runtime.OTHER:
             return Match(found or self._qualified(scope, name))
-        found = found or self._on_shared_subnets(scope, name)
+        found += self._on_shared_subnets(scope, name)
         return Match([*found, *filter(_is_global, self._table(name))], scope.others)
 
     def full(self, scope: Scope, name: str) -> list[Name]:
@@ -145,7 +145,8 @@ class Directory:
         That may be a short name with a search domain, so the client's networks come first.
         """
         own = [one for each in scope.networks for one in self._on(each, name, any_subnet=True)]
-        rest = (each for each in self._table(name) if not own or self._owner(each) is None)
+        is_named = self._is_named(scope, name)
+        rest = (each for each in self._table(name) if not is_named or self._owner(each) is None)
         return own + [each for each in rest if self.is_visible(scope, each)]
 
     def reverse(self, scope: Scope, address: int) -> list[str]:
@@ -191,7 +192,7 @@ class Directory:
             if not each.is_ours:
                 rivals.append(each)
             elif name not in dict(each.links) and (found := self._on(each, name)):
-                return Match(found, rivals)
+                return Match(found + self._on_shared_subnets(scope, name), rivals)
         return Match(self._qualified(scope, name) or self._on_shared_subnets(scope, name), rivals)
 
     def _qualified(self, scope: Scope, name: str) -> list[Name]:
@@ -216,7 +217,12 @@ class Directory:
         return found + [each for each in unowned if member.holds(each.addr)]
 
     def _on_shared_subnets(self, scope: Scope, name: str) -> list[Name]:
-        """Return the entries on other open networks that the client reaches without a router."""
+        """Return the entries on other open networks that the client reaches without a router.
+
+        They count only if no endpoint on the client's own networks has the name.
+        """
+        if self._is_named(scope, name):
+            return []
         members = [each for each in scope.networks if each.is_ours and not each.isolated]
         return [
             entry
@@ -224,6 +230,9 @@ class Directory:
             if (owner := self._owner(entry)) is not None and owner.network not in self._isolated
             if any(each.holds(entry.addr) and _covers(owner, each) for each in members)
         ]
+
+    def _is_named(self, scope: Scope, name: str) -> bool:
+        return any(each.is_ours and (each.network, name) in self._named for each in scope.networks)
 
     def _table(self, name: str) -> Iterator[Name]:
         for table in self.tables:

@@ -100,7 +100,9 @@ class Share:
 
     def __init__(self, clients: Clients, client: str) -> None:
         self._clients = clients
-        self.client = client
+        self._client = client
+        #: An address that the container has now.
+        self.address = client
 
     def allows(self, client: str) -> bool:  # noqa: ARG002
         """Return True, since only the container reaches its server."""
@@ -108,11 +110,11 @@ class Share:
 
     def take(self, client: str) -> bool:  # noqa: ARG002
         """Reserve a socket; return False if the container has its share already."""
-        return self._clients.take(self.client)
+        return self._clients.take(self._client)
 
     def release(self, client: str) -> None:  # noqa: ARG002
         """Release a socket."""
-        self._clients.release(self.client)
+        self._clients.release(self._client)
 
 
 class _RuntimeResolver:
@@ -246,7 +248,7 @@ class PodmansResolver(_RuntimeResolver):
         is_denied = response[3] & 15 == dns.rcode.NXDOMAIN and response[8:10] == bytes(2)
         is_outside = "." in name and name == bare
         if is_denied and is_outside and scope.forwards:
-            return await self._host.forward(query, self.share.client, tcp=tcp)
+            return await self._host.forward(query, self.share.address, tcp=tcp)
         return response
 
     async def _find_server(self) -> str | None:

@@ -86,6 +86,7 @@ class Listeners:
         forwarder: DnsForwarder,
         clients: Clients,
         proc: str,
+        bridge: str,
         *,
         redirects: bool,
     ) -> None:
@@ -98,6 +99,7 @@ class Listeners:
         self._forwarder = forwarder
         self._clients = clients
         self._proc = proc
+        self._table = TABLE if bridge == "weave" else f"{TABLE}-{bridge}"
         self._redirects = redirects
         self._tables: dict[Family, tuple[NetlinkSocket, list[Redirect]]] = {}
         #: Whether each other socket on port 53 is for a published port, by its inode.
@@ -206,9 +208,9 @@ class Listeners:
                 self._tables.pop(family)[0].close()
                 continue
             if kernel is None:
-                kernel = owned_table(TABLE, port_rewrites(family, wanted), family)
+                kernel = owned_table(self._table, port_rewrites(family, wanted), family)
             else:
-                replace_table(kernel, TABLE, port_rewrites(family, wanted), family)
+                replace_table(kernel, self._table, port_rewrites(family, wanted), family)
             self._tables[family] = kernel, wanted
             if any(self._is_published.values()):  # it got the queries while the node was down
                 delete_translated_flows((one for each in wanted for one in each.addresses), PORT)

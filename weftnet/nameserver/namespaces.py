@@ -189,6 +189,8 @@ class NamespaceServers:
 
     def _set_scope(self, space: _Namespace) -> None:
         """Combine the networks of the attachments with those that the runtime lists."""
+        for record in list(space.records.values())[:1]:  # the host's forwarder goes by this address
+            space.share.address = str(record.addresses[0].ip)
         scope = self._scopes.of_records(space.records.values())
         ours = {each.network: each for each in scope.networks}
         network_at = {

@@ -135,7 +135,12 @@ class NameService:
         self._forwarder.upstream_of = self._upstream_of
         redirects = settings.filters and not settings.listen
         self._listeners = Listeners(
-            self._responder_for, self._forwarder, self._clients, files.proc, redirects=redirects
+            self._responder_for,
+            self._forwarder,
+            self._clients,
+            files.proc,
+            settings.bridges[0],
+            redirects=redirects,
         )
         self._scopes, self._files = scopes, files
         self._directory = Directory(self._tables, settings.domain)

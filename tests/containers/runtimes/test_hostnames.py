@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.containers.runtimes.fake_docker import docker_at
-from weftnet.containers.runtimes.description import fetch_hostnames, hostnames
+from weftnet.containers.runtimes.description import fetch_hostnames, hostnames, joined_networks
 
 IDENT = "0123456789ab" + "c" * 52
 
@@ -67,3 +67,18 @@ def test_the_runtime_that_knows_the_container_is_asked(tmp_path: Path) -> None:
     ):
         assert fetch_hostnames(sockets, IDENT) == ("web",)
         assert fetch_hostnames(sockets[:3], IDENT) == ()
+
+
+@pytest.mark.parametrize(("oneoff", "names"), [("False", ("db.shop",)), ("True", ())])
+def test_a_container_of_compose_run_is_not_the_service(oneoff, names):
+    given = {"service": "db", "project": "shop", "oneoff": oneoff}
+    labels = {f"com.docker.compose.{key}": value for key, value in given.items()}
+    assert hostnames({"Id": IDENT, "Config": {"Labels": labels}}) == names
+
+
+def test_networks_are_in_dockers_order():
+    plain = {"IPAddress": "10.32.0.2", "IPPrefixLen": 24}
+    routed = plain | {"Gateway": "10.32.0.1"}
+    networks = {"a": routed, "b": plain, "d": routed, "c": routed, "e": plain | {"GwPriority": 1}}
+    found = joined_networks({"NetworkSettings": {"Networks": networks}}, internal=["a"])
+    assert [each.name for each in found] == list("ecdba")

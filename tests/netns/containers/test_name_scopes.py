@@ -1,0 +1,47 @@
+"""The host's server gives each container the names of its networks. Ref: docs/guides/dns.md."""
+
+from tests.netns.containers.names import (
+    FOREIGN,
+    dig,
+    names_of,
+    new_container,
+    resolv_conf,
+    start_upstream,
+)
+from tests.netns.support import netns
+from weftnet.lab.lab import Lab
+
+pytestmark = netns()
+
+
+async def test_clients_are_scoped_by_their_address_also_after_a_restart():
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        start_upstream(host)
+        options = ("--resolv-conf", resolv_conf(host), "--ipalloc-range6", "fd00:32::/56")
+        await host.start_weft(*options, peers=[], attach=False)
+        gate, _ = await host.expose()
+        prod = await new_container(lab, host, "p", "--network=prod", "--hostname=db")
+        test = await new_container(lab, host, "t", "--network=test")
+        plain = await new_container(lab, host, "w")
+
+        async def check():
+            assert "db" not in await names_of(host), "old nodes would give it to every client"
+            assert await dig(prod, f"@{gate}", "db") == [prod.ipv4]
+            for family in ("-4", "-6"):
+                gateway = (await prod.run("ip", family, "route", "show", "default")).stdout.split()[
+                    2
+                ]
+                assert await dig(prod, f"@{gateway}", "+tcp", "db", "AAAA") == [prod.ipv6]
+                assert await dig(prod, f"@{gateway}", "www.example.org.") == [FOREIGN]
+            for client, name in ((test, "db"), (plain, "db"), (plain, "db.prod"), (prod, "w")):
+                assert await dig(client, name) == []
+
+        await check()
+        await host.stop_weft()
+        await host.start_weft(*options, peers=[], attach=False)
+        await check()
+        assert await host.ask_weft("dns-lookup", "-4", "db.prod.weave.local") == f"{prod.ipv4}\n"
+        await host.stop_weft()
+        await host.start_weft(*options, "--no-dns", peers=[], attach=False)
+        assert prod.ipv4 in await host.ask_weft("ps", "--all-hosts")
