@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -118,3 +119,12 @@ def test_containers_are_not_pointed_at_another_port_than_53(tmp_path):
         assert (code, said.strip()) == (0, "")
         assert "none on port 53" in error
         assert "[dns-open-resolver]" in weft("status", "--http-addr", str(node.api))[1]
+
+
+@in_new_netns
+def test_a_terminal_gets_headings_and_nicknames(tmp_path):
+    with node_with_web(tmp_path, "--nickname", "host1") as node:
+        until_sync(lambda: node.says("status", "dns").split()[:3] == ["web", WEB, "web"])
+        with mock.patch("weftnet.cli.commands.node.is_terminal", return_value=True):
+            rows = [line.split() for line in node.says("status", "dns").splitlines()]
+    assert rows == [["NAME", "ADDRESS", "CONTAINER", "HOST"], ["web", WEB, "web", "host1"]]

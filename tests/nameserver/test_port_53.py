@@ -51,13 +51,14 @@ def bound(host, port=53):
 
 
 @with_listeners
-async def test_a_firewall_sees_only_port_53(_, sync):
+async def test_a_firewall_sees_only_port_53(listeners, sync):
     rules = "policy drop; ct state established accept; th dport 53 accept;"
     chains = (
         f"chain {at} {{ type filter hook {at} priority 0; {rules} }};" for at in ("input", "output")
     )
     run("nft", "-f", "-", text=f"table inet strict {{ {' '.join(chains)} }}")
     await sync()
+    assert not listeners.problems
     for host in HOSTS:
         for transport in (dns.asyncquery.udp, dns.asyncquery.tcp):
             assert addresses(await transport(QUERY, host, timeout=10)) == ["10.32.0.1"]
