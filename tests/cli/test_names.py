@@ -124,7 +124,8 @@ def test_containers_are_not_pointed_at_another_port_than_53(tmp_path):
 @in_new_netns
 def test_a_terminal_gets_headings_and_nicknames(tmp_path):
     with node_with_web(tmp_path, "--nickname", "host1") as node:
-        until_sync(lambda: node.says("status", "dns").split()[:3] == ["web", WEB, "web"])
+        status = ("status", "dns", "--http-addr", str(node.api))
+        until_sync(lambda: weft(*status)[1].split()[:3] == ["web", WEB, "web"])
         with mock.patch("weftnet.cli.commands.node.is_terminal", return_value=True):
-            rows = [line.split() for line in node.says("status", "dns").splitlines()]
+            rows = [line.split() for line in weft(*status)[1].splitlines()]
     assert rows == [["NAME", "ADDRESS", "CONTAINER", "HOST"], ["web", WEB, "web", "host1"]]

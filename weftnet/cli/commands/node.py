@@ -6,6 +6,7 @@ docs/reference/scripting.md#output.
 
 from __future__ import annotations
 
+import json
 import sys
 from typing import Annotated, Final
 
@@ -124,7 +125,7 @@ def status(
             raise ConfigError(f"status: {err}; see 'weft status --help'") from err
     if as_json:
         print(response.text)
-    elif part == "dns" and response.is_success and is_terminal():
+    elif part == "dns" and is_terminal():
         sys.stdout.write(_names_table(http_addr, response.text))
     else:
         sys.stdout.write(highlight(response.text if part else f"\n{response.text}\n"))
@@ -134,7 +135,7 @@ def status(
 
 def _names_table(http_addr: str, lines: str) -> str:
     """Return the records of ``/status/dns`` with headings, and nicknames in place of peer names."""
-    peers = client.call_json(http_addr, "GET", "/status/peers")
+    peers = json.loads(client.get(http_addr, "/status/peers", client.JSON).text)  # also with 503
     nicks = {each["Name"]: printable(each["NickName"]) for each in peers}
     rows = [
         (name, address, "".join(owner), nicks.get(peer) or peer)
