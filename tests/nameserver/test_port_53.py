@@ -100,3 +100,18 @@ async def test_the_operators_server_keeps_its_address(listeners, sync):
             assert list(listeners.problems) == [(kept, 53)]
             client.sendto(QUERY.to_wire(), (kept, 53))
             await anyio.wait_readable(theirs)
+
+
+@with_listeners
+async def test_a_reload_of_the_firewall(listeners, sync):
+    await sync()
+    saved = (await anyio.run_process(["nft", "list", "ruleset"])).stdout.decode()
+    for reload in ("flush ruleset", f"flush ruleset\n{saved}", saved):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(listeners.watch_tables, tasks.cancel_scope.cancel)
+            await anyio.wait_all_tasks_blocked()
+            run("nft", "-f", "-", text=reload)
+        await sync()
+        assert addresses(await dns.asyncquery.udp(QUERY, HOSTS[-1], timeout=10))
+    listeners.close()
+    assert not (await anyio.run_process(["nft", "list", "tables"])).stdout

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import shutil
 import socket
@@ -64,7 +65,7 @@ async def pair(shared: Pair) -> AsyncIterator[Pair]:
 
 async def is_clean(podman: Podman5) -> None:
     await until(lambda: not any(port.startswith("vethwepl") for port in podman.host.ports()))
-    await until(lambda: "published" not in podman.shell("nft list table ip weave").stdout)
+    await until(lambda: "chain published" not in podman.shell("nft list table ip weave").stdout)
     assert podman.shell("cat /proc/sys/net/ipv4/conf/weave/route_localnet").stdout == "0\n"
     assert await podman.node.attached() == {}
     assert not any((await podman.host.audit()).values())
@@ -180,7 +181,7 @@ async def test_published_ports(pair: Pair) -> None:
     table = first.shell("nft list table ip weave").stdout
     assert "ip daddr 127.0.0.0/8 drop" in table
     first.shell("nft flush ruleset")
-    await until(lambda: "published" in first.shell("nft list ruleset").stdout)
+    await until(lambda: "chain published" in first.shell("nft list ruleset").stdout)
     assert second.fetch(here, 8080)
 
 
@@ -349,6 +350,8 @@ async def test_node_is_down(pair: Pair) -> None:
 async def test_names_next_to_those_of_a_bridge(pair: Pair) -> None:
     podman, _ = pair
     start_upstream(podman.host)
+    # podman runs outside of the host's mounts, and the node opens its namespaces by their paths
+    await podman.host.run("ln", "-sT", f"/proc/{os.getpid()}/root/run/netns", "/run/netns")
     podman(f"network create -d weave --dns {UPSTREAM} ours")
     podman(f"network create -d weave --dns {UPSTREAM} --internal vault")
     podman("network create --internal --ipv6 blog")

@@ -22,7 +22,9 @@ from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import Endpoint
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
+from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.interface_names import HOST_PREFIX
+from weftnet.linux.packet_filter.redirect import RewriteTables
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
@@ -134,6 +136,7 @@ def make_names(
         return None
     registry, files = containers.attachments.registry, containers.attachments.host.files
     host = Containers(scopes, options.bridge, sockets_of(files))
+    RewriteTables(dns_table_name(options.bridge)).delete()  # of a killed run, or a saved ruleset
     if options.no_dns:
 
         def announce(*_: object) -> None:

@@ -45,7 +45,7 @@ from weftnet.nameserver.server import DnsServer, Upstream
 from weftnet.nameserver.tcp import MessageStream
 
 DOCKERS: Final = "127.0.0.11"
-TABLE: Final = "weave_dns"
+_TABLE: Final = "weave_dns"
 _OURS: Final = {Family.IPV4: "127.0.0.12", Family.IPV6: "::1"}
 #: Docker tries up to three servers for 4 s each.
 _TIMEOUT_S: Final = 13.0
@@ -82,7 +82,7 @@ class EmbeddedDns:
                 server = DnsServer((ours, 0), lambda _: behind.responder, behind, behind.share)
                 self._servers.append(self._held.enter_context(server))
                 wanted = Redirect(originals, PORT, ours, server.ports)
-                self._held.enter_context(redirect_output(TABLE, wanted))
+                self._held.enter_context(redirect_output(_TABLE, wanted))
 
     async def run(self) -> None:
         """Serve until cancelled."""

@@ -24,13 +24,12 @@ from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.listeners import is_held_by, udp_listeners
-from weftnet.linux.netlink import NetlinkSocket
 from weftnet.linux.packet_filter.conntrack import delete_translated_flows
-from weftnet.linux.packet_filter.nft_netlink import owned_table, replace_table
-from weftnet.linux.packet_filter.redirect import Redirect, port_rewrites
+from weftnet.linux.packet_filter.nft_events import NftEvents
+from weftnet.linux.packet_filter.redirect import Redirect, RewriteTables
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.embedded import TABLE
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.responder import Responder
 from weftnet.nameserver.server import ANYWHERE, Address, DnsServer
@@ -99,9 +98,8 @@ class Listeners:
         self._forwarder = forwarder
         self._clients = clients
         self._proc = proc
-        self._table = TABLE if bridge == "weave" else f"{TABLE}-{bridge}"
         self._redirects = redirects
-        self._tables: dict[Family, tuple[NetlinkSocket, list[Redirect]]] = {}
+        self._tables = RewriteTables(dns_table_name(bridge))
         #: Whether each other socket on port 53 is for a published port, by its inode.
         self._is_published: dict[int, bool] = {}
         self._queried = Trigger()
@@ -159,10 +157,17 @@ class Listeners:
                     on_change()
             await anyio.sleep(_CHECK_S)
 
+    async def watch_tables(self, on_change: Callable[[], None]) -> None:
+        """Report changes of the tables, as by a reload of the host's firewall."""
+        with suppress(OSError), NftEvents() as events:
+            while self._redirects:
+                changes, lost = await events.wait()
+                if lost or any(each.table == self._tables.name for each in changes):
+                    on_change()
+
     def close(self) -> None:
         """End the redirection."""
-        while self._tables:
-            self._tables.popitem()[1][0].close()
+        self._tables.delete()
 
     async def _redirect(
         self, hosts: list[str], own: Collection[str], tasks: TaskGroup
@@ -199,21 +204,9 @@ class Listeners:
 
     def _apply(self, redirects: list[Redirect]) -> None:
         """Bring the tables up to date. This blocks."""
-        for family in Family:
-            wanted = [each for each in redirects if Family.of(each.target) is family]
-            kernel, applied = self._tables.get(family, (None, []))
-            if wanted == applied:
-                continue
-            if not wanted:
-                self._tables.pop(family)[0].close()
-                continue
-            if kernel is None:
-                kernel = owned_table(self._table, port_rewrites(family, wanted), family)
-            else:
-                replace_table(kernel, self._table, port_rewrites(family, wanted), family)
-            self._tables[family] = kernel, wanted
-            if any(self._is_published.values()):  # it got the queries while the node was down
-                delete_translated_flows((one for each in wanted for one in each.addresses), PORT)
+        if self._tables.apply(redirects) and any(self._is_published.values()):
+            # the published port got the queries while the tables were missing
+            delete_translated_flows((one for each in redirects for one in each.addresses), PORT)
 
     def _open(self, wanted: Iterable[Address], tasks: TaskGroup) -> dict[Address, OSError]:
         errors = {}

@@ -171,6 +171,7 @@ class NameService:
                     self._files, self._scopes, self._scoped, self._clients, self._forwarder, tasks
                 )
                 self._follow_networks()
+                tasks.start_soon(self._listeners.watch_tables, self.reconcile_soon)
                 await self._reconcile()
                 tasks.start_soon(self._listeners.watch_others, self.reconcile_soon)
                 tasks.start_soon(self._gossip_updates)

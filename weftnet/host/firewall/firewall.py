@@ -407,6 +407,7 @@ async def remove_rules(bridge: str, *, keep_zone: bool = False) -> list[str]:
     if nft.have_nft():
         table = ruleset.table_name(bridge)
         tables = [(family, table) for family in TABLE_FAMILIES]
+        tables += [(family, ruleset.dns_table_name(bridge)) for family in ("ip", "ip6")]
         if bridge == DEFAULT_BRIDGE:
             tables += [(family, ruleset.POLICY_TABLE) for family in FAMILIES]
         for family, name in tables:

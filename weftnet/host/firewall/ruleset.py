@@ -192,6 +192,11 @@ class HostRules:
         return has_mapped and not _networks(self, Family.IPV6)
 
 
+def dns_table_name(bridge: str) -> str:
+    """Return the name of the tables that redirect port 53."""
+    return f"{table_name(bridge)}_dns"
+
+
 def table_name(bridge: str) -> str:
     """Return the name of the tables for a bridge: ``weave`` for the default one."""
     return bridge if bridge == DEFAULT_BRIDGE else f"weave-{bridge}"

@@ -15,7 +15,7 @@ from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.linux.netlink import ACK, CREATE, EXCL, NETFILTER, NetlinkSocket, attribute
-from weftnet.linux.packet_filter.nft_events import DELETE_TABLE, NEW_CHAIN, NEW_RULE, NEW_TABLE
+from weftnet.linux.packet_filter.nft_events import NEW_CHAIN, NEW_RULE, NEW_TABLE
 
 #: Type, flags and attributes of a message, without the attribute for the table.
 Message = tuple[int, int, bytes]
@@ -48,14 +48,6 @@ def owned_table(
         kernel.close()
         raise
     return kernel
-
-
-def replace_table(
-    kernel: NetlinkSocket, table: str, messages: Iterable[Message], family: Family
-) -> None:
-    """Replace a table of :func:`owned_table` in one transaction; raises as that does."""
-    anew = [(DELETE_TABLE, 0, b""), (NEW_TABLE, CREATE, number(2, _OWNER))]
-    change_table(kernel, table, [*anew, *messages], family)
 
 
 def change_table(

@@ -1,19 +1,19 @@
-"""Redirection of a port to a server of this process, by nftables tables that end with a socket.
-
-The kernel deletes such a table also if this process is killed.
-"""
+"""Redirection of a port to a server of this process, by nftables."""
 
 from __future__ import annotations
 
 import socket
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Family, pack
-from weftnet.linux.netlink import CREATE, NetlinkSocket, attribute
+from weftnet.linux.netlink import CREATE, NETFILTER, NetlinkSocket, attribute
+from weftnet.linux.packet_filter.nft_chains import read_handles
+from weftnet.linux.packet_filter.nft_events import DELETE_TABLE, NEW_TABLE
 from weftnet.linux.packet_filter.nft_netlink import (
     EQUAL,
     HOOK_INPUT,
@@ -24,6 +24,7 @@ from weftnet.linux.packet_filter.nft_netlink import (
     TRANSPORT_HEADER,
     Message,
     base_chain,
+    change_table,
     compare,
     data,
     expression,
@@ -37,8 +38,8 @@ from weftnet.linux.packet_filter.nft_netlink import (
 
 #: :func:`redirect_output` leaves the packets of sockets with this mark alone.
 EXEMPT_MARK: Final = 0x77650035
-#: Just before the usual priority of destination NAT, since the first translation wins.
-_BEFORE_DNAT: Final = -101
+#: Before the published ports of runtimes (-100) and of the node: the first translation wins.
+_BEFORE_DNAT: Final = -102
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
 _DNAT: Final = 1
 _META_MARK, _META_L4PROTO = 3, 16
@@ -85,7 +86,39 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
     return owned_table(table, [chain, *rules], family)
 
 
-def port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Message]:
+class RewriteTables:
+    """The host's tables of one name, for servers that listen on another port. Methods block.
+
+    They lack the flag "owner", with which a saved ruleset would not load while they exist.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self._applied: dict[Family, tuple[list[Redirect], list[int]]] = {}
+
+    def apply(self, redirects: Sequence[Redirect]) -> bool:
+        """Update or repair the tables; return whether they have changed. Raises OSError."""
+        changed = False
+        for family in Family:
+            wanted = [each for each in redirects if Family.of(each.target) is family]
+            found = read_handles(family.nft, self.name)
+            if self._applied.get(family, ([], [])) == (wanted, found) and (found or not wanted):
+                continue
+            create = (NEW_TABLE, CREATE, b"")
+            content = [create, *_port_rewrites(family, wanted)] if wanted else []
+            with NetlinkSocket(NETFILTER) as kernel:
+                change_table(kernel, self.name, [create, (DELETE_TABLE, 0, b""), *content], family)
+            self._applied[family] = wanted, read_handles(family.nft, self.name)
+            changed = True
+        return changed
+
+    def delete(self) -> None:
+        """Delete the tables if possible, also those of a killed process or a saved ruleset."""
+        with suppress(OSError):
+            self.apply(())
+
+
+def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Message]:
     """Yield a table that redirects to servers which listen on the same address, or on all.
 
     The port is rewritten without state: after all filters on input, and before conntrack on output.
