@@ -75,8 +75,8 @@ _POD_KEYS: Final = (
 
 log = logging.getLogger(__name__)
 
-#: Registers the DNS names in the attachments of a container.
-Naming = Callable[[str, list[Attachment]], Awaitable[None]]
+#: Registers the DNS names in the attachments of a container, and serves its queries.
+Naming = Callable[[str, list[Attachment], Netns], Awaitable[None]]
 
 
 class Resolvers(Protocol):
@@ -177,9 +177,9 @@ class WeaveNet:
                 record = await self._attach_built_in(call, config, netns)
             else:
                 record = await self._attach_delegated(call, config, netns)
+            if self._naming is not None:
+                await self._naming(call.container_id, self._records_of(call.container_id), netns)
         await self._warn_of_overlaps(call, record)
-        if self._naming is not None:
-            await self._naming(call.container_id, self._records_of(call.container_id))
         return await self._result(config, record)
 
     def _records_of(self, container: str) -> list[Attachment]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import shutil
 import socket
@@ -350,8 +349,6 @@ async def test_node_is_down(pair: Pair) -> None:
 async def test_names_next_to_those_of_a_bridge(pair: Pair) -> None:
     podman, _ = pair
     start_upstream(podman.host)
-    # podman runs outside of the host's mounts, and the node opens its namespaces by their paths
-    await podman.host.run("ln", "-sT", f"/proc/{os.getpid()}/root/run/netns", "/run/netns")
     podman(f"network create -d weave --dns {UPSTREAM} ours")
     podman(f"network create -d weave --dns {UPSTREAM} --internal vault")
     podman("network create --internal --ipv6 blog")

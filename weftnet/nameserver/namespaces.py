@@ -79,6 +79,8 @@ class _Namespace(msgspec.Struct):
     joined: list[Joined] = []
     #: Whether the runtime's resolver may get any query, also with only internal networks.
     is_guarded: bool = False
+    #: The namespace itself, if the node does not see its path.
+    given: Netns | None = None
     problem: str = ""
     cancel: anyio.CancelScope = msgspec.field(default_factory=anyio.CancelScope)
     changed: Trigger = msgspec.field(default_factory=Trigger)
@@ -114,6 +116,15 @@ class NamespaceServers:
         if self._exists(path):
             await space.served.wait()
 
+    def join_podman(self, records: Iterable[Attachment], netns: Netns) -> None:
+        """Serve those of a container's attachments that are podman's."""
+        for record in filter(is_podmans, records):
+            if record.netns_id == netns.ident:
+                is_hidden = record.netns not in self._by_path and not self._exists(record.netns)
+                space = self._add(record.netns, record, Runtime.PODMAN)
+                if is_hidden:
+                    space.given = Netns.from_fd(netns.fileno(), record.netns)
+
     def describe(self, path: str, found: Mapping[str, Any], internal: Iterable[str]) -> None:
         """Apply Docker's description of a container; ``internal`` names its internal networks."""
         if (space := self._by_path.get(path)) is not None:
@@ -136,10 +147,11 @@ class NamespaceServers:
 
     def sync_podman(self) -> None:
         """Serve podman's attachments; let go of namespaces that only the node keeps alive."""
+        given = {path for path, space in self._by_path.items() if space.given}
         wanted = {
             each.host_ifname: each
             for each in self._scopes.records()
-            if is_podmans(each) and self._exists(each.netns)
+            if is_podmans(each) and (each.netns in given or self._exists(each.netns))
         }
         for port, path in list(self._path_of.items()):
             if self._by_path[path].runtime is Runtime.PODMAN and port not in wanted:
@@ -213,7 +225,9 @@ class NamespaceServers:
 
     async def _serve(self, path: str, space: _Namespace, bridge: str) -> None:
         try:
-            with space.cancel, await self._wait_for(path) as netns:
+            with space.cancel, space.given or await self._wait_for(path) as netns:
+                if len(self._by_path) * _FILES > open_files.budget().attachments:
+                    raise ConfigError(f"the node has too many files open; {open_files.REMEDY}")
                 netns.refuse_own()
                 if space.runtime is Runtime.PODMAN:
                     await self._follow_bridges(netns, space, bridge)
@@ -251,8 +265,6 @@ class NamespaceServers:
                             await server.enter_async_context(_serving(space, behind, wanted))
 
     async def _wait_for(self, path: str) -> Netns:
-        if len(self._by_path) * _FILES > open_files.budget().attachments:
-            raise ConfigError(f"the node has too many files open; {open_files.REMEDY}")
         with anyio.fail_after(_WAIT_S):
             while (netns := self._open(path)) is None:  # noqa: ASYNC110 - a mount has no event
                 await anyio.sleep(_POLL_S)

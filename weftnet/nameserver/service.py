@@ -40,6 +40,7 @@ from weftnet.host.files import HostFiles
 from weftnet.linux import network_addresses, open_files
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.link_events import LinkEvents
+from weftnet.linux.netns import Netns
 from weftnet.mesh.interface import Mesh
 from weftnet.nameserver.catch_up import PAUSE_S, CatchUpChannel
 from weftnet.nameserver.channel import NameChannel
@@ -183,10 +184,12 @@ class NameService:
                     await self._change.wait(None if is_idle else RETRY_S, debounce_s=DEBOUNCE_S)
                     await self._reconcile()
 
-    async def attached_by_cni(self, ident: str, records: Sequence[Attachment]) -> None:
+    async def attached_by_cni(
+        self, ident: str, records: Sequence[Attachment], netns: Netns
+    ) -> None:
         """Name a container's interfaces and serve its queries, before its programs start."""
         records = [each for each in records if each.bridge == self._settings.bridges[0]]
-        self.namespaces.sync_podman()
+        self.namespaces.join_podman(records, netns)
         named = [EndpointNames(each.addresses, CniRecord.of(each).names) for each in records]
         if any(each.names for each in named):
             await self.local.name_endpoints(ident, named)
