@@ -179,7 +179,8 @@ class PodmanNet(WeaveNet):
         subnet = (named or network).subnet or self._allocations.allocator.default_subnet
         specs = _specs(setup, subnet)
         if named is not None and named.isolated:
-            plan, is_here = await self._plan_isolated(call, config, netns, setup, named)
+            # a gateway's holder may come and go: see NetworkHolds.with_return_paths
+            plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True
         else:
             plan, is_here = await self._plan_open(call, config, netns, setup, subnet)
         cni_record = CniRecord(
@@ -194,8 +195,8 @@ class PodmanNet(WeaveNet):
 
     async def _plan_isolated(
         self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, named: NamedNetwork
-    ) -> tuple[RoutePlan, bool]:
-        """Return the routes on an isolated network, and whether this host is their gateway."""
+    ) -> RoutePlan:
+        """Give the host its address in an isolated network; return the container's routes."""
         network, plan = setup.network, self._allocations.mapping.plan
         own = await self._gateways.join(named, network.pool, allocation_timeout(network.timeout_s))
         hop = own if named.gateway is None or named.gateway in setup.addresses else named.gateway
@@ -205,12 +206,12 @@ class PodmanNet(WeaveNet):
             gateway, local = (one if each.version == 4 else plan.mapped(one) for one in (hop, own))
             gateways[each.version] = gateway
             routes += _routes(network, each, gateway, local, self._usual_dns(config, named.subnet))
-        return RoutePlan(gateways, tuple(routes)), hop == own or not named.gateway_held
+        return RoutePlan(gateways, tuple(routes))
 
     async def _plan_open(
         self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, subnet: IPv4Network
     ) -> tuple[RoutePlan, bool]:
-        """Expose the host in an open network; return as :meth:`_plan_isolated`."""
+        """Expose the host in an open network; return the routes, and whether it is the gateway."""
         network = setup.network
         chosen = network.gateway
         is_here = (

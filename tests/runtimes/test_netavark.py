@@ -129,6 +129,10 @@ async def test_options_of_networks(pair: Pair) -> None:
     await resolves(second, "app1", "app0", shown[0]["IPAddress"])
     await until(lambda: first.fetch(second.host.address, 8080) == "hello")
     assert not any((await second.host.audit()).values())
+    second.start("router", "--network app --ip 10.42.0.1")
+    holder = second.networks("router")["app"]["MacAddress"]
+    await until(lambda: holder in second.inside("app1", "ping -c1 -W1 10.42.0.1 || true; ip neigh"))
+    await until(lambda: first.fetch(second.host.address, 8080) == "hello")
 
     second("network create -d weave --subnet 10.43.0.0/24 --internal closed")
     second.start("hidden", "--network closed --ip 10.43.0.7 -p 8081:80", HELLO)

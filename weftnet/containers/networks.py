@@ -16,6 +16,7 @@ from ipaddress import IPv4Interface, IPv4Network
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.ip import Address, Interface
@@ -28,6 +29,8 @@ from weftnet.containers.records import Attachment
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.host.addresses.reconciler import BridgeAddresses
+from weftnet.host.firewall.ports import Published
+from weftnet.ipam.mapping import number_of
 from weftnet.networks.service import NetworkService
 
 log = logging.getLogger(__name__)
@@ -117,6 +120,17 @@ class NetworkHolds:
                         number if address.version == 4 else self.mapping.plan.mapped(number)
                     )
         return found
+
+    def with_return_paths(self, ports: Sequence[Published]) -> Iterator[Published]:
+        """Masquerade the clients of containers whose replies would go to a gateway's holder."""
+        held = [one for one in self.service.enforced() if one.gateway_held] if ports else []
+        for port in ports:
+            number = number_of(port.address)
+            is_diverted = any(
+                number in one.subnet and number != one.gateway and number not in one.outsiders
+                for one in held
+            )
+            yield replace(port, keeps_source=False) if is_diverted else port
 
     def attaches(self, name: str) -> int:
         """Return the number of attaches to a network that are under way."""

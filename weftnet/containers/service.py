@@ -35,6 +35,7 @@ from weftnet.containers.releases import AttachmentReleases, CheckAlive
 from weftnet.containers.watch import PortWatch
 from weftnet.host.addresses.actions import Use
 from weftnet.host.files import HostFiles
+from weftnet.host.firewall.ports import Published
 from weftnet.host.service import HostService
 from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.database import IpamStore
@@ -129,9 +130,26 @@ class ContainerService:
         connect_host(host_service, attachments, ipam)
         # without these, networks would be open and published ports closed during recovery
         host_service.set_stored_ports(ports_of(found.alive))
-        host_service.set_published(other_ipams.published_ports(self.stored))
+        self._follow_published(host_service)
         host_service.links_changed.connect(self.links_changed)
         self.persistent.gateway_left.connect(host_service.addresses.reconcile_soon)
+
+    def _follow_published(self, host: HostService) -> None:
+        """Publish the ports of the stored records, and later those of the registry."""
+        registry, holds = self.attachments.registry, self.networks
+        ports: list[Published] = []
+
+        def publish() -> None:
+            host.set_published(ports if holds is None else holds.with_return_paths(ports))
+
+        def read(records: list[Attachment]) -> None:
+            ports[:] = self.attachments.allocations.other_ipams.published_ports(records)
+            publish()
+
+        read(self.stored)
+        registry.watch(lambda _: read(registry.records))
+        if holds is not None:
+            holds.service.changed.connect(publish)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Work until cancelled. The task counts as started when containers can be attached.
@@ -208,7 +226,6 @@ def connect_host(host: HostService, attachments: Attachments, ipam: IpamService 
     host.addresses.read_use = partial(gateway_use, attachments, host.addresses.own)
     host.links_changed.connect(list_fixed_ipv6)
     registry.watch(host.set_ports)
-    registry.watch(lambda _: host.set_published(others.published_ports(registry.records)))
     registry.watch(list_fixed_ipv6)
 
 
