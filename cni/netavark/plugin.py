@@ -42,14 +42,13 @@ from weftnet.cni.request import Request, Response
 from weftnet.cni.result import Route, decode
 from weftnet.cni.weave_net import WeaveNet
 from weftnet.containers.records import Attachment
-from weftnet.contract.networks import NamedNetwork
+from weftnet.contract.networks import PODMAN_DOMAIN, NamedNetwork
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.linux.link_requests import host_network
 from weftnet.linux.netns import Netns
 from weftnet.linux.settings import sysctl
-from weftnet.nameserver.directory import PODMAN_DOMAIN
 
 #: The key under which the configuration of an ADD has the input of ``setup``.
 SETUP_KEY: Final = "netavark"

@@ -16,6 +16,8 @@ from weftnet.base.names import PeerName
 
 #: The network of the default subnet. It has no record, and is not isolated.
 DEFAULT_NETWORK: Final = "weave"
+#: The search domain of podman's containers.
+PODMAN_DOMAIN: Final = "dns.podman"
 
 
 class NetworkRequest(msgspec.Struct, frozen=True):

@@ -410,7 +410,7 @@ class WarningCode(StrEnum):
     DOCKER_DNS = (
         "docker-dns",
         _WARNING,
-        "Containers on a Docker network resolve only the names of their own host.",
+        "Containers of Docker or podman resolve only the names of their own host.",
         "Use Linux 5.12 or newer with the module `nft_nat`, or run them with `$(weft dns-args)`.",
     )
     REATTACH_FAILED = (

@@ -8,19 +8,17 @@ from __future__ import annotations
 import enum
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from ipaddress import ip_address
-from typing import Final, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
 from weftnet.base.ip import Network
-from weftnet.contract.networks import Endpoint
+from weftnet.contract.networks import PODMAN_DOMAIN, Endpoint
 from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.registry import EXPOSE, EXTERN
 from weftnet.nameserver.table import NameTable
 
-#: The search domain of podman's containers.
-PODMAN_DOMAIN: Final = "dns.podman"
 _Key = TypeVar("_Key", bound=Hashable)
 
 

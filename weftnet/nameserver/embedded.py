@@ -29,10 +29,10 @@ from anyio.abc import SocketStream
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.readiness import wait_readable
+from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.redirect import EXEMPT_MARK, Redirect, redirect_output
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.directory import PODMAN_DOMAIN
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.responder import (
     HEADER_LEN,

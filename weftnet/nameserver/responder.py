@@ -33,8 +33,9 @@ import dns.rrset
 import msgspec
 
 from weftnet.base.ip import Address, Family, Network
+from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.mesh.gossip.dns_wire import NUMBERS, Name
-from weftnet.nameserver.directory import PODMAN_DOMAIN, Directory, Match, Runtime, Scope
+from weftnet.nameserver.directory import Directory, Match, Runtime, Scope
 from weftnet.nameserver.domain import is_hostname
 from weftnet.nameserver.table import NameTable
 

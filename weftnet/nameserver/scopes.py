@@ -14,9 +14,9 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.ip import Address, Interface, Network
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
-from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
+from weftnet.contract.networks import DEFAULT_NETWORK, PODMAN_DOMAIN, Endpoint, NamedNetwork
 from weftnet.linux.routes import is_local
-from weftnet.nameserver.directory import PODMAN_DOMAIN, Directory, Membership, Runtime, Scope
+from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.networks.service import NetworkService
 
 
