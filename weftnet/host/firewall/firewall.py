@@ -193,7 +193,7 @@ class Firewall:
             or (
                 change.structural
                 and (is_our_family or change.family == _INET)
-                and change.table != ruleset.POLICY_TABLE
+                and change.table not in (ruleset.POLICY_TABLE, ruleset.dns_table_name(self.rules.bridge))
             )
             or (change.table, change.chain) in self._read
             or (bool(self.rules.joined) and change.table in direct_access.TABLES)

@@ -129,6 +129,13 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
     yield base_chain("keep_out", "nat", HOOK_OUTPUT, _BEFORE_DNAT)
     yield base_chain("input", "filter", HOOK_INPUT, _AFTER_FILTERS)
     yield base_chain("output", "filter", HOOK_OUTPUT, _BEFORE_CONNTRACK)
+    # every packet of the host passes these chains, so one rule ends them for other ports
+    asked = {each.port for each in redirects}
+    hidden = {port for one in redirects if one.target not in one.addresses for port in one.ports}
+    yield _accept_others("keep_in", _DESTINATION_PORT, asked)
+    yield _accept_others("keep_out", _DESTINATION_PORT, asked)
+    yield _accept_others("input", _DESTINATION_PORT, asked | hidden)
+    yield _accept_others("output", _SOURCE_PORT, {port for one in redirects for port in one.ports})
     for index, each in enumerate(redirects):
         name = f"served{index}"
         yield from _address_set(name, index, family, each.addresses)
@@ -150,6 +157,13 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
                 yield rule("input", query, has_none, _set_port(_DESTINATION_PORT, port, 0))
             yield rule("input", query, _set_port(_DESTINATION_PORT, port, checksum))
             yield rule("output", response, _set_port(_SOURCE_PORT, each.port, checksum))
+
+
+def _accept_others(chain: str, offset: int, ports: set[int]) -> Message:
+    others = (
+        match(TRANSPORT_HEADER, offset, NOT_EQUAL, each.to_bytes(2)) for each in sorted(ports)
+    )
+    return rule(chain, *others, _verdict(1))
 
 
 def _address_set(name: str, ident: int, family: Family, hosts: Sequence[str]) -> Iterator[Message]:
