@@ -112,6 +112,8 @@ def frames(sender):
 )
 def test_no_frame_leaves_the_network_of_its_sender(either, sender):
     allowed, reached = on(sender[:4]) - {sender}, set()
+    for host, name, form in product(("host0", "host1"), ("front1", "front3", "weave1"), LAN):
+        assert exchange(either, host, name, form(address(name)))  # so that it routes without delay
     tag = b"\x81\x00\x00\x00"
     ways = [(BROADCAST, tag * n) for n in range(3)]
     ways += [(to, b"") for to in (UNKNOWN, *map(mac, ("front1", "weave1", "host0", "host1")))]
@@ -257,6 +259,14 @@ def test_an_exposed_address_opens_a_network_unless_it_is_internal(hosts):
         assert is_closed(hosts, "front1", "back1", form(address("back1")))
     hide(hosts.served[0], *given)
     assert is_closed(hosts, "outside", "back3", address("back3"))
+
+
+def test_members_are_not_routed_to_an_exposed_subnet_outside_of_the_range(hosts):
+    hosts.sh("weave1", "ip addr add 198.18.0.2/24 dev eth0")
+    expose(hosts.served[0], "198.18.0.1/24")
+    assert exchange(hosts, "host0", "weave1", "198.18.0.2")
+    assert all(is_closed(hosts, name, "weave1", "198.18.0.2") for name in ("front1", "vault1"))
+    hide(hosts.served[0], "198.18.0.1/24")
 
 
 def test_a_change_ends_remembered_verdicts_at_once(hosts):

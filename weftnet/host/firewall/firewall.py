@@ -193,7 +193,8 @@ class Firewall:
             or (
                 change.structural
                 and (is_our_family or change.family == _INET)
-                and change.table not in (ruleset.POLICY_TABLE, ruleset.dns_table_name(self.rules.bridge))
+                and change.table
+                not in (ruleset.POLICY_TABLE, ruleset.dns_table_name(self.rules.bridge))
             )
             or (change.table, change.chain) in self._read
             or (bool(self.rules.joined) and change.table in direct_access.TABLES)
@@ -317,7 +318,9 @@ class Firewall:
 
     def _compute_elements(self) -> None:
         rules = self.rules
-        self._elements = self._contents.elements(rules.isolation, rules.anycast, rules.ports)
+        self._elements = self._contents.elements(
+            rules.isolation, rules.anycast, rules.host_addresses, rules.ports
+        )
 
     def _fill_sets(self, family: str) -> list[Command]:
         return network_sets.fill_sets(family, self.rules.table, self._elements)

@@ -16,6 +16,7 @@ from weftnet.host.firewall.expressions import (
     DROP,
     ESTABLISHED,
     MASQUERADE,
+    NOT_DNATED,
     REPLY,
     RETURN,
     daddr,
@@ -31,7 +32,9 @@ from weftnet.linux.packet_filter.nft import Command
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-_FROM_HOST: Final = match({"fib": {"result": "type", "flags": ["saddr"]}}, "local")
+
+#: The host's own reports seem to come from the interface by which they leave.
+_NOT_IGMP: Final = meta("l4proto", socket.IPPROTO_IGMP, "!=")
 
 
 class Gateway:
@@ -63,29 +66,6 @@ class Gateway:
     def _among(self, field: str, name: str = NAMED, op: str = "==") -> Command:
         return match(payload(self._family.nft, field), f"@{name_in(self._family, name)}", op)
 
-    def routed(self, docker_bridges: Iterable[str]) -> _Rules:
-        """Yield the filter for postrouting, where bridged packets differ from routed ones."""
-        into, out_of, named = self._into, self._out_of, self._from_named
-        yield "bridged, or from the host", [meta("iif", 0), ACCEPT]
-        # these messages of the host seem to come from the interface by which they leave
-        if self._family is Family.IPV6:
-            yield "neighbour discovery", [match(payload("ip6", "hoplimit"), 255), ACCEPT]
-        else:
-            yield "IGMP", [meta("l4proto", socket.IPPROTO_IGMP), _FROM_HOST, ACCEPT]
-        yield "into an internal network", [into, self._among("daddr", INTERNAL), DROP]
-        yield "out of an internal network", [out_of, self._among("saddr", INTERNAL), DROP]
-        yield "published ports", [DNATED, ACCEPT]
-        yield "from a network to the overlay", [into, named, DROP]
-        yield "from the overlay to a network", [out_of, into, self._to_named, DROP]
-        whole = daddr(self._isolation.range_in(self._family))
-        yield "from a network to the range", [out_of, named, whole, DROP]
-        for bridge in docker_bridges:
-            yield f"from a network to {bridge}", [out_of, meta("oifname", bridge), named, DROP]
-        for each in self._opened:
-            yield f"gateway {each}", [into, daddr(each.network), ACCEPT]
-        yield "replies", [ESTABLISHED, REPLY, ACCEPT]
-        yield "into a network", [into, self._to_named, DROP]
-
     def translated(self) -> _Rules:
         """Yield the first rules of forward: br_netfilter bridges what NAT turns back."""
         if self._isolation.internal:
@@ -97,9 +77,26 @@ class Gateway:
             ):
                 yield f"NAT {name} an internal network", [DNATED, self._out_of, is_internal, DROP]
 
-    def forward(self) -> _Rules:
-        """Yield the exceptions from the rules for the open networks."""
-        yield "published ports, to a network", [self._into, DNATED, self._to_named, ACCEPT]
+    def forward(self, docker_bridges: Iterable[str]) -> _Rules:
+        """Yield the rules between the bridge and other interfaces.
+
+        From the bridge to itself, routed packets look like bridged ones at this hook. So the rules
+        of the bridge keep them from the host.
+        """
+        into, out_of = self._into, self._out_of
+        inbound, outbound = [into, self._to_named], [out_of, self._from_named]
+        yield "into an internal network", [into, self._among("daddr", INTERNAL), DROP]
+        yield "out of an internal network", [out_of, self._among("saddr", INTERNAL), DROP]
+        yield "a network's address from elsewhere", [into, self._from_named, DROP]
+        yield "published ports, to a network", [*inbound, DNATED, ACCEPT]
+        yield "published ports, from a network", [*outbound, DNATED, ACCEPT]
+        whole = daddr(self._isolation.range_in(self._family))
+        yield "from a network to the range", [whole, *outbound, DROP]
+        for bridge in docker_bridges:
+            yield f"from a network to {bridge}", [meta("oifname", bridge), *outbound, DROP]
+        yield "replies to a network", [*inbound, ESTABLISHED, REPLY, ACCEPT]
+        closed = (daddr(each.network, "!=") for each in self._opened)
+        yield "into a network", [*inbound, *closed, DROP]
 
     def input(self) -> _Rules:
         """Yield the rule against packets from elsewhere whose replies would go into a network."""
@@ -126,6 +123,10 @@ class Gateway:
 
     def postrouting(self) -> _Rules:
         """Yield the source NAT of routed packets, which comes before that of open networks."""
+        # only a routed packet has an incoming interface here; NAT would make it pass for the host's
+        for name, end in (("from", self._from_named), ("to", self._to_named)):
+            back = [self._out_of, self._into, NOT_DNATED]
+            yield f"back to the bridge, {name} a network", [*back, end, _NOT_IGMP, DROP]
         for each, is_masqueraded in self._exposed.items():
             inside = each.network
             if each not in self._opened:

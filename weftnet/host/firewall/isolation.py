@@ -256,12 +256,12 @@ def _check_sender(source: _Field, to: _Field) -> _Rules:
     yield "the gateway's address", [source.among(sets.ANYCAST), DROP]
     yield "within a network", [source.of(_IN), to.of(_IN), RETURN]
     yield "to a router or a group", [to.off_range, source.of(_IN), RETURN]
-    yield "to the host", [_FOR_HOST, source.of(_IN), to.is_unnamed, RETURN]
+    yield "to the host", [_FOR_HOST, source.of(_IN), to.is_unnamed, to.among(sets.HOST), RETURN]
     yield "out of a network", [source.is_named, DROP]
     yield "from a router", [source.off_range, to.is_named, to.of(_IN), RETURN]
     yield "into a network", [source.off_range, to.is_named, DROP]
     yield "open frames", [_FROM_CLOSED, DROP]
-    yield "to the host in a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
+    yield from _check_open_for_host(source, to)
 
 
 def _check_remote(source: _Field, to: _Field) -> _Rules:
@@ -270,7 +270,13 @@ def _check_remote(source: _Field, to: _Field) -> _Rules:
     yield "within another network", [*foreign, to.is_named, DROP]
     yield "to its routers and groups", [to.off_range, *foreign, DROP]
     yield "from its routers", [source.off_range, to.among(sets.FOREIGN), to.is_named, DROP]
-    yield "to the host in a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
+    yield from _check_open_for_host(source, to)
+
+
+def _check_open_for_host(source: _Field, to: _Field) -> _Rules:
+    yield "by the host into a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
+    routed = [_FOR_HOST, to.is_named, to.among(sets.HOST, "!=")]
+    yield "the same from an outsider", [*routed, source.among(sets.OUTSIDERS), DROP]
 
 
 def _is_intruding(source: _Field, to: _Field) -> list[Command]:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from ipaddress import IPv4Address, ip_address
 from typing import Any, Final
 
-from weftnet.base.ip import Family
+from weftnet.base.ip import Family, Interface
 from weftnet.host.firewall.expressions import address_type
 from weftnet.host.firewall.networks import Isolation, Spans, address_at, merged, singles, solicited
 from weftnet.host.firewall.ports import Port, Ports
@@ -33,6 +33,8 @@ NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST = (
     "foreign",
     "anycast",
 )
+#: The host's own addresses on the bridge.
+HOST: Final = "host-addresses"
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"
 #: Caches of the frames that have passed the checks, which rules fill and every change empties.
@@ -78,7 +80,7 @@ def _caches(families: Iterable[Family]) -> dict[_Place, Command]:
 
 
 def _span_sets(family: Family) -> Iterator[_Place]:
-    yield from ((_BRIDGE, name) for name in (NAMED, OUTSIDERS, FOREIGN, ANYCAST))
+    yield from ((_BRIDGE, name) for name in (NAMED, OUTSIDERS, FOREIGN, ANYCAST, HOST))
     yield from ((family.nft, name) for name in (NAMED, OUTSIDERS, INTERNAL))
     if family is Family.IPV6:
         yield _BRIDGE, SOLICITED
@@ -88,19 +90,24 @@ class Contents:
     """Computes the elements of all sets, and keeps those whose inputs have not changed."""
 
     def __init__(self) -> None:
-        self._inputs: tuple[Isolation, Collection[IPv4Address]] | None = None
+        self._inputs: tuple[Isolation, Collection[IPv4Address], Collection[Interface]] | None = None
         self._of_networks: frozenset[Element] = frozenset()
         self._of_ports: Mapping[str, tuple[Port, frozenset[Element]]] = {}
 
     def elements(
-        self, isolation: Isolation | None, anycast: Collection[IPv4Address], ports: Ports
+        self,
+        isolation: Isolation | None,
+        anycast: Collection[IPv4Address],
+        host_addresses: Collection[Interface],
+        ports: Ports,
     ) -> Set[Element]:
         """Return the elements for these fields of ``HostRules``."""
         if isolation is None:
             return frozenset()
-        if self._inputs != (isolation, anycast):
-            self._inputs, self._of_ports = (isolation, anycast), {}
-            self._of_networks = frozenset(_of_networks(isolation, singles(anycast)))
+        if self._inputs != (isolation, anycast, host_addresses):
+            self._inputs, self._of_ports = (isolation, anycast, host_addresses), {}
+            own = singles(filter(None, (isolation.plan.number(each.ip) for each in host_addresses)))
+            self._of_networks = frozenset(_of_networks(isolation, singles(anycast), own))
         known = self._of_ports
         self._of_ports = {
             name: known[name]
@@ -111,13 +118,14 @@ class Contents:
         return self._of_networks.union(*(each for _, each in self._of_ports.values()))
 
 
-def _of_networks(isolation: Isolation, anycast: Spans) -> Iterator[Element]:
+def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[Element]:
     numbers = {
         NAMED: isolation.named,
         INTERNAL: isolation.internal,
         OUTSIDERS: isolation.outsiders,
         FOREIGN: isolation.foreign,
         ANYCAST: anycast,
+        HOST: host,
     }
     for family in isolation.families:
         spans = {name: isolation.spans_in(family, each) for name, each in numbers.items()}

@@ -289,9 +289,6 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         yield "postrouting", "postrouting", "nat", _SRCNAT + 1, _postrouting(rules, family)
     yield "forward", "forward", "filter", _FILTER, _forward(rules, family)
     yield "input", "input", "filter", _FILTER, _input(rules, family)
-    if gateway:
-        others = _container_bridges(rules)[1:]
-        yield "networks", "postrouting", "filter", _SRCNAT - 2, gateway.routed(others)
     if rules.joined and not rules.pods_to_router:
         yield "spoofed", "prerouting", "filter", _FILTER, _spoofed(rules)
     if published:
@@ -430,12 +427,12 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
     is_delegated = rules.expect_npc and (family is Family.IPV4 or rules.with_ipv6)
     if gateway := rules.gateway(family):
         yield from gateway.translated()
-    if not is_delegated:
+    if gateway or not is_delegated:
         # early, since most packets end here; the rules for routers and Docker cannot match them
         yield "overlay to overlay", [out_of, into, ACCEPT]
     yield from _to_other_routers(rules, family)
     if gateway:
-        yield from gateway.forward()
+        yield from gateway.forward(_container_bridges(rules)[1:])
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
         yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, {"drop": None}]
     if not is_delegated:
