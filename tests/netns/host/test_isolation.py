@@ -295,6 +295,7 @@ def test_members_come_and_go_without_nft_and_are_restored(hosts, monkeypatch):
     assert not served.service.view().counters["restored"]
     hosts.sh("host0", "nft delete element bridge weave closed-ports { vethwepl0 }")
     deadline = time.monotonic() + PATIENCE_S
-    while "vethwepl0" not in listing():
+    while not served.service.view().counters["restored"]:
         assert time.monotonic() < deadline
         time.sleep(0.05)
+    assert "vethwepl0" in listing()
