@@ -40,6 +40,8 @@ typedef struct wn_flood_settings {
     uint32_t floods_per_s; /* of requests for addresses; 0: no limit */
 } wn_flood_settings;
 void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings);
+/* Set the time by which duplicates are recognised, for a simulation with one thread. 0: use the system's clock. */
+void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms);
 /* Write to this eventfd when memberships have changed, or addresses were claimed. -1: to none. */
 void wn_floods_watch(wn_datapath *dp, int fd);
 /* Take the addresses of our space that were used with another MAC address than the derived one; `out` has

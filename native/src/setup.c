@@ -123,7 +123,7 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
     dp->tables = tables;
     wn_receivers_check(dp);
     if (old) {
-        wn_trees_compare(old, tables);
+        wn_trees_compare(old, tables, wn_coarse_ms(dp));
         pthread_mutex_lock(&dp->fdb_lock);
         for (uint16_t i = 0; i < old->n_peers; i++)
             if (old->peers[i].known && (i >= tables->n_peers || !tables->peers[i].known)) {

@@ -86,6 +86,7 @@ typedef struct wn_floods {
     uint32_t router_until_s, remote_router_until_s;
     uint32_t rarp_minute;
     uint8_t rarp_sent[WN_RARP_BITS / 8];
+    uint64_t simulated_ms; /* see wn_floods_set_clock */
     wn_duplicates duplicates;
 } wn_floods;
 

@@ -401,7 +401,7 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     add_responses(&d);
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
-    d.now_ms = wn_coarse_ms();
+    d.now_ms = wn_coarse_ms(dp);
     resolve_all(&d);
     pthread_mutex_unlock(&dp->fdb_lock);
     pthread_rwlock_unlock(&dp->lock);

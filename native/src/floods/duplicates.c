@@ -30,8 +30,15 @@
  */
 #define OVERLAP_MS 6000u
 
-uint64_t wn_coarse_ms(void)
+void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms)
 {
+    dp->floods.simulated_ms = now_ms;
+}
+
+uint64_t wn_coarse_ms(const wn_datapath *dp)
+{
+    if (dp->floods.simulated_ms)
+        return dp->floods.simulated_ms;
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
     return (uint64_t)now.tv_sec * 1000u + (uint64_t)now.tv_nsec / 1000000u;
@@ -137,9 +144,9 @@ void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms)
     wn_count(dp, WN_C_DUPLICATE_FRAMES, !frame->deliver);
 }
 
-void wn_trees_compare(const wn_tables *old, wn_tables *tables)
+void wn_trees_compare(const wn_tables *old, wn_tables *tables, uint64_t now_ms)
 {
-    const uint64_t until_ms = wn_coarse_ms() + OVERLAP_MS;
+    const uint64_t until_ms = now_ms + OVERLAP_MS;
     for (uint16_t i = 0; i < old->n_peers && i < tables->n_peers; i++) {
         const wn_peer *before = &old->peers[i];
         wn_peer *after = &tables->peers[i];

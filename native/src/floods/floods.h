@@ -68,11 +68,11 @@ uint16_t wn_ring_owner(const wn_datapath *dp, const wn_addr *addr);
 void wn_receivers_check(wn_datapath *dp);
 
 /* ---- duplicates.c ---- */
-uint64_t wn_coarse_ms(void);
+uint64_t wn_coarse_ms(const wn_datapath *dp);
 /* Return a hash that is the same for all copies of a frame, which has at least an Ethernet header. */
 uint64_t wn_frame_hash(const uint8_t *frame, uint32_t len, uint32_t salt);
 /* Mark the sources whose parent changes with the new tables. */
-void wn_trees_compare(const wn_tables *old, wn_tables *tables);
+void wn_trees_compare(const wn_tables *old, wn_tables *tables, uint64_t now_ms);
 /* Correct `deliver` and `flood` of a frame from a neighbour, which follow the current tree alone, so that each holds
  * for one copy. Called with the read lock and the FDB's lock, under which `now_ms` was read. */
 void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms);

@@ -18,6 +18,7 @@ class Relay(World):
 
     parent = PARENT
     u_turn: int | None = None
+    _now_ms = 1_000_000
 
     def __init__(self) -> None:
         super().__init__(
@@ -26,6 +27,11 @@ class Relay(World):
             unicast={SOURCE: PARENT},
             broadcast={SOURCE: [CHILD], US: [PARENT, OTHER]},
         )
+        self.pass_time(0)
+
+    def pass_time(self, ms: int) -> None:
+        self._now_ms += ms
+        lib.wn_floods_set_clock(self.datapath.c, self._now_ms)
 
     def tables(self) -> Tables:
         tables = super().tables()
@@ -62,6 +68,7 @@ def test_repetitions_of_the_sender_all_arrive() -> None:
 
 def test_after_a_second_only_the_parent_brings_a_repetition() -> None:
     relay, repeated = Relay(), frame_of(51, BROADCAST)
+    lib.wn_floods_set_clock(relay.datapath.c, 0)
     assert relay.flood(PARENT, FRAME) == relay.flood(OTHER, repeated) == (1, 1)
     time.sleep(1)
     assert relay.flood(OTHER, FRAME) == (0, 0), "it has waited for a handover"
@@ -71,7 +78,7 @@ def test_after_a_second_only_the_parent_brings_a_repetition() -> None:
 def test_a_new_tree_need_not_catch_up_with_a_stream_of_equal_frames() -> None:
     relay = Relay()
     relay.flood(PARENT, *[FRAME] * 50)
-    time.sleep(0.05)
+    relay.pass_time(50)
     assert [relay.flood(each, FRAME)[0] for each in (PARENT, OTHER, OTHER)] == [1, 0, 1]
 
 

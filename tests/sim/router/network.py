@@ -47,9 +47,14 @@ class Router:
         connections = tuple(
             replace(each, addr=ip_of(each.peer[-1]), port=PORT) for each in snapshot.connections
         )
+        self._set_clock()
         apply(self.table, replace(snapshot, connections=connections), self._net.now)
 
+    def _set_clock(self) -> None:
+        lib.wn_floods_set_clock(self.datapath.c, int((_NOW_S + self._net.now) * 1000))
+
     def expire(self) -> None:
+        self._set_clock()
         if self.table.deadline is not None and self.table.deadline <= self._net.now:
             self.table.swap(self.table.plan_expiry(self._net.now))
 
