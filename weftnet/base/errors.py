@@ -164,6 +164,10 @@ class PoolExhaustedError(NoAddressError):
     """The same, while every address of the subnet is in use, so that waiting does not help."""
 
 
+class ShuttingDownError(NoAddressError):
+    """A request to the allocator of a node that is stopping."""
+
+
 class TakeOverRefusedError(AllocationError):
     """A refused take-over: the peer is alive, or its nickname is not unique."""
 

@@ -38,6 +38,7 @@ from weftnet.base.errors import (
     NoAddressError,
     NotStoredError,
     OutOfBoundsError,
+    ShuttingDownError,
     WeftError,
 )
 from weftnet.base.log import kv
@@ -325,7 +326,7 @@ class IpamService:
         if request.result is None:
             if request.disk_error:
                 raise NotStoredError(request.disk_error)
-            raise NoAddressError("the node is shutting down; try again when it runs")
+            raise ShuttingDownError("the node is shutting down; try again when it runs")
         error = request.result.error
         if isinstance(error, NoAddressError) and request.cause:
             raise type(error)(f"gave up waiting for {request.cause}") from error

@@ -113,6 +113,7 @@ class NetworkAddresses:
             pool = host_pool(subnet, ip_range)
             held = [await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)]
         async with self._lock:
+            self._has_addresses = True
             latest = self._networks.get(subnet)
             if latest is None or latest.name != name:
                 raise RequestCancelledError(f'the network "{name}" was removed meanwhile')
@@ -135,9 +136,9 @@ class NetworkAddresses:
         An address stays while one of ``ports`` is in its subnet, and while these are unknown.
         """
         async with self._lock:
-            held = await self._held()
-            if not (held or self._has_addresses) or not index_of(self._bridge):
+            if not (self._networks or self._has_addresses) or not index_of(self._bridge):
                 return
+            held = await self._held()
             left = await self._update(held)
             unused = set(held) - {each.number for each in self.joined.values()}
             if ports is None or not unused:
@@ -199,7 +200,7 @@ class NetworkAddresses:
         present = await run_sync(kernel.read, self._bridge)
         spare = set(held) - {each.number for each in joined.values()}
         left = {each for each in present - wanted if number_of(each.ip) in spare}
-        self._has_addresses = bool(wanted or present)
+        self._has_addresses = bool(held or present)
         if gone := present - wanted - left:
             await run_sync(kernel.remove, self._bridge, gone)
         if not joined == self.joined == self._ready:

@@ -13,7 +13,7 @@ import anyio
 from anyio.abc import TaskStatus
 from anyio.to_thread import run_sync
 
-from weftnet.base.errors import NetlinkError, WeftError
+from weftnet.base.errors import NetlinkError, ShuttingDownError, WeftError
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
@@ -202,7 +202,7 @@ class BridgeAddresses:
         try:
             await self.networks.reconcile(core.ports)
         except WeftError as err:
-            log.error("addresses in networks not configured", extra=kv(err=str(err)))
+            _log_failure(logging.ERROR, "addresses in networks not configured", err)
             return False
         return done
 
@@ -249,7 +249,7 @@ class BridgeAddresses:
         try:
             await self._drive(steps, shield=False)
         except WeftError as err:
-            log.log(level, message, extra=kv(err=str(err)))
+            _log_failure(level, message, err)
             return False
         return True
 
@@ -335,6 +335,11 @@ class BridgeAddresses:
         self._announcer.announce(
             self.own, sock, (one[:6] + own.octets + one[12:] for one in frames)
         )
+
+
+def _log_failure(level: int, message: str, err: WeftError) -> None:
+    if not isinstance(err, ShuttingDownError):  # the next start repeats the round
+        log.log(level, message, extra=kv(err=str(err)))
 
 
 async def withdraw() -> None:
