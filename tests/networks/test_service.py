@@ -8,7 +8,7 @@ from ipaddress import IPv4Interface, IPv4Network
 import anyio
 import pytest
 
-from tests.sim.mesh.net import Net
+from tests.sim.mesh.net import Net, name_of
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import NetworkRequest
 from weftnet.ipam.address import Cidr
@@ -17,6 +17,7 @@ from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.service import IpamService
 from weftnet.networks.service import NetworkService, Node
+from weftnet.networks.wire import Claim, Kind, Message, Record, Settings, encode_value
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -66,6 +67,17 @@ async def test_a_network_is_complete_at_construction_after_a_crash(state):
         assert networks.users() == {"front": {"podman"}}
         await networks.release("front", "podman")
     assert not load(state)[0].networks()
+
+
+async def test_what_is_reported_of_other_hosts_survives_a_crash(state):
+    claim = Claim(Settings("theirs", Cidr.parse("10.32.0.16/28")), 1)
+    async with running(state) as (networks, _):
+        for version, body in enumerate((encode_value(claim), b"")):
+            record = Record(name_of(2), Kind.CLAIM, claim.key, version, body)
+            message = Message((record.encode(),)).encode()
+            networks._core.replication.on_broadcast(record.origin, message, 0)
+            await networks.until_stored()
+            assert len(load(state)[0].networks()) == len(networks.networks()) == bool(body)
 
 
 async def test_concurrent_names_get_different_subnets(state):

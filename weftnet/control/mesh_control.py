@@ -249,6 +249,8 @@ class MeshControl(Control):
     async def observe(self, macs_max: int) -> NodeView:
         """Gather the state of the router and of all services."""
         view = await super().observe(macs_max)
+        if self.networks is not None:
+            await self.networks.until_stored()
         host = self.host.view()
         docker = () if self._docker is None else self._docker.warnings()
         networks = () if self.networks is None else self.networks.warnings()

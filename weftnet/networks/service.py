@@ -18,7 +18,7 @@ from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.base.trigger import Trigger
+from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
 from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.addresses import Addresses
@@ -39,9 +39,11 @@ log = logging.getLogger(__name__)
 #: Longest waits before a network is created: for first connections, and for the ring.
 CONNECT_S: Final = 4.0
 RING_S: Final = 2.0
-#: Pause before received records are stored, and before a failed write is repeated.
+#: Pause between two writes of received records, and before a failed write is repeated.
 SAVE_S: Final = 0.2
 SAVE_RETRY_S: Final = 5.0
+#: Longest wait of a report for the disk.
+STORED_S: Final = 1.0
 _POLL_S: Final = 0.01
 
 
@@ -74,6 +76,8 @@ class NetworkService:
         self._work, self._unsaved = Trigger(), Trigger()
         self._names, self._writing = KeyedLocks(), anyio.Lock()
         self._saved_old = stored.old
+        self._saved = Notification()
+        self._disk_error = ""
         self._has_mesh_started = False
         #: The owner of each token of the ring.
         self._tokens: dict[int, int] = {}
@@ -220,6 +224,13 @@ class NetworkService:
                 wait_s = None if deadline == math.inf else deadline - self._mesh.now()
                 await self._work.wait(wait_s)
 
+    async def until_stored(self) -> None:
+        """Wait briefly until all records are stored, so that a report still holds after a crash."""
+        with anyio.move_on_after(STORED_S):
+            while not self._disk_error and (self._is_unsaved() or self._writing.locked()):
+                self._unsaved.set()
+                await self._saved.wait()
+
     async def stop(self) -> None:
         """Store what has been received."""
         with suppress(ConfigError):
@@ -286,7 +297,8 @@ class NetworkService:
         return self._core.obsolete() if self._has_mesh_started else {}
 
     def _is_unsaved(self) -> bool:
-        return bool(self._core.table.unsaved) or self._core.old != self._saved_old
+        core = self._core
+        return self._store is not None and (bool(core.table.unsaved) or core.old != self._saved_old)
 
     async def _commit(self, changes: Changes) -> None:
         """Store changes together with all received records, and then apply them."""
@@ -303,16 +315,17 @@ class NetworkService:
             self._core.apply(changes)
 
     async def _save(self) -> None:
-        reason = ""
         while True:
-            await self._unsaved.wait(SAVE_RETRY_S if reason else None, debounce_s=SAVE_S)
+            await self._unsaved.wait(SAVE_RETRY_S if self._disk_error else None)
             try:
                 await self._change(self._obsolete)
-                reason = ""
+                self._disk_error = ""
             except ConfigError as err:
-                if str(err) != reason:
+                if str(err) != self._disk_error:
                     log.error("networks cannot be recorded", extra=kv(reason=str(err)))
-                reason = str(err)
+                self._disk_error = str(err)
+            self._saved.notify_all()
+            await anyio.sleep(SAVE_S)
 
 
 def _without_peers(name: PeerName) -> Mesh:
