@@ -120,12 +120,17 @@ def test_dns_is_served(hosts: tuple[Machine, Machine], units: str) -> None:
 
 
 def test_a_unit_without_the_capability_for_dns_names_it(hosts: tuple[Machine, Machine]) -> None:
-    """Such as a copy of an earlier release's unit in /etc."""
+    """Such as a copy of an earlier release's unit in /etc. Only binding port 53 needs it."""
     host, _ = hosts
     override = "/run/systemd/system/weft.service.d/earlier.conf"
     host.write(override, "[Service]\nCapabilityBoundingSet=~CAP_NET_BIND_SERVICE\n")
     try:
-        host.shell("systemctl daemon-reload; weft launch --detach; weft expose")
+        host.shell("systemctl daemon-reload; weft launch --detach")
+        address = host.run("weft", "expose", "-h", "gate.weave.local")
+        until_sync(lambda: host.ask("weft", "dns-lookup", "gate").stdout == address, "the name")
+        assert "CAP_NET_BIND_SERVICE" not in host.run("weft", "status")
+
+        host.shell("weft stop; weft launch --detach --no-packet-filter")
         until_sync(lambda: "CAP_NET_BIND_SERVICE" in host.run("weft", "status"), "the warning")
         said = host.ask("weft", "dns-lookup", "gate.weave.local").stderr
         assert "permission denied; give the node the capability CAP_NET_BIND_SERVICE" in said
