@@ -41,6 +41,8 @@ async def test_podman(seed):
     with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(4, containers=0) as lab:
             await _start_nodes(lab)
+            # netavark closes an internal bridge by a sysctl that a later change of this one resets
+            await lab.hosts[2].run("sysctl", "net.ipv4.ip_forward=1")
             podmans = [
                 netavark.Podman5(Node(host, Path(directory, host.name)), with_driver=index < 2)
                 for index, host in enumerate(lab.hosts[:3])
@@ -77,12 +79,13 @@ async def _compare(lab, runtimes, start, services):
         fixed = {link.network.name: link.address for link in one.service.links if link.address}
         assert fixed.items() <= one.addresses.items()
 
-    # A busy machine misses responses, so rounds add up. A connection too many never goes away.
-    reached, expected = set(), set()
+    # A busy machine misses responses, so rounds add up. A wrong result never goes away.
+    reached, expected, names, expected_names = set(), set(), set(), set()
     for index in range(_ROUNDS_MAX):
         expected |= connections(theirs, lan)
         reached |= connections(ours, lan)
-        expected_names, names = await resolutions(theirs), await resolutions(ours)
+        expected_names |= await resolutions(theirs)
+        names |= await resolutions(ours)
         if index and (reached, names) == (expected, expected_names):
             break
     assert min(len(expected), len(expected_names)) > 2 * len(theirs), "the reference does not work"
@@ -106,7 +109,7 @@ async def _compose_up(engine, services, driver):
     for service in services:
         for one in json.loads(await engine("container", "inspect", *service.containers)):
             key = Path(one["NetworkSettings"]["SandboxKey"]).name
-            netns = str(engine.host.run_path / "docker/netns" / key)
+            netns = f"/proc/{engine.daemon.pid}/root/run/docker/netns/{key}"
             resolv_conf = (await engine.host.run("cat", one["ResolvConfPath"])).stdout
             found.append(Running(service, one, netns, resolv_conf, engine.host.address))
     return found
