@@ -1,6 +1,7 @@
 """The tutorial and examples/compose, with the package's and Docker's own units, and real Compose.
 
-All tests share two hosts. The tutorial comes first, since it needs them without nodes.
+All tests share two hosts. The tutorial comes first, since it needs them without nodes, and then
+the guide that needs them without networks.
 """
 
 from __future__ import annotations
@@ -42,14 +43,20 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 
 
 @pytest.fixture(scope="module")
-def counter(hosts: Hosts) -> Counter:
+def launched(hosts: Hosts) -> Hosts:
     first, second = hosts
     first.run("weft", "launch", "--detach")
     second.run("weft", "launch", "--detach", first.address)
+    return hosts
+
+
+@pytest.fixture(scope="module")
+def counter(launched: Hosts) -> Counter:
+    first, second = launched
     made = Counter(first, second)
     compose(first, "up", "-d", "db")
     made.until_db_is_known()
-    for host in hosts:
+    for host in launched:
         until_sync(
             lambda host=host: "(1 established)" in host.run("weft", "status"),
             "the peer",
@@ -168,6 +175,11 @@ def test_tutorial(hosts: Hosts) -> None:
             assert "weave" not in host.shell("docker network ls; ip link")
     finally:
         on_both(hosts, lambda host: host.ask("weft", "reset", "--force", "--yes"))
+
+
+def test_guide_to_networks(launched: Hosts) -> None:
+    Page("guides/networks.md").replay(shell_on(*launched))
+    assert "shop" not in launched[0].run("docker", "network", "ls")
 
 
 def test_the_first_instruction_reaches_the_other_host_by_name(counter: Counter) -> None:

@@ -26,7 +26,7 @@ from tests.versions.programs import (
 )
 
 _TESTS = sorted(
-    each for each in ROOT.glob("tests/runtimes/test_*.py") if "NEEDS_DOCKER" in each.read_text()
+    each for each in ROOT.glob("tests/runtimes/**/test_*.py") if "NEEDS_DOCKER" in each.read_text()
 )
 
 pytestmark = NEEDS_DOCKER
