@@ -16,32 +16,38 @@ import anyio
 import dns.message
 
 from tests.runtimes.differential.projects import ALIASES, SERVICES, Service, networks_of
+from weftnet.lab.host import Host
 from weftnet.linux.netns import Netns
 
 _WAIT_S = 1.0
 _LAN = "the LAN"
 
 
+def host_address(host, version):
+    """Return the address of a host on the LAN."""
+    return host.address if version == 4 else f"fd00:1::{host.index + 1}"
+
+
 @dataclass
 class Running:
-    """A container: the runtime's description, its resolv.conf, and the address of its host."""
+    """A container: the runtime's description, its resolv.conf, and its host."""
 
     service: Service
     described: dict
     netns: str
     resolv_conf: str
-    host_address: str
+    host: Host
 
     @property
     def name(self):
         """The container's name."""
         return self.described["Name"].lstrip("/")
 
-    @property
-    def addresses(self):
-        """The IPv4 address on each network."""
+    def addresses(self, version):
+        """Return the address on each network."""
+        key = "IPAddress" if version == 4 else "GlobalIPv6Address"
         found = self.described["NetworkSettings"]["Networks"]
-        return {network: each["IPAddress"] for network, each in found.items()}
+        return {network: each[key] for network, each in found.items()}
 
     def setting(self, key):
         """Return the words of the first line of resolv.conf with this key."""
@@ -54,28 +60,29 @@ class Running:
             return netns.run(function)
 
 
-def connections(containers, lan):
+def connections(containers, lan, version):
     """Return a sentence for each TCP connection that succeeds. ``lan`` is a host without a node."""
     direct = {
         f"{one.name} on {network}": (address, 80)
         for one in containers
-        for network, address in one.addresses.items()
+        for network, address in one.addresses(version).items()
     }
     published = {
-        f"port {one.service.port}": (one.host_address, one.service.port)
+        f"port {one.service.port}": (host_address(one.host, version), one.service.port)
         for one in containers
         if one.service.port
     }
+    family = socket.AF_INET if version == 4 else socket.AF_INET6
     with contextlib.ExitStack() as held:
         places = {one.name: one for one in containers} | {_LAN: lan}
-        listen = partial(socket.create_server, ("", 80), backlog=512)
+        listen = partial(socket.create_server, ("", 80), family=family, backlog=512)
         servers = {name: held.enter_context(one.call(listen)) for name, one in places.items()}
-        clients = lan.call(partial(_connect, held, _LAN, published))
+        clients = lan.call(partial(_connect, held, family, _LAN, published))
         for one in containers:
             # whether an internal bridge has a route to its host's ports depends on the version
-            targets = direct | {_LAN: (lan.address, 80)}
+            targets = direct | {_LAN: (host_address(lan, version), 80)}
             targets |= {} if one.service.is_internal else published
-            clients |= one.call(partial(_connect, held, one.name, targets))
+            clients |= one.call(partial(_connect, held, family, one.name, targets))
         time.sleep(_WAIT_S)
         sources = {}
         for text, client in clients.items():
@@ -91,10 +98,10 @@ def connections(containers, lan):
         }
 
 
-def _connect(held, name, targets):
+def _connect(held, family, name, targets):
     clients = {}
     for target, address in targets.items():
-        client = clients[f"{name} to {target}"] = held.enter_context(socket.socket())
+        client = clients[f"{name} to {target}"] = held.enter_context(socket.socket(family))
         client.setblocking(False)
         client.connect_ex(address)
     return clients
@@ -104,14 +111,14 @@ def _accepted(server):
     server.setblocking(False)
     with contextlib.suppress(BlockingIOError):
         while True:
-            connection, (peer, _) = server.accept()
+            connection, (peer, *_) = server.accept()
             with connection, contextlib.suppress(TimeoutError, ConnectionError):
                 connection.settimeout(_WAIT_S)
                 if text := connection.recv(256):
                     yield text.decode(), peer
 
 
-async def resolutions(containers):
+async def resolutions(containers, version):
     """Return a sentence for each name that a container resolves."""
     networks = networks_of(one.service for one in containers)
     plain = (*SERVICES, *ALIASES, *(one.name for one in containers))
@@ -120,12 +127,13 @@ async def resolutions(containers):
     owners = {
         address: f"{one.name} on {network}"
         for one in containers
-        for network, address in one.addresses.items()
+        for network, address in one.addresses(version).items()
     }
     found = set()
 
     async def ask(client):
-        results = await anyio.to_thread.run_sync(client.call, partial(_resolve, client, names))
+        resolve = partial(_resolve, client, names, "A" if version == 4 else "AAAA")
+        results = await anyio.to_thread.run_sync(client.call, resolve)
         for name, addresses in results.items():
             if targets := sorted({owners.get(each, each) for each in addresses}):
                 found.add(f"for {client.name}, {name} is {', '.join(targets)}")
@@ -136,16 +144,18 @@ async def resolutions(containers):
     return found
 
 
-def _resolve(client, names):
+def _resolve(client, names, kind):
     """Resolve as a stub does: at the first server, with each search domain, and then without."""
     results = {name: [] for name in names}
+    server = client.setting("nameserver")[0]
+    family = socket.AF_INET6 if ":" in server else socket.AF_INET
     for suffix in (*(f".{each}" for each in client.setting("search") if each != "."), ""):
         waiting = dict(enumerate(name for name in names if not results[name]))
-        with socket.socket(type=socket.SOCK_DGRAM) as udp, contextlib.suppress(OSError):
+        with socket.socket(family, socket.SOCK_DGRAM) as udp, contextlib.suppress(OSError):
             udp.settimeout(_WAIT_S)
-            udp.connect((client.setting("nameserver")[0], 53))
+            udp.connect((server, 53))
             for number, name in waiting.items():
-                udp.send(dns.message.make_query(names[name] + suffix, "A", id=number).to_wire())
+                udp.send(dns.message.make_query(names[name] + suffix, kind, id=number).to_wire())
             while waiting:
                 response = dns.message.from_wire(udp.recv(4096))
                 addresses = [each.address for records in response.answer for each in records]

@@ -109,13 +109,13 @@ def networks_of(services):
     return list(dict.fromkeys(link.network for service in services for link in service.links))
 
 
-def compose_file(services, driver, image):
+def compose_file(services, driver, image, ipv6):
     """Return the Compose file of one project. Only its drivers depend on ``driver``."""
     networks = {}
     for one in networks_of(services):
         config = [_present(subnet=one.subnet, gateway=one.gateway)] if one.subnet else []
         ipam = _present(driver="default" if driver == "bridge" else driver, config=config)
-        own = {"driver": driver, "ipam": ipam, "internal": one.internal}
+        own = {"driver": driver, "ipam": ipam, "internal": one.internal, "enable_ipv6": ipv6}
         networks[_key(one)] = {"external": True} if one.name == SHARED else own
     described = {
         one.name: _present(
