@@ -111,7 +111,7 @@ class ContainerService:
         on_bridge = host_service.addresses
         #: None without IPAM, and on Kubernetes.
         self.networks: NetworkHolds | None = None
-        if networks is not None and not options.kubernetes:
+        if networks is not None:
             self.networks = NetworkHolds(networks, attachments, on_bridge)
         self.persistent = PersistentAttachments(
             attachments, EntryStore(state), entries, liveness, on_bridge.attaching, self.networks

@@ -84,9 +84,8 @@ class MeshControl(Control):
             allocation, plan, node, store, found.addresses_in_use, on_bridge
         )
         self.networks: NetworkService | None = None
-        if ipam is not None:
-            shared = None if options.kubernetes else Node(node, ipam, store)
-            self.networks = NetworkService(name, IpamAddresses(ipam, plan), shared)
+        if ipam is not None and not options.kubernetes:
+            self.networks = NetworkService(name, IpamAddresses(ipam, plan), Node(node, ipam, store))
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(
@@ -133,7 +132,7 @@ class MeshControl(Control):
             self.link.router_linked.connect(lambda _: self._path_keeper.router_linked())
         if self.mesh.streams is not None:
             self.mesh.streams.opened.connect(self.link.send_stream)
-        if self.networks is not None and not self.options.kubernetes:
+        if self.networks is not None:
             self._connect_networks(self.networks, signals)
         if (ipam := self.ipam) is not None:
             signals.topology_changed.connect(ipam.topology_changed)
@@ -169,8 +168,7 @@ class MeshControl(Control):
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""
-        ipam, docker = self.ipam, self._docker
-        networks = None if self.options.kubernetes else self.networks
+        ipam, docker, networks = self.ipam, self._docker, self.networks
         return [
             *([] if ipam is None else [Part(ipam.run, awaited=True, stop=ipam.stop)]),
             *([] if networks is None else [Part(networks.run, stop=networks.stop)]),
