@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from unittest import TestCase
 
 import anyio
 
@@ -117,3 +118,12 @@ async def test_ipv6_forwarding_waits_for_the_uplink_and_keeps_its_advertisements
         assert sh(settings).split() == ["0", "1"]
         await host.addresses.join(SHOP)
         assert sh(settings).split() == ["1", "2"]
+
+
+@in_netns
+async def test_a_round_during_the_stop_logs_no_error() -> None:
+    sh(BRIDGE)
+    async with node(MemoryStore(), SHOP) as host:
+        await host.addresses._allocator._service.stop()
+        with TestCase().assertNoLogs("weftnet", "WARNING"):
+            assert not await host.addresses.reconcile()

@@ -44,7 +44,8 @@ def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
     """Add nicknames to the peers that a text calls by their names alone."""
     text = warning.text
     for peer in view.membership.peers:
-        text = text.replace(str(peer.name), format_peer(peer.name, peer.nick))
+        if f"{peer.name}(" not in text:
+            text = text.replace(str(peer.name), format_peer(peer.name, peer.nick))
     return replace(warning, text=text)
 
 
