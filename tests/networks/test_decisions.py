@@ -76,7 +76,7 @@ def test_a_small_range_keeps_addresses_for_the_default_network():
     small = Cidr.parse(SUBNET)
     (node,) = start(Net(), 1, space=Space(small, small))
     assert {node.acquire(f"n{each}").subnet.prefixlen for each in range(14)} == {28}
-    with pytest.raises(ConfigError, match=f"no subnet of {SUBNET} is left"):
+    with pytest.raises(ConfigError, match=f"no subnet of {SUBNET} is left.*ls'.$"):
         node.acquire("more")
     with pytest.raises(ConfigError, match='too few addresses for the network "weave"'):
         node.acquire("more", "10.40.0.0/28")
@@ -97,6 +97,8 @@ def test_a_small_range_keeps_addresses_for_the_default_network():
         ("back", "10.41.0.0/24", {"gateway": GATEWAY}, "not a host address"),
         ("back", "", {"gateway": GATEWAY}, "give a subnet too"),
         ("back", "10.41.0.0/31", {}, "too small"),
+        ("back", "10.41.0.0/30", {"gateway": IPv4Address("10.41.0.1")}, "give a /29"),
+        ("back", "172.20.0.0/24", {}, "give a part of 10.32.0.0/12"),
         ("a\nb", "", {}, "cannot name a network"),
         ("", "", {}, "cannot name a network"),
     ],
@@ -221,3 +223,14 @@ def test_an_updated_host_keeps_its_open_network_next_to_an_isolated_one(name):
     assert first.core.get("shop").isolated
     assert first.is_member("shop", "10.40.0.130") is (name == "shop")
     assert bool(first.core.get("shop").conflict) is (name != "shop")
+
+
+def test_a_join_elsewhere_ranks_no_networks():
+    first, second = start(Net(), 2, RING)
+    first.acquire("front")
+    first.net.run(0.1)
+    ranked = first.core.catalogue.by_name
+    second.acquire("front")
+    first.net.run(0.1)
+    assert first.core.get("front").hosts == {first.name, second.name}
+    assert first.core.catalogue.by_name is ranked

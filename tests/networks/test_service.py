@@ -10,18 +10,20 @@ import pytest
 
 from tests.sim.mesh.net import Net, name_of
 from weftnet.base.errors import ConfigError
-from weftnet.contract.networks import NetworkRequest
+from weftnet.contract.networks import Endpoint, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.service import IpamService
+from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
-from weftnet.networks.wire import Claim, Kind, Message, Record, Settings, encode_value
+from weftnet.networks.wire import Claim, Kind, Message, Record, Settings, Usage, encode_value
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
 
+TOP = Cidr(0xFFFFFF00, 24)
 FRONT = NetworkRequest("front", IPv4Network("10.32.0.0/28"))
 
 
@@ -69,15 +71,57 @@ async def test_a_network_is_complete_at_construction_after_a_crash(state):
     assert not load(state)[0].networks()
 
 
+def receive(networks: NetworkService, value: Claim | Usage, *, deleted: bool = False) -> None:
+    kind = Kind.CLAIM if isinstance(value, Claim) else Kind.USAGE
+    record = Record(
+        name_of(2), kind, value.key, 1 + deleted, b"" if deleted else encode_value(value)
+    )
+    networks._core.replication.on_broadcast(record.origin, Message((record.encode(),)).encode(), 0)
+
+
 async def test_what_is_reported_of_other_hosts_survives_a_crash(state):
     claim = Claim(Settings("theirs", Cidr.parse("10.32.0.16/28")), 1)
     async with running(state) as (networks, _):
-        for version, body in enumerate((encode_value(claim), b"")):
-            record = Record(name_of(2), Kind.CLAIM, claim.key, version, body)
-            message = Message((record.encode(),)).encode()
-            networks._core.replication.on_broadcast(record.origin, message, 0)
+        for count in (1, 0):
+            receive(networks, claim, deleted=not count)
             await networks.until_stored()
-            assert len(load(state)[0].networks()) == len(networks.networks()) == bool(body)
+            assert len(load(state)[0].networks()) == len(networks.networks()) == count
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Claim(Settings("top", TOP, 0xFFFFFFFF, isolated=False), 1), Usage(TOP, unnamed=True)],
+)
+async def test_a_record_with_the_highest_address_is_harmless(state, value):
+    async with running(state) as (networks, _):
+        receive(networks, value)
+        assert (await networks.acquire(NetworkRequest("new"), "cni")).isolated
+
+
+async def test_a_drained_host_announces_no_networks_after_a_restart(state):
+    async with running(state) as (networks, ipam):
+        await networks.acquire(FRONT, "cni")
+        await ipam.shutdown(persistent=True)
+    async with running(state) as (networks, ipam):
+        assert networks.enforced()
+        assert not networks._core.table.of(networks.name)
+        await ipam.resume()
+        assert networks._core.table.of(networks.name)
+
+
+async def test_only_containers_of_an_inherited_internal_network_are_closed(state):
+    inside, other = (
+        Endpoint(name, name, "", (IPv4Interface(address),))
+        for name, address in (("old", "10.32.0.2/28"), ("weave", "10.32.0.3/24"))
+    )
+    async with running(state) as (networks, _):
+        closed = ClosedAddresses(networks, IPv4Network("10.32.0.0/24"))
+        networks.set_endpoints([inside, other])
+        request = NetworkRequest("old", FRONT.subnet, internal=True, isolated=False)
+        await networks.acquire(request, "podman")
+        assert set(map(str, closed.addresses)) == {"10.32.0.2"}
+        networks.set_endpoints([other])
+        assert not closed.addresses
 
 
 async def test_concurrent_names_get_different_subnets(state):

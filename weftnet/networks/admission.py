@@ -13,12 +13,12 @@ from weftnet.contract.networks import DEFAULT_NETWORK, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.networks.catalogue import Catalogue
-from weftnet.networks.subnets import cidr_of, union
+from weftnet.networks.subnets import cidr_of
 from weftnet.networks.wire import NAME_LEN_MAX, Settings, is_name
 
 #: Most networks of one host.
 NETWORKS_MAX: Final = 4096
-#: The smallest subnet has addresses for a host and a container.
+#: The smallest subnet has addresses for a host and a container, but not for a gateway too.
 _PREFIX_LEN_MAX: Final = 30
 
 
@@ -57,7 +57,8 @@ def admit(
             f"{name[:64]!r} cannot name a network; give 1 to {NAME_LEN_MAX} printable characters"
         )
     found = _existing(request, catalogue, own)
-    if found is None and request.subnet is not None and not catalogue.space.is_own(as_open.subnet):
+    is_default = as_open.subnet.range.covers(catalogue.space.default.range)
+    if found is None and request.subnet is not None and is_default:
         return as_open
     network = found or _new(request, catalogue, choose)
     if network.isolated:
@@ -101,24 +102,33 @@ def _new(
 ) -> Settings:
     name, space = request.name, catalogue.space
     others = [one for one in catalogue.claims if space.is_own(one.subnet)]
+    spare = space.spare(RangeSet(one.subnet.range for one in others if one.isolated))
     if request.subnet is None:
         if request.gateway is not None or request.ip_range is not None:
             raise ConfigError(f'the network "{name}" has a gateway or IP range; give a subnet too')
         others += [one for one in catalogue.remembered if space.is_own(one.subnet)]
-        if (subnet := choose(name, union(one.subnet.range for one in others))) is None:
+        if (subnet := choose(name, RangeSet(one.subnet.range for one in others))) is None:
+            instead = ", or give a small subnet" if spare > 0 else ""
             raise ConfigError(
                 f'no subnet of {space.universe} is left for the network "{name}"; remove '
-                "networks that are not in use (see 'weft network ls'), or give a small subnet"
+                f"networks that are not in use (see 'weft network ls'){instead}"
             )
         return applied(request, Settings(name, subnet))
     network = applied(request, Settings(name, space.default))
     where = network.subnet.range
-    if network.subnet.prefix_len > _PREFIX_LEN_MAX:
-        raise ConfigError(f"the subnet {network.subnet} is too small; give a /30 or a larger one")
+    if not space.universe.range.covers(where):
+        raise ConfigError(
+            f'the subnet {network.subnet} of the network "{name}" is outside the address range, '
+            f"and cannot be isolated; give a part of {space.universe}, or no subnet"
+        )
+    if network.subnet.prefix_len > (longest := _PREFIX_LEN_MAX - bool(network.gateway)):
+        raise ConfigError(
+            f"the subnet {network.subnet} is too small, since each host needs an address in it; "
+            f"give a /{longest} or a larger one"
+        )
     if first := min((one for one in others if one.subnet.range.overlaps(where)), default=None):
         raise ConfigError(f"{catalogue.overlap(network, first)}; give another subnet, or none")
-    taken = union(one.subnet.range for one in others if one.isolated)
-    if where.overlaps(space.default.range) and where.size > space.spare(taken):
+    if where.overlaps(space.default.range) and where.size > spare:
         raise ConfigError(
             f"the subnet {network.subnet} leaves too few addresses for the network "
             f'"{DEFAULT_NETWORK}"; give a smaller one, or remove networks that are not in use'

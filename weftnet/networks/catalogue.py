@@ -58,7 +58,7 @@ class Catalogue:
 
     def update(self, host: PeerName, value: Value | None, *, exists: bool) -> Cidr | None:
         """Add or remove the value of a record; return the subnet that it concerns."""
-        if isinstance(value, Usage):
+        if isinstance(value, Usage) and self.space.universe.range.covers(value.subnet.range):
             _set(self.usages, value.subnet, host, value if exists else None)
             return value.subnet
         if isinstance(value, Claim) and self.is_valid(value):
@@ -75,6 +75,12 @@ class Catalogue:
     def created(self, network: Settings) -> int:
         """Return the time at which the first host created a network."""
         return min(claim.created for claim in self.claims[network].values())
+
+    def standing(self, value: Value | None) -> int | None:
+        """Return what :meth:`rank` reads of a claim's network; a join does not change it."""
+        if isinstance(value, Claim) and value.settings in self.claims:
+            return self.created(value.settings)
+        return None
 
     def rank(self, own: Collection[Settings]) -> None:
         """Settle all conflicts: open networks win, then older ones. This host has ``own``."""

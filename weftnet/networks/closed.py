@@ -6,8 +6,10 @@ their outbound access, which rules out closing the whole subnet.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv4Network
 
+from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.ipam.mapping import number_of
 from weftnet.networks.service import NetworkService
@@ -22,27 +24,32 @@ class ClosedAddresses:
         self._service = service
         self._default_subnet = default_subnet
         self._subnets: dict[str, list[IPv4Network]] = {}
+        self._by_host: dict[PeerName, frozenset[IPv4Address]] = {}
         service.changed.connect(self._find_networks)
-        service.endpoints_changed.connect(lambda _: self._find_addresses())
+        service.endpoints_changed.connect(lambda host: self._find_addresses([host]))
         self._find_networks()
 
     def _find_networks(self) -> None:
-        self._subnets = {}
+        before, self._subnets = self._subnets, {}
         for one in self._service.networks():
             if one.internal and not one.isolated and not self._default_subnet.subnet_of(one.subnet):
                 self._subnets.setdefault(one.name, []).append(one.subnet)
-        self._find_addresses()
+        if self._subnets != before:
+            self._find_addresses(self._service.endpoints())
 
-    def _find_addresses(self) -> None:
-        by_host = self._service.endpoints().values() if self._subnets else ()
-        found = frozenset(
-            number
-            for endpoints in by_host
-            for endpoint in endpoints
-            for subnet in self._subnets.get(endpoint.network, ())
-            for number in map(number_of, endpoint.addresses)
-            if number in subnet
-        )
-        if found != self.addresses:
-            self.addresses = found
+    def _find_addresses(self, hosts: Iterable[PeerName]) -> None:
+        has_changed = False
+        for host in hosts:
+            found = frozenset(
+                number
+                for endpoint in self._service.endpoints().get(host, ())
+                for subnet in self._subnets.get(endpoint.network, ())
+                for number in map(number_of, endpoint.addresses)
+                if number in subnet
+            )
+            has_changed |= found != self._by_host.pop(host, frozenset())
+            if found:
+                self._by_host[host] = found
+        if has_changed:
+            self.addresses = frozenset().union(*self._by_host.values())
             self.changed.emit()

@@ -364,8 +364,12 @@ class NetworkCore:
         if before == value:
             return
         for each, exists in ((before, False), (value, True)):
+            standing = None if self._needs_ranking else self.catalogue.standing(each)
             if isinstance(each, Endpoint):
                 self._stale_endpoints.add(host)
             elif (subnet := self.catalogue.update(host, each, exists=exists)) is not None:
                 self._stale_subnets.add(subnet)
-                self._needs_ranking |= isinstance(each, Claim)
+                if isinstance(each, Claim) and not self._needs_ranking:
+                    # the text of a conflict names the hosts
+                    is_needed = host == self.name or bool(self.catalogue.lost_to)
+                    self._needs_ranking = is_needed or self.catalogue.standing(each) != standing

@@ -45,6 +45,7 @@ SAVE_RETRY_S: Final = 5.0
 #: Longest wait of a report for the disk.
 STORED_S: Final = 1.0
 _POLL_S: Final = 0.01
+_PAUSE_MAX_S: Final = 0.25
 
 
 class Node(NamedTuple):
@@ -59,8 +60,7 @@ class NetworkService:
     """The networks that the node ``name`` knows. For the event loop's thread.
 
     The host has a network while a *user* has acquired it: ``docker:ID``, ``podman``, ``cni`` or
-    ``attach``. Without a ``node``, as on Kubernetes, nothing is sent or stored, and the service
-    need not run.
+    ``attach``. Without a ``node``, nothing is sent or stored, and the service need not run.
 
     Raises:
         ConfigError: the stored networks cannot be read.
@@ -83,6 +83,11 @@ class NetworkService:
         self._tokens: dict[int, int] = {}
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
         core = self._core = NetworkCore(self._mesh, space, stored, time.time, self._work.set)
+        for each in stored.holdings:
+            if not core.catalogue.is_valid(each.claim):
+                reason = "its subnet is outside the address range, or contains the default subnet"
+                fields = kv(network=each.claim.settings.name, reason=reason)
+                log.warning("stored network is ignored, and not isolated", extra=fields)
         #: The result of :meth:`networks` has changed.
         self.changed = core.changed
         #: The endpoints of the peer with this name have changed.
@@ -218,9 +223,13 @@ class NetworkService:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._save)
             while True:
+                began = time.thread_time()
                 deadline = core.poll()
                 if self._is_unsaved() or self._obsolete():
                     self._unsaved.set()
+                # a round costs more with each network, so a burst of records has to share rounds
+                if (cost_s := time.thread_time() - began) > _POLL_S:
+                    await anyio.sleep(min(3 * cost_s, _PAUSE_MAX_S))
                 wait_s = None if deadline == math.inf else deadline - self._mesh.now()
                 await self._work.wait(wait_s)
 
@@ -250,6 +259,7 @@ class NetworkService:
 
         held = (Allocation(*each, ident, False) for ident, cidrs in ipam.owned() for each in cidrs)
         committed(Change(reset=True, allocations=tuple(held)))
+        self._core.set_leaving(ipam.allocator.has_left)
         ipam.committed.connect(committed)
         ipam.peer_removed.connect(self._core.remove_peer)
         ipam.leaving.connect(self._core.set_leaving)

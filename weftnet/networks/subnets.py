@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from ipaddress import IPv4Network
 from typing import Final, NamedTuple
 
@@ -52,17 +52,10 @@ def subnet_of(addr: int, prefix_len: int) -> Cidr:
     return Cidr(addr & -(1 << 32 - prefix_len), prefix_len)
 
 
-def union(ranges: Iterable[Range]) -> RangeSet:
-    """Return the addresses of ranges, which may overlap."""
-    found = RangeSet()
-    for each in ranges:
-        found.add(*each)
-    return found
-
-
 def owned_by(ring: Ring, peers: Collection[int]) -> RangeSet:
     """Return the addresses that these peers own."""
-    return union(piece for entry, piece in ring.all_pieces() if entry.peer in peers)
+    indexes = (index for index, entry in enumerate(ring.entries) if entry.peer in peers)
+    return RangeSet(piece for index in indexes for piece in ring.pieces(index))
 
 
 def choose(
@@ -80,9 +73,9 @@ def choose(
     """
     length = min(max(PREFIX_LEN, space.universe.prefix_len + _SLOT_BITS), _PREFIX_LEN_MAX)
     size, default = 1 << 32 - length, space.default.range
-    small = union(each.range for each in unnamed if each.size <= size)
+    small = RangeSet(each.range for each in unnamed if each.size <= size)
     available, of_old = owned_by(ring, reachable), owned_by(ring, old)
-    busy = union((*(each.range for each in unnamed), *_first_allocations(ring, default, size)))
+    busy = RangeSet((*(each.range for each in unnamed), *_first_allocations(ring, default, size)))
     has_spare = space.spare(taken) >= size
 
     def is_free(slot: Cidr) -> bool:

@@ -14,7 +14,7 @@ from weftnet.ipam.addresses import exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
 from weftnet.networks.catalogue import Catalogue
-from weftnet.networks.subnets import subnet_of, union
+from weftnet.networks.subnets import subnet_of
 from weftnet.networks.wire import LIST_MAX, Settings, Usage
 
 
@@ -79,7 +79,7 @@ class LocalUsage:
             network = self._network(subnet) if members or subnet in self._own else None
             ranges = [] if network is None else list(self.owned.clipped(subnet.range))
             if members:
-                ranges = list(union((*ranges, *(Range(addr, addr + 1) for addr in members))))
+                ranges = list(RangeSet((*ranges, *(Range(addr, addr + 1) for addr in members))))
             outsiders = having.get((subnet, _Role.OUTSIDER), [])
             is_unnamed = (subnet, _Role.UNNAMED) in having
             if network is not None or outsiders or is_unnamed:

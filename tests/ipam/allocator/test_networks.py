@@ -197,3 +197,12 @@ def test_a_conflict_names_the_holder() -> None:
     assert one.claim("a", used).endswith("already owned by container web on host1")
     assert two.claim("a", used).endswith("(host1) - it is in use there by container web")
     assert "by the host host1, as the gateway" in one.claim("a", one.allocate(NETWORK_IDENT))
+
+
+@pytest.mark.parametrize(("bits", "count", "low"), [(29, 1, 5), (29, 2, 5), (28, 2, 13)])
+def test_hosts_leave_the_low_addresses_of_a_small_subnet(bits: int, count: int, low: int) -> None:
+    hosts, subnet = primed(count).hosts, f"10.33.1.0/{bits}"
+    create(hosts, subnet)
+    assert all(host.allocate(NETWORK_IDENT, subnet) for host in hosts)
+    for octet in range(2, low + 1):
+        assert hosts[octet % count].claim(f"c{octet}", f"10.33.1.{octet}/{bits}") == "ok"

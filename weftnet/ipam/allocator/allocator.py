@@ -121,6 +121,11 @@ class Allocator:
         if not self._context.stopped:
             self._requests.claim_unconfirmed(now)
 
+    @property
+    def has_left(self) -> bool:
+        """True from :meth:`shutdown` until :meth:`resume`."""
+        return self._context.stopped
+
     def prune(self, running: Collection[str], now: float) -> None:
         """Free the addresses of containers that are not among ``running``; may be called hourly.
 

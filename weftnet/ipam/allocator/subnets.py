@@ -27,6 +27,8 @@ _POPULAR: Final = frozenset(
     )
 )
 _CACHED_MAX: Final = 64
+#: No range contains this address, and a RangeSet cannot.
+_BROADCAST: Final = 0xFFFFFFFF
 
 
 def subnet_of(network: NamedNetwork) -> Cidr:
@@ -43,7 +45,7 @@ class NamedSubnets:
         for one in networks:
             if one.isolated and not (one.conflict and subnet_of(one) in self._isolated):
                 self._isolated[subnet_of(one)] = one
-            if one.gateway is not None:
+            if one.gateway is not None and int(one.gateway) < _BROADCAST:
                 self.gateways.add(int(one.gateway), int(one.gateway) + 1)
         self._lengths = sorted({one.prefix_len for one in self._isolated}, reverse=True)
         self._others: dict[Range, RangeSet] = {}
@@ -89,8 +91,10 @@ def unlikely_fixed(free: list[Range], subnet: Range) -> Iterator[int]:
         yield from (
             one for one in range(*run) if one % 256 not in _POPULAR and middle.contains(one)
         )
-    for run in reversed(free):
-        yield from (one for one in reversed(range(*run)) if one % 256 % 5 and one < middle.end)
+    # people count upwards from the second address, since a bridge has the first
+    first = subnet.start + 1
+    rest = [one for run in free for one in range(*run) if one % 256 % 10 and one % 256 < 253]
+    yield from sorted(rest, key=lambda one: (one >= middle.start, one == first, one), reverse=True)
 
 
 def _widened(addr: int, length: int) -> Cidr:
