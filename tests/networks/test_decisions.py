@@ -234,3 +234,11 @@ def test_a_join_elsewhere_ranks_no_networks():
     first.net.run(0.1)
     assert first.core.get("front").hosts == {first.name, second.name}
     assert first.core.catalogue.by_name is ranked
+
+
+def test_a_name_that_is_created_again_at_once_gets_its_subnet():
+    (node,) = start(Net(), 1)
+    subnet = node.acquire("front").subnet
+    node.core.allocated((), [Allocation(int(subnet[36]), 22, "weave:network", False)])
+    node.release("front")
+    assert node.acquire("front").subnet == subnet

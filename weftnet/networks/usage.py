@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from weftnet.ipam.address import Cidr, Range
-from weftnet.ipam.addresses import exposed_bridge
+from weftnet.ipam.addresses import NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
 from weftnet.networks.catalogue import Catalogue
@@ -114,7 +114,9 @@ class LocalUsage:
             return []
         if (network := self._network(subnet)) is None:
             roles = [(each, _Role.OUTSIDER) for each in self._catalogue.around(Cidr(addr, 32))]
-            if subnet not in self._own and self._catalogue.space.is_own(subnet):
+            # the host's own address outlasts its network by a moment
+            is_left = addr in self._allocations and self._allocations[addr].ident == NETWORK_IDENT
+            if not is_left and subnet not in self._own and self._catalogue.space.is_own(subnet):
                 roles.append((subnet, _Role.UNNAMED))
             return roles
         roles = [(subnet, _Role.GATEWAY)] if addr == network.gateway else []
