@@ -108,6 +108,7 @@ async def test_routes_and_ports() -> None:
         await docker(*OURS, "--subnet=10.40.2.0/24", "--gateway=10.40.2.1", "routed")
         await docker("network", "create", "local")
         app = await _the_host_is_the_gateway(docker, lan)
+        await _dockers_bridges_are_apart(docker, app)
         await _overlapping_subnets(docker, lan, app, plain)
         web = await _published_ports(docker, lan, app)
         await _a_container_as_gateway(docker, lan, web)
@@ -134,6 +135,15 @@ async def _the_host_is_the_gateway(docker: Docker, lan: Host) -> Box:
     assert "ethwe0" in routes
     assert "default" not in routes
     return app
+
+
+async def _dockers_bridges_are_apart(docker: Docker, app: Box) -> None:
+    await docker("network", "create", "-o", "com.docker.network.bridge.name=mail", "later")
+    for network, port in (("bridge", 4090), ("later", 4091)):
+        other = await run(docker, f"on-{network}", f"--net={network}", f"-p={port}:90")
+        await reaches(app, other, docker.host.address, port)
+        await until(lambda to=other, on=network: not exchange(app, to, (to.on(on), 90)))
+    assert not exchange(other, app, (app.on("front"), 90))
 
 
 async def _overlapping_subnets(docker: Docker, lan: Host, app: Box, plain: Box) -> None:

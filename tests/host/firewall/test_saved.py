@@ -59,6 +59,8 @@ HOST = f"""
 ip link set lo up; ip link add weave type bridge; ip link add docker0 type bridge
 ip addr add 172.17.0.1/16 dev docker0
 iptables-nft -t raw -A PREROUTING -d 172.17.0.2 ! -i docker0 -j DROP
+iptables-nft -N DOCKER-ISOLATION-STAGE-2
+for name in br-1 drop 7 br+; do iptables-nft -A DOCKER-ISOLATION-STAGE-2 -o $name -j DROP; done
 for tool in {" ".join(TOOLS)}; do $tool -P FORWARD DROP; done
 """
 #: Priorities of the kernel's hooks: linux/netfilter_ipv4.h, _ipv6.h and _bridge.h.

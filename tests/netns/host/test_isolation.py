@@ -91,6 +91,13 @@ def is_closed(*arguments, **options):
     return exchange(*arguments, **options, wait_s=0.05) is None
 
 
+def wait_until(condition):
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
 def frames(sender):
     """Yield builders of frames with the sender's own, others' and special addresses."""
     numbers = {address(sender), "10.40.1.11", "10.40.1.13", "10.40.3.11", "10.32.0.11"}
@@ -234,6 +241,35 @@ def test_the_host_forwards_only_outbound_traffic(either, form):
 
 
 @both_families
+def test_a_forged_source_takes_no_data_out_of_an_internal_network(either, form):
+    outside, build = LAN[form][1], ipv4 if form is str else partial(ipv6, protocol=253)
+    either.sh("host0", "sysctl net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.weave.rp_filter=0")
+    with either.socket("host0", Family.of(outside).af, socket.SOCK_RAW, 253) as server:
+        server.settimeout(5)
+        for to in (mac("host0"), BROADCAST):
+            for sender, own in (("vault1", "10.40.3.250"), ("back1", "10.40.2.250")):
+                either.taps[sender].send(to + mac(sender) + build(outside, form(own), mac(sender)))
+            assert server.recv(99).endswith(mac("back1"))
+
+
+@pytest.mark.parametrize("chain", ["CNI-ISOLATION-STAGE-2", "NETAVARK-ISOLATION-2"])
+def test_a_bridge_that_its_runtime_isolates(hosts, chain):
+    """The uplink stands for that bridge."""
+    calls = f"chain f {{ type filter hook forward priority 0; iifname podman1 jump {chain}; }}"
+    hosts.sh(
+        "host0", f"nft 'table ip runtime {{ chain {chain} {{ oifname eth0 drop; }}; {calls}; }}'"
+    )
+    wait_until(lambda: is_closed(hosts, "front1", "outside", OUTSIDE))
+    assert is_closed(hosts, "front1", "outside", LAN[mapped][1])
+    assert exchange(hosts, "weave1", "outside", OUTSIDE)
+    expose(hosts.served[0], "10.40.2.200/24")
+    assert exchange(hosts, "outside", "back1", address("back1"))
+    hide(hosts.served[0], "10.40.2.200/24")
+    hosts.sh("host0", "nft delete table ip runtime")
+    wait_until(lambda: not is_closed(hosts, "front1", "outside", OUTSIDE))
+
+
+@both_families
 def test_published_ports(either, form):
     (host, outside), served = LAN[form], either.served[0]
     ports = {name: next(PORTS) for name in ("front1", "weave1", "vault1")}
@@ -294,8 +330,5 @@ def test_members_come_and_go_without_nft_and_are_restored(hosts, monkeypatch):
     assert "vethweplnew" not in listing()
     assert not served.service.view().counters["restored"]
     hosts.sh("host0", "nft delete element bridge weave closed-ports { vethwepl0 }")
-    deadline = time.monotonic() + PATIENCE_S
-    while not served.service.view().counters["restored"]:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_until(lambda: served.service.view().counters["restored"])
     assert "vethwepl0" in listing()

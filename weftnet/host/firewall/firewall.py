@@ -110,7 +110,7 @@ class Firewall:
     def __init__(
         self, rules: HostRules, backend: third_party.Backend = third_party.Backend.AUTO
     ) -> None:
-        #: The desired rules. ``strict`` and ``untracked`` are set here, from what a check finds.
+        #: The desired rules. A check sets ``strict``, ``untracked`` and ``isolated_bridges``.
         self.rules = rules
         self._backend = backend
         self._families = kernel_families()
@@ -161,7 +161,12 @@ class Firewall:
             NftError: the rules could not be applied; they remain the desired state.
         """
         async with self._transaction():
-            self.rules = replace(rules, strict=self.rules.strict, untracked=self.rules.untracked)
+            self.rules = replace(
+                rules,
+                strict=self.rules.strict,
+                untracked=self.rules.untracked,
+                isolated_bridges=self.rules.isolated_bridges,
+            )
             if self._installed is None:
                 await self._reconcile()
             elif self._installed != self.rules:
@@ -222,15 +227,19 @@ class Firewall:
 
     async def _reconcile(self) -> bool:
         self.statistics.reconciles += 1
+        # first, since networks are not isolated while the node's own tables are missing
+        restored = self._installed == self.rules and not await self._is_intact()
+        if restored:
+            await self._replace_tables()
         await self._choose_tracking()
         try:
             refused = await self._open_third_party()
         except NftError as err:  # the node's own rules are still installed
             refused = [str(err)]
-        is_current = self._installed == self.rules
-        restored = is_current and not await self._is_intact()
-        if restored or not is_current:
+        if self._installed is None:
             await self._replace_tables()
+        elif self._installed != self.rules:
+            await self._update(self._installed)
         self._set_problem("; ".join(refused))
         if restored:
             self.statistics.restored += 1
@@ -262,7 +271,11 @@ class Firewall:
         self._read = found.read
         if found.changed:
             self._repaired_at.append(time.monotonic())
-        self.rules = replace(self.rules, strict=frozenset(found.strict))
+        # a table that could not be read may still name its bridges
+        kept = rules.isolated_bridges if found.refused else frozenset()
+        self.rules = replace(
+            rules, strict=frozenset(found.strict), isolated_bridges=kept | found.isolated_bridges
+        )
         if self.rules.has_unrouted_ipv6 and self._backend is not third_party.Backend.LEGACY:
             found.refused += map(str, await reverse_path.find_filters())
         try:

@@ -32,7 +32,6 @@ from weftnet.linux.packet_filter.nft import Command
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
 
-
 #: The host's own reports seem to come from the interface by which they leave.
 _NOT_IGMP: Final = meta("l4proto", socket.IPPROTO_IGMP, "!=")
 
@@ -77,7 +76,7 @@ class Gateway:
             ):
                 yield f"NAT {name} an internal network", [DNATED, self._out_of, is_internal, DROP]
 
-    def forward(self, docker_bridges: Iterable[str]) -> _Rules:
+    def forward(self, runtime_bridges: Iterable[str]) -> _Rules:
         """Yield the rules between the bridge and other interfaces.
 
         From the bridge to itself, routed packets look like bridged ones at this hook. So the rules
@@ -88,12 +87,15 @@ class Gateway:
         yield "into an internal network", [into, self._among("daddr", INTERNAL), DROP]
         yield "out of an internal network", [out_of, self._among("saddr", INTERNAL), DROP]
         yield "a network's address from elsewhere", [into, self._from_named, DROP]
-        yield "published ports, to a network", [*inbound, DNATED, ACCEPT]
-        yield "published ports, from a network", [*outbound, DNATED, ACCEPT]
+        yield "published ports, to a network", [DNATED, *inbound, ACCEPT]
+        yield "published ports, from a network", [DNATED, *outbound, ACCEPT]
         whole = daddr(self._isolation.range_in(self._family))
         yield "from a network to the range", [whole, *outbound, DROP]
-        for bridge in docker_bridges:
-            yield f"from a network to {bridge}", [meta("oifname", bridge), *outbound, DROP]
+        if self._opened:
+            yield "replies from an exposed network", [ESTABLISHED, REPLY, *outbound, ACCEPT]
+        if names := sorted(runtime_bridges):
+            to_runtime = [meta("oifname", {"set": names}), *outbound]
+            yield "from a network to a runtime's bridge", [*to_runtime, DROP]
         yield "replies to a network", [*inbound, ESTABLISHED, REPLY, ACCEPT]
         closed = (daddr(each.network, "!=") for each in self._opened)
         yield "into a network", [*inbound, *closed, DROP]

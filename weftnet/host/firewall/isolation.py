@@ -29,6 +29,7 @@ from weftnet.host.firewall.expressions import (
     match,
     meta,
     payload,
+    saddr,
     transport_bytes,
 )
 from weftnet.host.firewall.networks import (
@@ -39,7 +40,7 @@ from weftnet.host.firewall.networks import (
     span_of,
     without,
 )
-from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.firewall.ruleset import LINK_LOCAL, HostRules
 from weftnet.host.joined_bridges import THEIR_END
 from weftnet.linux.devices import PORT
 from weftnet.linux.packet_filter.nft import Command
@@ -242,6 +243,7 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
     not_own = match({"concat": [_IN, mac]}, f"@{sets.PORT_MACS}", "!=")
     yield "a member's MAC", [not_own, match(mac, f"@{sets.MACS}"), DROP]
     yield "other EtherTypes", [_IS_OTHER, _FROM_CLOSED, DROP]
+    yield from _external_to_internal(kinds, _FOR_HOST)
     for name, (conditions, source, _) in kinds.items():
         if name == "nd":
             yield "advertisements", [*_discovery(isolation, _ADVERTISEMENT), _jump("advertised")]
@@ -250,6 +252,18 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
         yield f"{name} of other hosts", [_FROM_ROUTER, *conditions, _goto(f"remote-{name}")]
         yield name, [*conditions, _goto(f"sent-{name}")]
     yield "IPv6 without a prefix", [_FROM_CLOSED, DROP]
+
+
+def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> _Rules:
+    """Yield the rules against forged sources, by which data would leave an internal network.
+
+    The host would send its replies and ICMP errors there, and forward that source's DNS queries.
+    """
+    for name, routable in (("ip", []), ("ip6", [saddr(LINK_LOCAL, "!=")])):
+        if name in kinds:
+            conditions, source, to = kinds[name]
+            forged = [*conditions, source.off_range, *routable, to.among(sets.INTERNAL)]
+            yield f"external {name} in an internal network", [*for_host, *forged, DROP]
 
 
 def _check_sender(source: _Field, to: _Field) -> _Rules:
@@ -309,6 +323,7 @@ def _for_host(kinds: dict[str, _Kind]) -> _Rules:
     yield "checked before NAT", [_FOR_HOST, RETURN]
     # frames to 01:80:c2:00:00:0X skip prerouting
     yield "link-local groups", [_jump("sent")]
+    yield from _external_to_internal(kinds)
     for name, (conditions, source, to) in kinds.items():
         intrudes = [*conditions, *_is_intruding(source, to), to.is_not_broadcast]
         yield f"{name} to the host in a network", [*intrudes, DROP]

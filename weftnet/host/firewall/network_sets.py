@@ -80,7 +80,7 @@ def _caches(families: Iterable[Family]) -> dict[_Place, Command]:
 
 
 def _span_sets(family: Family) -> Iterator[_Place]:
-    yield from ((_BRIDGE, name) for name in (NAMED, OUTSIDERS, FOREIGN, ANYCAST, HOST))
+    yield from ((_BRIDGE, name) for name in (NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST, HOST))
     yield from ((family.nft, name) for name in (NAMED, OUTSIDERS, INTERNAL))
     if family is Family.IPV6:
         yield _BRIDGE, SOLICITED

@@ -77,7 +77,7 @@ _LOOPBACK: Final[dict[Family, Network]] = {
     Family.IPV4: IPv4Network("127.0.0.0/8"),
     Family.IPV6: IPv6Network("::1/128"),
 }
-_LINK_LOCAL: Final = IPv6Network("fe80::/10")
+LINK_LOCAL: Final = IPv6Network("fe80::/10")
 _LINK_GROUPS: Final = IPv6Network("ff02::/16")
 #: The ICMPv6 types of MLD queries, neighbour solicitations and neighbour advertisements.
 _DISCOVERY: Final = (130, 135, 136)
@@ -126,6 +126,7 @@ class HostRules:
     - ``untracked``: the families in which VXLAN datagrams are not tracked; see
       :mod:`weftnet.host.firewall.firewall`.
     - ``isolation``: the isolated networks of all hosts, None if there are none.
+    - ``isolated_bridges``: the bridges that container runtimes close to their other networks.
     - ``network_addresses``, ``anycast``: the host's own addresses in these, and the numbers of the
       gateways that every host has.
     """
@@ -152,6 +153,7 @@ class HostRules:
     revoked_flows: bool = False
     untracked: frozenset[Family] = frozenset()
     isolation: Isolation | None = None
+    isolated_bridges: frozenset[str] = frozenset()
     network_addresses: tuple[Interface, ...] = ()
     anycast: tuple[IPv4Address, ...] = ()
 
@@ -432,7 +434,7 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
         yield "overlay to overlay", [out_of, into, ACCEPT]
     yield from _to_other_routers(rules, family)
     if gateway:
-        yield from gateway.forward(_container_bridges(rules)[1:])
+        yield from gateway.forward({*_container_bridges(rules)[1:], *rules.isolated_bridges})
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
         yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, {"drop": None}]
     if not is_delegated:
@@ -529,8 +531,8 @@ def _link_local(rules: HostRules) -> _Rules:
     out_of, drop = meta("iifname", rules.bridge), {"drop": None}
     discovery = match(payload("icmpv6", "type"), {"set": list(_DISCOVERY)})
     yield "neighbour discovery", [out_of, discovery, ACCEPT]
-    yield "from link-local addresses", [out_of, saddr(_LINK_LOCAL), drop]
-    yield "to link-local addresses", [out_of, daddr(_LINK_LOCAL), drop]
+    yield "from link-local addresses", [out_of, saddr(LINK_LOCAL), drop]
+    yield "to link-local addresses", [out_of, daddr(LINK_LOCAL), drop]
     yield "to link-local groups", [out_of, daddr(_LINK_GROUPS), drop]
 
 

@@ -21,6 +21,7 @@ Source of truth: docs/protocol/packet-filter.md#tables.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
@@ -53,6 +54,16 @@ BACKEND_VARIABLE: Final = "IPTABLES_BACKEND"
 #: So many denies of a chain are named for each scope; a ban list would fill pages.
 _NAMED_MAX: Final = 3
 _ATTEMPTS: Final = 3
+#: The chains in which Docker, CNI's firewall plugin and netavark drop packets to their bridges.
+#: They send only the packets of their own other bridges there.
+_ISOLATION_CHAINS: Final = (
+    "DOCKER-ISOLATION-STAGE-2",
+    "CNI-ISOLATION-STAGE-2",
+    "NETAVARK_ISOLATION_2",
+    "NETAVARK-ISOLATION-2",
+)
+#: A name that nft takes literally in a set.
+_PLAIN_NAME: Final = re.compile(r"[\w.-]{1,15}", re.ASCII)
 _IPTABLES: Final = {
     "filter": (FORWARD,),
     "mangle": ("prerouting", FORWARD, "postrouting"),
@@ -120,6 +131,7 @@ class Opened(msgspec.Struct):
     - ``refused``: the reasons why the overlay is still blocked, with remedies.
     - ``denies``: rules that stop a part of its traffic.
     - ``read``: table and name of every chain that the result depends on.
+    - ``isolated_bridges``: the bridges that container runtimes close to their other networks.
     - ``rule_count``: the number of rules that were read.
     - ``changed``: true if rules of the node were missing, and not only moved behind a deny.
     """
@@ -129,6 +141,7 @@ class Opened(msgspec.Struct):
     refused: list[str] = msgspec.field(default_factory=list)
     denies: list[Blocker] = msgspec.field(default_factory=list)
     read: set[tuple[str, str]] = msgspec.field(default_factory=set)
+    isolated_bridges: set[str] = msgspec.field(default_factory=set)
     rule_count: int = 0
     changed: bool = False
 
@@ -175,12 +188,19 @@ async def _open_table(chains: list[Chain], overlay: Overlay, found: Opened) -> N
     else:
         editor = await converge(chains, needed)
     found.chains += map(str, dropping)
+    found.isolated_bridges.update(_isolated_bridges(editor.table))
     found.rule_count += sum(map(len, editor.table.chains.values()))
     for each in await _examine(chains, editor, overlay):
         if each.scope is Scope.TOTAL:
             found.refused.append(str(each))
         elif each.scope is not Scope.UNKNOWN:
             found.denies.append(each)
+
+
+def _isolated_bridges(table: Table) -> Iterator[str]:
+    for rule in (one for name in _ISOLATION_CHAINS for one in table.chains.get(name, ())):
+        if rule.refuses and [(one.key, one.negated) for one in rule.conditions] == [(OUT, False)]:
+            yield from filter(_PLAIN_NAME.fullmatch, rule.conditions[0].values)
 
 
 async def converge(chains: Sequence[Chain], needed: Callable[[Table], list[Edit]]) -> Editor:
