@@ -290,6 +290,15 @@ class WarningCode(StrEnum):
         "Networks that are not isolated share addresses, so their containers reach each other.",
         "Update all nodes, remove such a network on all hosts, and create it without a subnet.",
     )
+    ISOLATION_UNFILTERED = (
+        "isolation-unfiltered",
+        _WARNING,
+        (
+            "Some nodes do not manage their host's packet filter. Their containers can get into an "
+            "isolated network, and receive its broadcasts."
+        ),
+        "Launch those nodes without `--no-packet-filter` and `IPTABLES_BACKEND=none`.",
+    )
     ISOLATION_OLD_NODES = (
         "isolation-old-nodes",
         _WARNING,

@@ -165,6 +165,8 @@ class MeshControl(Control):
         signals.directory_changed.connect(networks.peers_changed)
         signals.peer_timed_out.connect(networks.peer_timed_out)
         networks.keep_endpoints_of(self._path_keeper.reaches)
+        if not filters(self.options):
+            networks.announce_unfiltered()
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""

@@ -31,7 +31,7 @@ from weftnet.networks import status
 from weftnet.networks.core import Changes, NetworkCore, Stored
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import Space, cidr_of
-from weftnet.networks.wire import Settings, is_name
+from weftnet.networks.wire import UNFILTERED, Settings, is_name
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -181,7 +181,13 @@ class NetworkService:
     def warnings(self) -> list[NodeWarning]:
         """List conflicts, networks that share a subnet, and nodes that cannot isolate."""
         self._core.refresh()
-        return list(status.warnings(self._core.catalogue, self._core.old))
+        catalogue, old = self._core.catalogue, self._core.old
+        return [*status.warnings(catalogue, old), *status.unfiltered(catalogue, self._mesh)]
+
+    def announce_unfiltered(self) -> None:
+        """Announce that this node cannot enforce isolation, so that every node warns of it."""
+        own = self._mesh.own_info()
+        self._mesh.describe(features=(*(own.features if own else ()), UNFILTERED))
 
     # --- endpoints -------------------------------------------------------------------------------
 

@@ -11,8 +11,10 @@ from weftnet.base.text import list_some
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.ipam.address import Cidr
+from weftnet.mesh.interface import Mesh
 from weftnet.networks.admission import remedy
 from weftnet.networks.catalogue import Catalogue
+from weftnet.networks.wire import UNFILTERED
 
 #: Most warnings of one kind, and most names in one.
 _SHOWN_MAX: Final = 10
@@ -37,6 +39,21 @@ def warnings(catalogue: Catalogue, old: Mapping[PeerName, str]) -> Iterator[Node
             WarningCode.ISOLATION_OLD_NODES,
             f"these nodes cannot enforce the isolation of networks: {list_some(nodes, _SHOWN_MAX)}",
             "update them",
+        )
+
+
+def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
+    """Yield the warning about nodes without a packet filter, which may include this one."""
+    if not any(one.isolated for one in catalogue.claims):
+        return
+    infos = (*mesh.peer_infos().items(), (mesh.options.name, mesh.own_info()))
+    peers = (mesh.peers.get(name) for name, info in infos if info and UNFILTERED in info.features)
+    if nodes := sorted(format_peer(each.name, each.nick) for each in peers if each):
+        yield NodeWarning(
+            WarningCode.ISOLATION_UNFILTERED,
+            "these nodes do not manage the packet filter, so their containers can get into "
+            f"isolated networks: {list_some(nodes, _SHOWN_MAX)}",
+            "launch them without --no-packet-filter and IPTABLES_BACKEND=none",
         )
 
 

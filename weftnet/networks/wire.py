@@ -19,6 +19,8 @@ from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
 from weftnet.ipam.address import Cidr
 from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
 
+#: The feature in the record of a peer that does not manage its host's packet filter.
+UNFILTERED: Final = "WeftUnfiltered"
 #: The name of the channel, and of the feature in the record of a peer that has it.
 CHANNEL: Final = "WeftNetworks"
 NAME_LEN_MAX: Final = 255

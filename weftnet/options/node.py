@@ -532,7 +532,7 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "--no-packet-filter",
         False,
         "Do not change the host's firewall. You must then set up masquerading, forwarding and the "
-        "protection of the node's ports yourself.",
+        "protection of the node's ports yourself. The node cannot isolate networks.",
     )
     port_security: bool = _host(
         "--port-security",

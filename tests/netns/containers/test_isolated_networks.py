@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import json
 import socket
 import struct
-from contextlib import closing
+from contextlib import ExitStack, closing
+from itertools import count, permutations
+from select import select
 
 import pytest
 
 from tests.netns.addresses import seeds
 from tests.netns.support import Pinging, netns
-from weftnet.base.ip import pack
+from tests.waiting import until
+from weftnet.base.ip import Family, pack
+from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
 pytestmark = netns()
 
 GROUP = "ff05::77"
+PORTS = count(2000)
 
 
 async def test_isolation_holds_through_a_restart_and_needs_the_packet_filter() -> None:
@@ -62,3 +68,67 @@ async def test_isolation_holds_through_a_restart_and_needs_the_packet_filter() -
             assert "packets 0 " not in (await db.run("nft", "list ruleset")).stdout
         with pytest.raises(CommandError, match="does not manage the packet filter"):
             await stranger.attach("--network=shop")
+
+        async def all_warn() -> bool:
+            text = f"can get into isolated networks: {first.peer_name}({first.name});"
+            return all([text in await each.weft_status() for each in lab.hosts])
+
+        await until(all_warn)
+
+
+def datagram_flow(held: ExitStack, *guests: Guest) -> list[socket.socket]:
+    """Connect two UDP sockets by fixed neighbour entries, which no filter can withhold."""
+    ends = []
+    port = next(PORTS)
+    for own, other in permutations(guests):
+        mac = other.read("/sys/class/net/ethwe/address").strip()
+        own.ip(f"route replace {other.ipv6} dev ethwe")
+        own.ip(f"neigh replace {other.ipv6} lladdr {mac} dev ethwe")
+        end = own.call(lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM))
+        ends.append(held.enter_context(end))
+        end.bind((own.ipv6, port))
+        end.connect((other.ipv6, port))
+    return ends
+
+
+def receiving(ends: list[socket.socket]) -> int:
+    """Send datagrams in both directions; count the ends that receive any."""
+    found = set()
+    for end in ends * 20:
+        end.send(bytes(500))
+        while ready := select(ends, [], [], 0.002)[0]:
+            found.update(each for each in ready if each.recv(500))
+    return len(found)
+
+
+async def test_isolation_with_only_ipv6_after_a_flush_and_for_cached_flows() -> None:
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        options = ("--ipalloc-range6=fd00:32::/56", "--ip-families=ipv6", *seeds(lab.hosts))
+        await first.start_weft(*options, peers=[])
+        await second.start_weft(*options, peers=[first.address])
+        await second.wait_established(1)
+        db, near, stranger = (lab.new_guest(first, each) for each in ("db", "near", "stranger"))
+        app = lab.new_guest(second, "app")
+        for each in (db, near, app):
+            await each.attach("--network=shop")
+        await stranger.attach()
+        assert (await app.ping(db.ipv6, count=1, wait_s=10.0)).ok
+        with ExitStack() as held:
+            within = [datagram_flow(held, db, each) for each in (near, app)]
+            across = [datagram_flow(held, stranger, each) for each in (db, app)]
+            assert not any(map(receiving, across))
+            await first.run("nft", "flush ruleset")
+            await until(lambda: not any(map(receiving, across)))
+
+            async def are_cached() -> bool:
+                cache = json.loads(await first.weft_status("--json"))["Router"]["FlowCache"]
+                return [*map(receiving, within)] == [2, 2] and cache["Flows"] >= len(within)
+
+            # the port leaves the network, and the container sets its address again by hand
+            (address,) = db.addresses(Family.IPV6)
+            await db.attach("--network=blog")
+            await until(are_cached)
+            await db.detach("--network=shop")
+            db.ip(f"address add {address} dev ethwe nodad")
+            await until(lambda: not any(map(receiving, within)))
