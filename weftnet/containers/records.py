@@ -176,6 +176,11 @@ def _route(text: str) -> Route:
     return Route(ipaddress.ip_network(destination), ipaddress.ip_address(gateway) if at else None)
 
 
+def is_of_docker_driver(record: Attachment) -> bool:
+    """Return whether an attachment is an endpoint of Docker; no CNI network has a colon."""
+    return ":" in record.network
+
+
 def has_link(record: Attachment) -> bool:
     """Return whether the host end of an attachment exists; True in doubt."""
     return not is_missing(record.host_ifname)

@@ -26,6 +26,7 @@ from weftnet.containers.liveness.sources import sockets_of
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.mtus import MtuKeeper
 from weftnet.containers.networks import NetworkHolds
+from weftnet.containers.outsiders import OutsiderRoutes
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
@@ -178,6 +179,8 @@ class ContainerService:
             await self.bridge_ready.wait()
             if self.networks is not None:
                 tasks.start_soon(self.networks.run)
+                routes = OutsiderRoutes(self.networks.service, self.attachments, self.bridge)
+                tasks.start_soon(routes.run)
             await self.persistent.run()
 
     def peers_changed(self, reachable: frozenset[bytes]) -> None:

@@ -13,6 +13,7 @@ from tests.cni.calls.runtime import STUB, Pod
 from tests.netns.addresses import seeds
 from tests.netns.containers.cni_calls import call
 from tests.netns.support import netns
+from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
@@ -91,3 +92,26 @@ async def test_cni_with_a_gateway(lab: Lab, tmp_path: Path) -> None:
             two.run("ping", "-c1", "-w10", address)
         one.run("ping", "-c1", "-w10", lab.hosts[1].address)
         call(plugin, lab.hosts[0], "CHECK", one, prevResult=dual, **keys).nothing()
+
+
+async def test_a_container_on_two_networks_reaches_outsiders(lab: Lab, tmp_path: Path) -> None:
+    host = lab.hosts[0]
+    outsider, proxy = lab.new_guest(host, "outsider"), lab.new_guest(host, "proxy")
+    addresses = await outsider.attach("10.33.9.200/12")
+    await proxy.attach()
+    await proxy.attach("--network=late", "net:10.33.9.0/24")
+    (plugin := tmp_path / "weave-net").symlink_to(STUB)
+    with closing(Pod("two-links")) as pod:
+        own = [one["address"] for one in call(plugin, host, "ADD", pod).result["ips"]]
+        assert call(plugin, host, "ADD", pod, ifname="eth1", name="late").result
+        for address in own:
+            await outsider.run("ping", "-c1", "-i0.2", "-w10", address.partition("/")[0])
+    for address in addresses:
+        await proxy.run("ping", "-c1", "-i0.2", "-w10", address)
+    await outsider.detach("10.33.9.200/12")
+
+    async def has_no_host_routes() -> bool:
+        routes = (await proxy.run("ip", "route", "show", "table", "all")).stdout
+        return not any(each in routes for each in addresses)
+
+    await until(has_no_host_routes)

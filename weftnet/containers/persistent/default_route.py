@@ -21,10 +21,9 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
 from weftnet.linux.netlink import attribute
 from weftnet.linux.netns import Netns
-from weftnet.linux.rtnetlink import DUMP, GETROUTE, Request, RouteSocket
+from weftnet.linux.rtnetlink import DELROUTE, DUMP, GETROUTE, Request, RouteSocket
 
 METRIC: Final = 6783
-_RTM_DELROUTE: Final = 25
 _RTA_PRIORITY: Final = 6
 _RTA_PREFSRC: Final = 7
 #: An rtmsg with family and table, which select routes.
@@ -97,19 +96,21 @@ def _set(inside: RouteSocket, index: int, family: Family, hop: _Hop | None) -> b
         is_ours = (route.get_attr("RTA_OIF"), route.get_attr("RTA_PRIORITY")) == (index, METRIC)
         found = _Hop(ip_address(via), source and ip_address(source)) if via and is_ours else None
         if found is not None and found != hop:
-            old = _add(index, found)
-            inside.one(Request(_RTM_DELROUTE, old.body, old.what), errno.ESRCH)
+            old = req.Route(family.everywhere, found.gateway)
+            inside.one(own_route(index, old, found.source, add=False), errno.ESRCH)
             removed = True
         else:
             has_default = True
     if hop is not None and not has_default:
-        inside.one(_add(index, hop), errno.EEXIST)
+        new = req.Route(family.everywhere, hop.gateway)
+        inside.one(own_route(index, new, hop.source, add=True), errno.EEXIST)
     return removed
 
 
-def _add(index: int, hop: _Hop) -> Request:
-    request = req.add_route(index, req.Route(Family.of(hop.gateway).everywhere, hop.gateway))
+def own_route(index: int, route: req.Route, source: Address | None, *, add: bool) -> Request:
+    """Request the addition or the deletion of a route with the node's metric."""
+    request = req.add_route(index, route)
     request.body += attribute(_RTA_PRIORITY, METRIC)
-    if hop.source is not None:
-        request.body += attribute(_RTA_PREFSRC, hop.source.packed)
-    return request
+    if source is not None:
+        request.body += attribute(_RTA_PREFSRC, source.packed)
+    return request if add else Request(DELROUTE, request.body, request.what)
