@@ -42,7 +42,7 @@ from weftnet.cni.network_lists import SUFFIXES
 from weftnet.cni.plugin import Call
 from weftnet.containers.inventory import Overlap
 from weftnet.containers.networks import ATTACH, CNI, NetworkHolds
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
 from weftnet.ipam.mapping import number_of, numbers_of
 from weftnet.state.store import StateStore
@@ -51,6 +51,7 @@ log = logging.getLogger(__name__)
 
 #: The setting with the names that were in use before this release, separated by spaces.
 _INHERITED: Final = "cni-inherited-networks"
+OLD_NODES: Final = "nodes of earlier releases may have containers on it"
 
 
 class CniNetworks:
@@ -79,8 +80,7 @@ class CniNetworks:
         stored = self._state.setting(_INHERITED)
         if stored or (stored is None and self._is_upgrade):
             self._found = [(one, CNI) for one in self._configured()]
-            # podman's records look the same, so these last only as long as their containers
-            self._found += [(one, ATTACH) for one in dict.fromkeys(self._attached(records))]
+            self._found += dict.fromkeys(self._attached(records))
         if stored is None:
             stored = " ".join(sorted({one.name for one, _ in self._found} - {DEFAULT_NETWORK}))
             try:
@@ -98,13 +98,16 @@ class CniNetworks:
                 except WeftError as err:
                     log.warning("network not recorded", extra=kv(name=request.name, err=err))
 
-    def _attached(self, records: Iterable[Attachment]) -> Iterator[NetworkRequest]:
+    def _attached(self, records: Iterable[Attachment]) -> Iterator[tuple[NetworkRequest, str]]:
         for record in records:
-            is_cni = record.network and ":" not in record.network  # Docker's have a colon
-            is_built_in = CniRecord.of(record).ipam_type in BUILT_IN_IPAM
+            is_cni = record.network and not is_of_docker_driver(record)
+            cni_record = CniRecord.of(record)
+            is_built_in = cni_record.ipam_type in BUILT_IN_IPAM
+            # podman's networks end with their files, so its records count only while they last
+            user = ATTACH if cni_record.pod.keys() == {"K8S_POD_NAME"} else CNI
             if is_cni and is_built_in and record.bridge == self.holds.bridge:
                 for subnet in self.holds.subnets_of(record.addresses[:1]):
-                    yield NetworkRequest(record.network, subnet, isolated=False)
+                    yield NetworkRequest(record.network, subnet, isolated=False), user
 
     def _configured(self) -> Iterator[NetworkRequest]:
         # nerdctl has a subdirectory for each namespace of containerd
@@ -216,16 +219,21 @@ class CniNetworks:
     ) -> NamedNetwork | None:
         """Acquire the network if the configuration fits it, else warn."""
         await self._release_outdated(request)
-        name, known = request.name, self._service.get(request.name)
-        if known is not None:
+        name = request.name
+        may_be_old = await self._service.may_be_of_old_nodes(
+            name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
+        )
+        if (known := self._service.get(name)) is not None:
+            if not known.isolated and self._is_recorded(as_open := self._open(name, ipam)):
+                return await self.holds.acquire(as_open, CNI)
             reason = self._misfit(ipam, known.subnet)
             if not reason or self._is_isolated(name, ipam):
                 # each host may name a gateway of its own, which is then only a route
                 return await self.holds.acquire(replace(request, gateway=None), CNI)
         else:
             reason = self._misfit(ipam, request.subnet)
-            if not reason and self._service.old_peers():
-                reason = "nodes of earlier releases may have containers on it"
+            if not reason and may_be_old:
+                reason = OLD_NODES
             if not reason:
                 try:
                     return await self.holds.acquire(request, CNI)
@@ -237,6 +245,13 @@ class CniNetworks:
             fields = kv(container=call.container_id, network=name, reason=reason)
             log.warning("container is not isolated", extra=fields)
         return None
+
+    def _is_recorded(self, request: NetworkRequest) -> bool:
+        """Return whether a host has this open network; one name may have several subnets."""
+        return any(
+            (one.name, one.subnet, one.isolated) == (request.name, request.subnet, False)
+            for one in self._service.networks()
+        )
 
     async def _record_as_open(self, name: str, ipam: WeaveIpamConfig) -> None:
         """Record a new open network, unless its record would contest an isolated subnet."""

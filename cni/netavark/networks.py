@@ -1,7 +1,7 @@
 """podman's networks as named networks of this host.
 
 podman does not notify a plugin of ``network rm``. So the node watches the file that podman stores
-for each network, and releases a network only after it has seen that file, and then its absence.
+for each network, and releases a network only if that file is known to have existed.
 
 Source of truth: docs/protocol/cni.md#netavark. Ref: containers.conf(5).
 """
@@ -25,9 +25,9 @@ from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.cni.codes import invalid
-from weftnet.cni.config import CONFIG_LEN_MAX, decode_object
+from weftnet.cni.config import CONFIG_LEN_MAX, DEFAULT_TIMEOUT_S, allocation_timeout, decode_object
 from weftnet.cni.netavark.messages import DRIVER, Network, parse_network
-from weftnet.cni.networks import check_outside
+from weftnet.cni.networks import OLD_NODES, check_outside
 from weftnet.containers.networks import PODMAN, NetworkHolds
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
@@ -66,12 +66,19 @@ class PodmanNetworks:
         self._directories = {_DIRECTORY, *self._seen.values()}
         #: The networks whose files are awaited.
         self._expected: set[str] = set()
+        #: Those whose files were deleted before the node could read them.
+        self._missed: set[str] = set()
+        self._watch = PathWatch()
         self._lock = anyio.Lock()
         self._changed = Trigger()
         holds.before_removal.append(self._refuse_removal)
 
-    async def create(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork:
-        """Acquire the network of ``podman network create``; ``variables`` are podman's.
+    async def create(
+        self, network: Network, variables: Mapping[str, str]
+    ) -> tuple[NamedNetwork, str]:
+        """Acquire the network of ``podman network create``; return it, and a warning or "".
+
+        ``variables`` are podman's.
 
         Raises:
             CniError, ConfigError: it contradicts a network of any host.
@@ -82,7 +89,9 @@ class PodmanNetworks:
             # podman refuses a name that it has, so an earlier network of this name is gone
             await self._release(network.name)
             await self.holds.release_unused()
-            named = await self.holds.acquire(_request(network), PODMAN)
+            stays_open = await self._stays_open(network)
+            request = replace(_request(network), isolated=not stays_open)
+            named = await self.holds.acquire(request, PODMAN)
             if network.isolate not in (None, named.isolated):
                 await self._release(network.name)
                 state = "isolated from all others" if named.isolated else "not isolated"
@@ -90,7 +99,24 @@ class PodmanNetworks:
                     f'--opt isolate: the network "{named.name}" is {state}', "leave it out"
                 )
         self._expect(network.name)
-        return named
+        if not stays_open:
+            return named, ""
+        log.warning("network is not isolated", extra=kv(name=named.name, reason=OLD_NODES))
+        return (
+            named,
+            f'"{named.name}" is not isolated: {OLD_NODES}; if none has, use -o isolate=true',
+        )
+
+    async def _stays_open(self, network: Network) -> bool:
+        """Return whether a new network has to be as on old nodes, which may have its name."""
+        service, subnet = self.holds.service, network.subnet
+        if network.isolate or network.name == DEFAULT_NETWORK:
+            return False
+        timeout_s = allocation_timeout(DEFAULT_TIMEOUT_S)
+        if not await service.may_be_of_old_nodes(network.name, timeout_s, needs_ring=False):
+            return False
+        # an open network must not contest an isolated subnet
+        return subnet is None or not any(subnet.overlaps(one.subnet) for one in service.enforced())
 
     async def enter(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork | None:
         """Acquire a stored network for a container; with None, its own settings apply.
@@ -123,31 +149,36 @@ class PodmanNetworks:
         self._directories |= await run_sync(configured_directories, self._files, variables)
 
     def _expect(self, name: str) -> None:
+        self._note_deletions()
         self._expected.add(name)
+        self._watch.watch(self._paths())  # before podman writes the file
         self._changed.set()
+
+    def _note_deletions(self) -> None:
+        deleted = {path.stem for path in self._watch.deleted() if path.suffix == ".json"}
+        self._missed |= deleted & self._expected
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Follow podman's files until cancelled; the task counts as started once they are read."""
         await self._find_directories({})
-        with suppress(WeftError):  # the loop reports it
-            async with self._lock:
-                await self._reconcile()
-        task_status.started()
-        with closing(PathWatch()) as watch:
+        with closing(self._watch):
+            with suppress(WeftError):  # the loop reports it
+                async with self._lock:
+                    await self._reconcile()
+            task_status.started()
             while True:
                 retry_s = None
                 try:
-                    watch.watch(self._paths())
                     async with self._lock:
                         await self._reconcile()
                 except WeftError as err:
                     log.warning("cannot follow podman's networks, will retry", extra=kv(err=err))
                     retry_s = _RETRY_S
-                await self._wait(watch, retry_s)
+                await self._wait(retry_s)
 
-    async def _wait(self, watch: PathWatch, timeout_s: float | None) -> None:
+    async def _wait(self, timeout_s: float | None) -> None:
         async def notify() -> None:
-            await watch.wait()
+            await self._watch.wait()
             self._changed.set()
 
         async with anyio.create_task_group() as tasks:
@@ -157,14 +188,21 @@ class PodmanNetworks:
             tasks.cancel_scope.cancel()
 
     def _paths(self) -> list[Path]:
-        directories = [Path(self._files.path(one)) for one in self._directories]
+        directories = []
+        for one in self._directories:
+            with suppress(ValueError, ConfigError):
+                directories.append(Path(self._files.path(one)))
         names = (*self._seen, *self._expected)
         return [directory / f"{name}.json" for directory in directories for name in names]
 
     async def _reconcile(self) -> None:
+        self._note_deletions()
+        self._watch.watch(self._paths())
+        missed = set(self._missed)
         listings = await run_sync(self._list, sorted(self._directories))
-        for name, directory in list(self._seen.items()):
-            if directory in listings and not _may_have(listings.values(), name):
+        readable = {name for name, directory in self._seen.items() if directory in listings}
+        for name in sorted(readable | missed):
+            if not _may_have(listings.values(), name):
                 await self._release(name)
                 log.info("podman has removed a network", extra=kv(name=name))
         for directory, listing in listings.items():
@@ -176,11 +214,13 @@ class PodmanNetworks:
                 await run_sync(self._state.set_setting, _SEEN + name, directory)
                 self._seen[name] = directory
                 self._expected.discard(name)
+                self._missed.discard(name)
                 self._changed.set()  # the file may not be watched yet
 
     async def _release(self, name: str) -> None:
         await self.holds.release(name, PODMAN)
         self._expected.discard(name)
+        self._missed.discard(name)
         if name in self._seen:
             await run_sync(self._state.forget_setting, _SEEN + name)
             del self._seen[name]

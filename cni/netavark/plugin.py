@@ -92,25 +92,25 @@ class NetavarkFront:
                     "this node allocates no addresses", "add --ipalloc-range to its options"
                 )
             if request.variables.get("CNI_COMMAND") == _CREATE:
-                return _response(0, await self._create(request))
+                return await self._create(request)
             add = _as_add(request, self._mapping)
             return _translated(await self._dispatcher.handle(add, netns_fd))
         except WeftError as err:
             return _response(EXIT_FAILED, {"error": str(err)})
 
-    async def _create(self, request: Request) -> dict[str, Any]:
+    async def _create(self, request: Request) -> Response:
         given, mapping = decode_object(request.config), self._mapping
         created = create(given, mapping, self._bridge, str(self._pending))
         network = parse_network(created, mapping)
         if self._networks is not None:
-            return as_named(
-                created, await self._networks.create(network, request.variables), mapping
-            )
+            named, warning = await self._networks.create(network, request.variables)
+            stderr = f"warning: {warning}\n".encode() if warning else b""
+            return _response(0, as_named(created, named, mapping), stderr)
         if network.isolate:
             raise invalid(
                 "--opt isolate: a node on Kubernetes isolates no networks", "leave it out"
             )
-        return created
+        return _response(0, created)
 
     async def overdue(self, request: Request) -> Response:
         """Wait until the call times out; return an error response that names the cause."""

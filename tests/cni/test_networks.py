@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager, closing
-from ipaddress import ip_interface
+from ipaddress import IPv4Network, ip_interface
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from weftnet.cni.networks import CniNetworks
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService, CniSettings, NamedNetworks
 from weftnet.containers.networks import NetworkHolds
+from weftnet.contract.networks import NetworkRequest
 from weftnet.host.files import HostFiles
 from weftnet.networks.service import NetworkService
 
@@ -184,3 +185,38 @@ async def test_podmans_networks_are_released_only_without_doubt(tmp_path: Path) 
         assert podman.isolation() == {"unseen": True, "damaged": True}
         await podman.holds.remove("unseen")
         assert podman.isolation() == {"damaged": True}
+
+
+@on_a_host
+async def test_a_network_that_podman_removes_before_the_node_reads_it(tmp_path: Path) -> None:
+    (tmp_path / "networks").mkdir()
+    async with serving(tmp_path) as podman:
+        for name in ("job", "job", "next"):
+            path = await podman.create(name, ONE, into="elsewhere")
+            path.rename(tmp_path / "networks" / path.name).unlink()
+        await podman.create("next", ONE, into="elsewhere")
+        await podman.create("other", TWO)
+        assert podman.isolation() == {"next": True, "other": True}
+
+
+@on_a_host
+async def test_an_open_name_with_several_subnets(tmp_path: Path) -> None:
+    async with serving(tmp_path) as cni:
+        for each in (ONE, DEFAULT_SUBNET):
+            request = NetworkRequest("shop", IPv4Network(each), isolated=False)
+            await cni.service.acquire(request, f"docker:{each}")
+            await anyio.sleep(0.002)  # the earlier network ranks first
+        assert subnet(await cni.add("a", "shop")) == DEFAULT_SUBNET
+
+
+@on_a_host
+async def test_an_inherited_name_outlasts_its_containers(tmp_path: Path) -> None:
+    """Its configuration is where the node does not look, and new hosts need the record."""
+    async with serving(tmp_path) as cni:
+        assert subnet(await cni.add("a", "nomad", network="weave")) == DEFAULT_SUBNET
+        cni.node.state.forget_setting("cni-inherited-networks")
+    async with serving(tmp_path) as cni:
+        await until(cni.isolation)
+        await cni.node.detach("a", everything=True)
+        await cni.holds.release_unused()
+        assert cni.isolation() == {"nomad": False}

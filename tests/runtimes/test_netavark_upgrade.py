@@ -5,8 +5,11 @@ from __future__ import annotations
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
+import anyio
+import anyio.to_thread
 import pytest
 
 from tests.cni.calls.runtime import Pod
@@ -107,3 +110,29 @@ async def test_all_runtimes_meet_on_one_name(upgraded: tuple[Lab, Podman5]) -> N
     (joined,) = await lab.new_guest(second, "buyer").attach("--network=shop")
     assert joined.startswith("10.41.0.")
     await until(lambda: reaches(podman, "cart", joined))
+
+
+async def test_a_new_host_among_old_nodes(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Its first container starts before the node has met a peer."""
+    async with Lab(2, containers=0) as lab:
+        old, new = lab.hosts
+        old.code = await built(WITHOUT_RENEWAL)
+        await old.start_weft(peers=[])
+        await new.start_weft("--ipalloc-init=observer", peers=[])
+        podman = Podman5(Node(new, tmp_path_factory.mktemp("new") / "h"))
+        add = partial(call, podman.node.bin / "weave-net", command="ADD", name="apps")
+        with closing(Pod("first")) as first, closing(Pod("second")) as second:
+            address = add(old, pod=first).result["ips"][0]["address"].removesuffix("/12")
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(new.connect, old.address)
+                done = await anyio.to_thread.run_sync(partial(add, new, pod=second))
+            assert done.result["ips"][0]["address"].endswith("/12")
+            assert "is not isolated" in done.stderr
+            try:
+                assert "is not isolated" in podman.shell("podman network create -d weave a").stderr
+                podman("network create -d weave -o isolate=true b")
+                podman.start("client", "--network a")
+                await until(lambda: reaches(podman, "client", address))
+            finally:
+                podman.clear()
+                wait_for_cleanup(podman.node)

@@ -109,7 +109,7 @@ class OutsiderRoutes:
             if netns.ident == record.netns_id:
                 with netns.run(RouteSocket) as inside:
                     if (link := find_link(inside, record.ifname)) is not None:
-                        versions = {each.version for each in record.addresses}
+                        versions: set[int] = {each.version for each in record.addresses}
                         _set_routes(inside, link.index, versions, desired)
 
 

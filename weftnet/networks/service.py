@@ -178,6 +178,29 @@ class NetworkService:
         self._core.replication.survey()
         return frozenset((*self._core.replication.old, *self._core.old))
 
+    async def may_be_of_old_nodes(self, name: str, timeout_s: float, *, needs_ring: bool) -> bool:
+        """Catch up with the peers; return whether only old nodes can know about this name.
+
+        Raises:
+            AllocationError: with ``needs_ring``, the node has not met its peers in time.
+        """
+        if (node := self._node) is None or self.get(name) is not None:
+            return False
+        deadline = anyio.current_time() + timeout_s
+        if needs_ring:
+            await node.ipam.prime(timeout_s)
+        await self._catch_up(node)
+        while self.get(name) is None:
+            if self.old_peers():
+                return True
+            # Weave Net shows itself only by a long silence
+            if not any(map(self._mesh.routes.frame_hop, self._core.replication.unknown)):
+                break
+            if anyio.current_time() > deadline:
+                return True
+            await anyio.sleep(_POLL_S)
+        return False
+
     def warnings(self) -> list[NodeWarning]:
         """List conflicts, networks that share a subnet, and nodes that cannot isolate."""
         self._core.refresh()

@@ -20,6 +20,7 @@ import anyio
 #: IN_CLOSE_WRITE, IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE, IN_DELETE_SELF, IN_ONLYDIR.
 _MASK: Final = 0x8 | 0x40 | 0x80 | 0x100 | 0x200 | 0x400 | 0x01000000
 _IN_MOVED_TO: Final = 0x80
+_IN_DELETE: Final = 0x200
 _IN_IGNORED: Final = 0x8000
 #: struct inotify_event: watch, mask, cookie, length of the name that follows.
 _EVENT: Final = struct.Struct("iIII")
@@ -35,8 +36,9 @@ class PathWatch:
 
     def __init__(self) -> None:
         self._fd = -1
-        #: The names that matter in each watched directory; an empty set stands for all names.
-        self._names: dict[int, set[bytes]] = {}
+        #: The paths that matter in each watched directory, by name; none stands for all.
+        self._names: dict[int, dict[bytes, Path]] = {}
+        self._deleted: set[Path] = set()
         self._blind = False
 
     def watch(self, paths: Iterable[Path]) -> None:
@@ -47,6 +49,7 @@ class PathWatch:
         if self._blind:
             return
         old, self._names = self._names, {}
+        self._deleted.clear()
         for path in paths:
             self._add(path)
         for watch in old.keys() - self._names.keys():
@@ -56,7 +59,7 @@ class PathWatch:
         """Replace the watched paths by all files that are renamed into an existing directory."""
         self.watch(())
         watch = _libc.inotify_add_watch(self._fd, os.fsencode(directory), _IN_MOVED_TO)
-        self._names, self._blind = {watch: set()}, watch < 0
+        self._names, self._blind = {watch: {}}, watch < 0
 
     def _add(self, path: Path) -> None:
         """Watch the parent of ``path``, or else the place where that will appear."""
@@ -69,7 +72,7 @@ class PathWatch:
     def _add_in_parent(self, path: Path) -> bool:
         watch = _libc.inotify_add_watch(self._fd, os.fsencode(path.parent), _MASK)
         if watch >= 0:
-            self._names.setdefault(watch, set()).add(os.fsencode(path.name))
+            self._names.setdefault(watch, {})[os.fsencode(path.name)] = path
         elif not isinstance(OSError(ctypes.get_errno(), ""), FileNotFoundError):
             self._blind = True
         return bool(watch >= 0)
@@ -83,12 +86,18 @@ class PathWatch:
             while not self._changed():
                 await anyio.wait_readable(self._fd)
 
+    def deleted(self) -> set[Path]:
+        """Return the paths deleted since :meth:`watch`. This takes the pending wake-up."""
+        if self._fd >= 0:
+            self._changed()
+        return set(self._deleted)
+
     def _changed(self) -> bool:
         try:
             events = os.read(self._fd, _READ_LEN)
         except BlockingIOError:
             return False
-        offset = 0
+        offset, changed = 0, False
         while offset < len(events):
             watch, mask, _, length = _EVENT.unpack_from(events, offset)
             offset += _EVENT.size + length
@@ -97,8 +106,10 @@ class PathWatch:
             if names is None and mask & _IN_IGNORED:
                 continue  # the echo of a watch that was removed here
             if not name or (names is not None and (not names or name in names)):
-                return True
-        return False
+                changed = True
+            if mask & _IN_DELETE and names and name in names:
+                self._deleted.add(names[name])
+        return changed
 
     def close(self) -> None:
         """End the watch."""
