@@ -13,9 +13,9 @@ from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.errors import ConfigError
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
-from weftnet.control.names import Containers, parse_names
+from weftnet.control.names import Containers, parse_names, runtime_dns
 from weftnet.nameserver.local import Attached
-from weftnet.nameserver.scopes import Scopes
+from weftnet.nameserver.scopes import RuntimeDns, Scopes
 from weftnet.options.node import NameOptions
 
 IDENT = "0123456789ab" + "c" * 52
@@ -94,3 +94,9 @@ def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:
         assert containers.names_of(unknown) == ()
         assert containers.runs(IDENT) is True
         assert containers.runs("web") is None
+
+
+@pytest.mark.parametrize("given", [{"nameservers": None}, {"search": ["dns.podman"]}])
+def test_dns_settings_of_a_cni_configuration(given: dict[str, object]) -> None:
+    memo = msgspec.json.encode(CniRecord(dns=given)).decode()
+    assert runtime_dns(record("web", memo=memo)) == RuntimeDns()

@@ -115,3 +115,10 @@ async def test_a_reload_of_the_firewall(listeners, sync):
         assert addresses(await dns.asyncquery.udp(QUERY, HOSTS[-1], timeout=10))
     listeners.close()
     assert not (await anyio.run_process(["nft", "list", "tables"])).stdout
+
+
+@with_listeners
+async def test_an_address_that_has_just_left_is_no_problem(listeners, sync):
+    run("ip", "-batch", "-", text=f"addr del {HOSTS[2]}/32 dev lo")
+    await sync()
+    assert (listeners.problems, listeners.hosts) == ({}, {*HOSTS} - {HOSTS[2]})

@@ -27,7 +27,7 @@ from tests.netns.kube import Cluster
 from tests.policy.domains.packets import response
 from tests.releases import built
 from tests.runtimes.docker import Docker, start_dockers
-from tests.runtimes.docker_driver import SERVER, until_named, until_network
+from tests.runtimes.docker_driver import SERVER, until_network
 from tests.state.support import BOOT, PASSWORD, PREFIX, STORED
 from tests.waiting import until
 from weftnet.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
@@ -132,7 +132,11 @@ async def run_release(lab: Lab, code: Path, scratch: Path) -> Docker:
     app += " -o works.weave.multicast=false -o com.docker.network.driver.mtu=1300"
     await docker("network", "create", *app.split(), "app")
     await docker("run", "-d", "--net=app", "--name=db", "--ip=10.32.3.7", *SERVER)
-    await until_named(docker, "db", "10.32.3.7")
+
+    async def is_named() -> bool:  # as db, or since networks have names as db.app
+        return "10.32.3.7" in await host.ask_weft("status", "dns")
+
+    await until(is_named)
 
     await host.run("ip", "netns", "add", "published")
     await host.run(

@@ -41,7 +41,7 @@ from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshSignals, open_mesh
-from weftnet.control.names import make_names
+from weftnet.control.names import make_names, runtime_dns
 from weftnet.control.path_keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.ping.service import PingService
@@ -100,7 +100,9 @@ class MeshControl(Control):
             self._router_answers,
             networks=self.networks,
         )
-        scopes = Scopes(self.networks, plan, lambda: containers.attachments.registry.records)
+        scopes = Scopes(
+            self.networks, plan, lambda: containers.attachments.registry.records, runtime_dns
+        )
         self.names = make_names(
             options, plan, mesh, store, containers, scopes, filters=filters(options)
         )

@@ -17,9 +17,10 @@ from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Verdict, Watches
 from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
+from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
-from weftnet.contract.networks import Endpoint
+from weftnet.contract.networks import PODMAN_DOMAIN, Endpoint
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.firewall.ruleset import dns_table_name
@@ -29,7 +30,7 @@ from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.local import Attached, LocalNames, ShortNames
-from weftnet.nameserver.scopes import Scopes
+from weftnet.nameserver.scopes import RuntimeDns, Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
@@ -112,6 +113,18 @@ class Containers:
         """Return whether a container of Docker or podman runs; None: unknown."""
         state = runtime_state(self._sockets, ident)
         return None if state is State.UNKNOWN else state is State.RUNNING
+
+
+def runtime_dns(record: Attachment) -> RuntimeDns:
+    """Return the DNS settings that CNI or podman has stored with an attachment."""
+    stored = CniRecord.of(record)
+
+    def listed(key: str) -> tuple[str, ...]:  # a configuration's "dns" is stored unchecked
+        found = stored.dns.get(key)
+        return tuple(map(str, found)) if isinstance(found, list) else ()
+
+    is_podmans = listed("search") == (PODMAN_DOMAIN,) and "upstream" in stored.dns
+    return RuntimeDns(stored.names, listed("nameservers"), listed("upstream"), is_podmans)
 
 
 def make_names(

@@ -134,8 +134,9 @@ class _RuntimeResolver:
         found: list[int] = []
         with anyio.move_on_after(_LOCAL_S), contextlib.suppress(dns.exception.DNSException):
             for version in sorted(versions):
-                query = dns.message.make_query(name, _TYPES[version], payload=4096).to_wire()
-                found += addresses_in(await self._exchange(server, query, tcp=False))
+                # Docker forwards a name that it lacks; without RD, no recursion follows
+                query = dns.message.make_query(name, _TYPES[version], payload=4096, flags=0)
+                found += addresses_in(await self._exchange(server, query.to_wire(), tcp=False))
         return found
 
     async def _exchange(self, server: str, query: bytes, *, tcp: bool) -> bytes:

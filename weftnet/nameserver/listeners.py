@@ -137,6 +137,10 @@ class Listeners:
         if not self._redirects:
             self._keep_only(wanted)
             errors = self._open(wanted, tasks)
+        for address, error in list(errors.items()):
+            if error.errno == errno.EADDRNOTAVAIL and (self._redirects or address[0] in own):
+                del errors[address]  # it has left its bridge since it was read
+                wanted.remove(address)
         before, self.problems = self.problems, {at: explain(at, err) for at, err in errors.items()}
         for address, error in errors.items():
             if before.get(address) != self.problems[address]:

@@ -24,9 +24,9 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.ip import Interface
+from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Joined, guards_queries, joined_networks
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -51,7 +51,7 @@ from weftnet.nameserver.embedded import (
 )
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.responder import ScopedResponder
-from weftnet.nameserver.scopes import Scopes, is_podmans
+from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import Upstream
 
 log = logging.getLogger(__name__)
@@ -64,6 +64,9 @@ _PAUSE_S: Final = 0.02
 _BRIDGED_MAX: Final = 32
 #: Files for one namespace: itself, its table, and two sockets that are each watched by another.
 _FILES: Final = 6
+_NO_FILES: Final = "the node has too many files open"
+#: Pauses after failures, as in a namespace that its runtime is still setting up.
+_RETRIES_S: Final = (0.01, 0.05, 0.25, 1.0, 3.0)
 
 
 class _Namespace(msgspec.Struct):
@@ -109,6 +112,9 @@ class NamespaceServers:
         self._tasks = tasks
         self._by_path: dict[str, _Namespace] = {}
         self._path_of: dict[str, str] = {}
+        self._locks = KeyedLocks()
+        #: The number of namespaces that are being served.
+        self._count = 0
 
     async def join(self, path: str, record: Attachment) -> None:
         """Serve an endpoint of Docker. If its namespace exists, names work when this returns."""
@@ -118,8 +124,8 @@ class NamespaceServers:
 
     def join_podman(self, records: Iterable[Attachment], netns: Netns) -> None:
         """Serve those of a container's attachments that are podman's."""
-        for record in filter(is_podmans, records):
-            if record.netns_id == netns.ident:
+        for record in records:
+            if self._scopes.dns_of(record).is_podmans and record.netns_id == netns.ident:
                 is_hidden = record.netns not in self._by_path and not self._exists(record.netns)
                 space = self._add(record.netns, record, Runtime.PODMAN)
                 if is_hidden:
@@ -151,7 +157,8 @@ class NamespaceServers:
         wanted = {
             each.host_ifname: each
             for each in self._scopes.records()
-            if is_podmans(each) and (each.netns in given or self._exists(each.netns))
+            if self._scopes.dns_of(each).is_podmans
+            and (each.netns in given or self._exists(each.netns))
         }
         for port, path in list(self._path_of.items()):
             if self._by_path[path].runtime is Runtime.PODMAN and port not in wanted:
@@ -177,7 +184,9 @@ class NamespaceServers:
             NodeWarning(
                 WarningCode.DOCKER_DNS,
                 f"containers do not resolve names of other hosts: {space.problem}",
-                "on Linux before 5.12 or without nft_nat, run them with $(weft dns-args)",
+                open_files.REMEDY
+                if space.problem == _NO_FILES
+                else "on Linux before 5.12 or without nft_nat, run them with $(weft dns-args)",
             )
             for space in self._by_path.values()
             if space.problem
@@ -224,22 +233,41 @@ class NamespaceServers:
         space.responder.set_scope(Scope(tuple(members), space.runtime, forwards))
 
     async def _serve(self, path: str, space: _Namespace, bridge: str) -> None:
+        """Serve until the last attachment leaves; try again after a failure."""
         try:
             with space.cancel, space.given or await self._wait_for(path) as netns:
-                if len(self._by_path) * _FILES > open_files.budget().attachments:
-                    raise ConfigError(f"the node has too many files open; {open_files.REMEDY}")
-                netns.refuse_own()
-                if space.runtime is Runtime.PODMAN:
-                    await self._follow_bridges(netns, space, bridge)
-                else:
-                    behind = DockersResolver(netns, space.responder, space.share, space.described)
-                    async with _serving(space, behind, [DOCKERS]):
-                        await anyio.sleep_forever()
+                # after a quick reconnect, the earlier server may still have its table
+                async with self._locks.hold(path):
+                    for pause_s in _RETRIES_S:
+                        try:
+                            await self._serve_in(netns, space, bridge)
+                        except* (WeftError, OSError) as group:
+                            log.debug("DNS in a container failed", extra=kv(err=_reason(group)))
+                        space.served.set()
+                        space.is_running = True
+                        await anyio.sleep(pause_s)
+                    await self._serve_in(netns, space, bridge)
         except* (WeftError, OSError) as group:
-            space.problem = str(group.exceptions[0]) or f"{path} does not appear"
+            space.problem = _reason(group) or f"{path} does not appear"
             log.warning("cannot serve DNS in a container", extra=kv(err=space.problem))
         finally:
             space.served.set()
+
+    async def _serve_in(self, netns: Netns, space: _Namespace, bridge: str) -> None:
+        if (self._count + 1) * _FILES > open_files.budget().attachments:
+            raise ConfigError(_NO_FILES)
+        netns.refuse_own()
+        self._count += 1
+        try:
+            if space.runtime is Runtime.PODMAN:
+                space.changed.set()
+                await self._follow_bridges(netns, space, bridge)
+            else:
+                behind = DockersResolver(netns, space.responder, space.share, space.described)
+                async with _serving(space, behind, [DOCKERS]):
+                    await anyio.sleep_forever()
+        finally:
+            self._count -= 1
 
     async def _follow_bridges(self, netns: Netns, space: _Namespace, bridge: str) -> None:
         """Serve in front of aardvark-dns whenever the container is on one of podman's bridges."""
@@ -253,8 +281,8 @@ class NamespaceServers:
                     )
                     space.joined = [Joined("", (each,), not has_outbound) for each in gateways]
                     self._set_scope(space)
-                    settings = [CniRecord.of(each).dns for each in space.records.values()]
-                    ours = [one for each in settings for one in each.get("nameservers", ())]
+                    settings = map(self._scopes.dns_of, space.records.values())
+                    ours = [one for each in settings for one in each.servers]
                     theirs = list(gateways.values())
                     if served != (wanted := theirs and theirs + ours):
                         await server.aclose()
@@ -299,6 +327,10 @@ async def _serving(
     finally:
         with anyio.CancelScope(shield=True):
             await anyio.to_thread.run_sync(server.close)
+
+
+def _reason(error: BaseException) -> str:
+    return _reason(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else str(error)
 
 
 async def _relay(events: LinkEvents, changed: Trigger) -> None:

@@ -8,21 +8,29 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from ipaddress import IPv4Interface, ip_address
 
+import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.ip import Address, Interface, Network
-from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.records import Attachment
-from weftnet.contract.networks import DEFAULT_NETWORK, PODMAN_DOMAIN, Endpoint, NamedNetwork
+from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
 from weftnet.linux.routes import is_local
 from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.networks.service import NetworkService
 
 
-def is_podmans(record: Attachment) -> bool:
-    """Return whether an attachment is on a network of podman that has DNS."""
-    return CniRecord.of(record).dns.get("search") == [PODMAN_DOMAIN]
+class RuntimeDns(msgspec.Struct, frozen=True):
+    """What a runtime has set for an attachment.
+
+    ``servers`` are in the container's resolv.conf, and ``upstream`` replaces the host's resolvers.
+    ``is_podmans``: the attachment is on a network of podman that has DNS.
+    """
+
+    names: tuple[str, ...] = ()
+    servers: tuple[str, ...] = ()
+    upstream: tuple[str, ...] = ()
+    is_podmans: bool = False
 
 
 class Scopes:
@@ -33,7 +41,9 @@ class Scopes:
         networks: NetworkService | None,
         plan: AddressPlan,
         records: Callable[[], Iterable[Attachment]],
+        dns_of: Callable[[Attachment], RuntimeDns] = lambda _: RuntimeDns(),
     ) -> None:
+        self.dns_of = dns_of
         self.networks = networks
         self.records = records
         #: Returns the name that an attachment's runtime has for its network.
@@ -63,9 +73,10 @@ class Scopes:
         """Return the scope of the container that has these attachments."""
         records = list(records)
         scope = self._of_endpoints(each for one in records for each in self.endpoints(one))
-        if not any(map(is_podmans, records)):
+        settings = list(map(self.dns_of, records))
+        if not any(each.is_podmans for each in settings):
             return scope
-        servers = (each for one in records for each in CniRecord.of(one).dns.get("upstream", ()))
+        servers = (each for one in settings for each in one.upstream)
         return replace(scope, runtime=Runtime.PODMAN, upstream=tuple(dict.fromkeys(servers)))
 
     def of_client(self, client: str, directory: Directory) -> Scope | None:

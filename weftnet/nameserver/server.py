@@ -148,14 +148,18 @@ class DnsServer:
     def _read(self, tasks: TaskGroup) -> None:
         """Serve the queries that have arrived."""
         receive, send, responders = self._receive, self._send, self._responders
+        source, responder = "", None
         for _ in range(BURST):
             try:
                 query, client = receive(QUERY_LEN_MAX)
                 self.queries += 1
-                if not self._clients.allows(client[0]):
+                if client[0] != source:  # nothing else runs during a burst
+                    responder = responders(client[0]) if self._clients.allows(client[0]) else None
+                    source = client[0]
+                if responder is None:
                     response: bytes | None = _refusal(query)
-                elif (response := responders(client[0]).cached(query)) is None:
-                    response = responders(client[0]).respond(query)
+                elif (response := responder.cached(query)) is None:
+                    response = responder.respond(query)
                 if response is None:
                     self.forwarded += 1
                     if not self._forwarder.begin(query, client[0], partial(self._respond, client)):

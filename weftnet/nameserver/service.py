@@ -20,7 +20,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import IPv4Interface, IPv4Network
 from typing import Any, Final
 
@@ -33,8 +33,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.ip import Family, Interface, Network, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
-from weftnet.cni.cni_record import CniRecord
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import network_addresses, open_files
@@ -134,6 +133,7 @@ class NameService:
             self._resolvers, self._serves, self._clients, settings.timeout_s
         )
         self._forwarder.upstream_of = self._upstream_of
+        self._responder_for = lru_cache(_CLIENTS_MAX)(self._find_responder)
         redirects = settings.filters and not settings.listen
         self._listeners = Listeners(
             self._responder_for,
@@ -153,7 +153,6 @@ class NameService:
             prefer_local=settings.options.dns_prefer_local,
             networks=settings.networks,
         )
-        self._of_client: dict[str, Responder] = {}
         self._of_scope: dict[Scope, Responder] = {}
         self._bridged: dict[Attachment, list[Interface]] = {}
         self._reconciling = anyio.Lock()
@@ -190,11 +189,11 @@ class NameService:
         """Name a container's interfaces and serve its queries, before its programs start."""
         records = [each for each in records if each.bridge == self._settings.bridges[0]]
         self.namespaces.join_podman(records, netns)
-        named = [EndpointNames(each.addresses, CniRecord.of(each).names) for each in records]
+        named = [EndpointNames(each.addresses, self._scopes.dns_of(each).names) for each in records]
         if any(each.names for each in named):
             await self.local.name_endpoints(ident, named)
-        servers = (one for each in records for one in CniRecord.of(each).dns.get("nameservers", ()))
-        if not self._listeners.hosts.issuperset(map(str, servers)):
+        servers = (one for each in records for one in self._scopes.dns_of(each).servers)
+        if not self._listeners.hosts.issuperset(servers):
             await self._reconcile()
 
     async def rename_container(self, ident: str, new: Iterable[str], old: Iterable[str]) -> None:
@@ -337,21 +336,16 @@ class NameService:
             endpoints_changed(peer)
 
     def _forget_clients(self) -> None:
-        self._of_client.clear()
+        self._responder_for.cache_clear()
         self._of_scope.clear()
 
-    def _responder_for(self, client: str) -> Responder:
-        if (found := self._of_client.get(client)) is None:
-            if len(self._of_client) >= _CLIENTS_MAX:
-                self._forget_clients()
-            scope = self._scopes.of_client(client, self._directory)
-            if scope is None:
-                found = self._unscoped
-            elif (found := self._of_scope.get(scope)) is None:
-                found = self._of_scope[scope] = self._scoped(scope)
-                if not any(each.isolated for each in scope.networks):
-                    found.cache_bytes_max = _OPEN_CACHE_BYTES
-            self._of_client[client] = found
+    def _find_responder(self, client: str) -> Responder:
+        if (scope := self._scopes.of_client(client, self._directory)) is None:
+            return self._unscoped
+        if (found := self._of_scope.get(scope)) is None:
+            found = self._of_scope[scope] = self._scoped(scope)
+            if not any(each.isolated for each in scope.networks):
+                found.cache_bytes_max = _OPEN_CACHE_BYTES
         return found
 
     def _upstream_of(self, client: str) -> tuple[str, ...]:
@@ -384,7 +378,7 @@ class NameService:
             else await anyio.to_thread.run_sync(read, each)
             for each in self._scopes.records()
             if not each.memo
-            and ":" not in each.network
+            and not is_of_docker_driver(each)
             and any(map(self._scopes.isolated, each.addresses))
         }
         if found != self._bridged:

@@ -42,6 +42,11 @@ async def test_clients_are_scoped_by_their_address_also_after_a_restart():
         await host.start_weft(*options, peers=[], attach=False)
         await check()
         assert await host.ask_weft("dns-lookup", "-4", "db.prod.weave.local") == f"{prod.ipv4}\n"
+        assert (await host.ask_weft("dns-lookup", "db.prod")).split() == [prod.ipv4, prod.ipv6]
+        await host.stop_weft()
+        await host.start_weft(*options, "--no-packet-filter", peers=[], attach=False)
+        assert "weave_dns" not in (await host.run("nft", "list tables")).stdout
+        await check()
         await host.stop_weft()
         await host.start_weft(*options, "--no-dns", peers=[], attach=False)
         assert prod.ipv4 in await host.ask_weft("ps", "--all-hosts")

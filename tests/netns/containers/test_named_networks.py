@@ -94,21 +94,17 @@ async def test_cni_with_a_gateway(lab: Lab, tmp_path: Path) -> None:
         call(plugin, lab.hosts[0], "CHECK", one, prevResult=dual, **keys).nothing()
 
 
-async def test_a_container_on_two_networks_reaches_outsiders(lab: Lab, tmp_path: Path) -> None:
-    host = lab.hosts[0]
-    outsider, proxy = lab.new_guest(host, "outsider"), lab.new_guest(host, "proxy")
-    addresses = await outsider.attach("10.33.9.200/12")
+@pytest.mark.parametrize(("ifname", "prefix"), [("ethwe", "10.33.9"), ("eth1", "10.33.10")])
+async def test_a_container_on_two_networks_reaches_outsiders(
+    lab: Lab, ifname: str, prefix: str
+) -> None:
+    outsider, proxy = (lab.new_guest(lab.hosts[0], f"{one}-{ifname}") for one in ("out", "proxy"))
+    addresses = await outsider.attach(f"{prefix}.200/12")
     await proxy.attach()
-    await proxy.attach("--network=late", "net:10.33.9.0/24")
-    (plugin := tmp_path / "weave-net").symlink_to(STUB)
-    with closing(Pod("two-links")) as pod:
-        own = [one["address"] for one in call(plugin, host, "ADD", pod).result["ips"]]
-        assert call(plugin, host, "ADD", pod, ifname="eth1", name="late").result
-        for address in own:
-            await outsider.run("ping", "-c1", "-i0.2", "-w10", address.partition("/")[0])
+    await proxy.attach(f"--network=late-{ifname}", f"--name={ifname}", f"net:{prefix}.0/24")
     for address in addresses:
         await proxy.run("ping", "-c1", "-i0.2", "-w10", address)
-    await outsider.detach("10.33.9.200/12")
+    await outsider.detach(f"{prefix}.200/12")
 
     async def has_no_host_routes() -> bool:
         routes = (await proxy.run("ip", "route", "show", "table", "all")).stdout

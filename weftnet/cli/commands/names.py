@@ -7,10 +7,12 @@ docs/reference/scripting.md#output.
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 import sys
 from http import HTTPStatus
 from typing import Annotated, Any, Final
+from urllib.parse import quote
 
 import typer
 
@@ -63,11 +65,14 @@ Examples:
 """
 
 _LOOKUP: Final = """
-Resolve a name with this node's DNS server, as containers do. IPv4 addresses come first.
+Resolve a name with this node's DNS server, as containers do. IPv4 addresses come first. For a
+container on an isolated network, give NAME.NETWORK.
 
 Examples:
 
   weft dns-lookup web1
+
+  weft dns-lookup db.shop
 
   weft dns-lookup -6 web1.weave.local
 """
@@ -140,6 +145,7 @@ def dns_lookup(
     if response.status == 503:
         raise ConfigError(f"dns-lookup: the DNS server has no address: {response.text.strip()}")
     client.check(response)
+    name = _qualified(http_addr, name)
     found = _resolve(response.text, name, "A") if ipv4 or not ipv6 else []
     # for the names of the internet, scripts expect IPv4 alone
     if ipv6 or (not ipv4 and (not found or _is_local(http_addr, name))):
@@ -148,6 +154,18 @@ def dns_lookup(
         print(f"weft: no address record for {name}", file=sys.stderr)
     for address in found:
         print(address)
+
+
+def _qualified(http_addr: str, name: str) -> str:
+    """Add the domain to NAME.NETWORK, if a container of that isolated network has the name."""
+    bare, _, network = name.partition(".")
+    if not network or name.endswith(".") or _is_local(http_addr, name):
+        return name
+    response = client.get(http_addr, f"/networks/{quote(network, safe='')}")
+    found = json.loads(response.text) if response.is_success else {}
+    if found.get("Isolated") and any(bare.lower() in each["Names"] for each in found["Endpoints"]):
+        return f"{name}.{client.get(http_addr, '/domain').text.rstrip('.')}"
+    return name
 
 
 def _resolve(server: str, name: str, kind: str) -> list[str]:
