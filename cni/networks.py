@@ -160,8 +160,7 @@ class CniNetworks:
         """Return whether the narrower of two subnets is isolated, so that the wider avoids it."""
         wide, narrow = sorted((overlap.subnet, overlap.other), key=lambda one: one.prefixlen)
         subnet = self._mapping.plan.number(narrow)
-        network = None if subnet is None or wide == narrow else self.holds.isolated_at(subnet)
-        return network is not None and not network.outsiders
+        return wide != narrow and subnet is not None and self.holds.isolated_at(subnet) is not None
 
     async def _choose(
         self, name: str, call: Call, config: WeaveNetConfig, ipam: WeaveIpamConfig

@@ -89,11 +89,16 @@ class Scopes:
             return self._of_endpoints(endpoints)
         if records := self._records_of(self.bridged.get(address, "")):
             return replace(self.of_records(records), forwards=True)
+        if address.version == 6 and address.is_link_local and self._has_isolated():
+            return Scope((), forwards=False)  # it may be a container of any network
         # a container may give itself another address of its network
         if (network := self._around(address)) is None or is_local(client):
             return None
         member = self._membership(network.name, self._plan.networks(network.subnet))
         return Scope((member,), forwards=not member.internal)
+
+    def _has_isolated(self) -> bool:
+        return self.networks is not None and bool(self.networks.enforced())
 
     def _records_of(self, container: str) -> list[Attachment]:
         return [each for each in self.records() if each.container == container]

@@ -20,7 +20,7 @@ async def test_clients_are_scoped_by_their_address_also_after_a_restart():
         start_upstream(host)
         options = ("--resolv-conf", resolv_conf(host), "--ipalloc-range6", "fd00:32::/56")
         await host.start_weft(*options, peers=[], attach=False)
-        gate, _ = await host.expose()
+        gate, gate6 = await host.expose()
         prod = await new_container(lab, host, "p", "--network=prod", "--hostname=db")
         test = await new_container(lab, host, "t", "--network=test")
         plain = await new_container(lab, host, "w")
@@ -44,9 +44,17 @@ async def test_clients_are_scoped_by_their_address_also_after_a_restart():
         assert await host.ask_weft("dns-lookup", "-4", "db.prod.weave.local") == f"{prod.ipv4}\n"
         assert (await host.ask_weft("dns-lookup", "db.prod")).split() == [prod.ipv4, prod.ipv6]
         await host.stop_weft()
+        await host.start_weft(*options, f"--dns-listen-address={gate6}", peers=[], attach=False)
+        plain.ip("addr add fe80::77/64 dev ethwe nodad")
+        plain.ip(f"route add {gate6} dev ethwe src fe80::77")
+        for name in ("db.prod.weave.local", "www.example.org"):
+            assert "NXDOMAIN" in (await plain.run("dig", f"@{gate6}", name)).stdout
+        plain.ip(f"route del {gate6}")
+        await host.stop_weft()
         await host.start_weft(*options, "--no-packet-filter", peers=[], attach=False)
         assert "weave_dns" not in (await host.run("nft", "list tables")).stdout
-        await check()
+        assert await dig(plain, "w") == [plain.ipv4]
+        assert await dig(plain, "db.prod") == []
         await host.stop_weft()
         await host.start_weft(*options, "--no-dns", peers=[], attach=False)
         assert prod.ipv4 in await host.ask_weft("ps", "--all-hosts")
