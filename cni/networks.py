@@ -51,7 +51,6 @@ log = logging.getLogger(__name__)
 
 #: The setting with the names that were in use before this release, separated by spaces.
 _INHERITED: Final = "cni-inherited-networks"
-OLD_NODES: Final = "nodes of earlier releases may have containers on it"
 
 
 class CniNetworks:
@@ -232,7 +231,7 @@ class CniNetworks:
         else:
             reason = self._misfit(ipam, request.subnet)
             if not reason and may_be_old:
-                reason = OLD_NODES
+                reason = "nodes of earlier releases may have containers on it"
             if not reason:
                 try:
                     return await self.holds.acquire(request, CNI)

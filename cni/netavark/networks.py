@@ -25,9 +25,9 @@ from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.cni.codes import invalid
-from weftnet.cni.config import CONFIG_LEN_MAX, DEFAULT_TIMEOUT_S, allocation_timeout, decode_object
+from weftnet.cni.config import CONFIG_LEN_MAX, decode_object
 from weftnet.cni.netavark.messages import DRIVER, Network, parse_network
-from weftnet.cni.networks import OLD_NODES, check_outside
+from weftnet.cni.networks import check_outside
 from weftnet.containers.networks import PODMAN, NetworkHolds
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
@@ -89,9 +89,7 @@ class PodmanNetworks:
             # podman refuses a name that it has, so an earlier network of this name is gone
             await self._release(network.name)
             await self.holds.release_unused()
-            stays_open = await self._stays_open(network)
-            request = replace(_request(network), isolated=not stays_open)
-            named = await self.holds.acquire(request, PODMAN)
+            named = await self.holds.acquire(_request(network), PODMAN)
             if network.isolate not in (None, named.isolated):
                 await self._release(network.name)
                 state = "isolated from all others" if named.isolated else "not isolated"
@@ -99,24 +97,14 @@ class PodmanNetworks:
                     f'--opt isolate: the network "{named.name}" is {state}', "leave it out"
                 )
         self._expect(network.name)
-        if not stays_open:
-            return named, ""
-        log.warning("network is not isolated", extra=kv(name=named.name, reason=OLD_NODES))
-        return (
-            named,
-            f'"{named.name}" is not isolated: {OLD_NODES}; if none has, use -o isolate=true',
-        )
-
-    async def _stays_open(self, network: Network) -> bool:
-        """Return whether a new network has to be as on old nodes, which may have its name."""
-        service, subnet = self.holds.service, network.subnet
-        if network.isolate or network.name == DEFAULT_NETWORK:
-            return False
-        timeout_s = allocation_timeout(DEFAULT_TIMEOUT_S)
-        if not await service.may_be_of_old_nodes(network.name, timeout_s, needs_ring=False):
-            return False
-        # an open network must not contest an isolated subnet
-        return subnet is None or not any(subnet.overlaps(one.subnet) for one in service.enforced())
+        service = self.holds.service
+        is_alone = named.isolated and network.subnet is None and named.hosts == {service.name}
+        if is_alone and not network.isolate and service.old_peers():
+            return named, (
+                f'if nodes of earlier releases have "{named.name}", this is another network; to '
+                f"join theirs, create it with --subnet {self.holds.mapping.default_subnet}"
+            )
+        return named, ""
 
     async def enter(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork | None:
         """Acquire a stored network for a container; with None, its own settings apply.

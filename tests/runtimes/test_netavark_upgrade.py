@@ -129,8 +129,9 @@ async def test_a_new_host_among_old_nodes(tmp_path_factory: pytest.TempPathFacto
             assert done.result["ips"][0]["address"].endswith("/12")
             assert "is not isolated" in done.stderr
             try:
-                assert "is not isolated" in podman.shell("podman network create -d weave a").stderr
-                podman("network create -d weave -o isolate=true b")
+                remedy = "--subnet 10.32.0.0/12"
+                assert remedy in podman.shell("podman network create -d weave a").stderr
+                podman(f"network rm a; podman network create -d weave {remedy} a")
                 podman.start("client", "--network a")
                 await until(lambda: reaches(podman, "client", address))
             finally:
