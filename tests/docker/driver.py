@@ -35,11 +35,11 @@ class Listing:
 
 
 class Driver:
-    def __init__(self, state, addresses, engine=None):
+    def __init__(self, state, addresses, engine=None, **options):
         self.state, self.addresses = state, addresses
         self.engine = engine or Listing()
         self.service = NetworkService(PeerName(b"\2\0\0\0\0\1"), addresses)
-        self.networks = Networks(state, addresses, self.service, self.engine)
+        self.networks = Networks(state, addresses, self.service, self.engine, **options)
         self.pools = Pools(addresses, lambda: [*addresses.held.items()], self.networks)
         self._app = build_app(self.pools, self.networks, Endpoints, Joins)
 

@@ -10,7 +10,7 @@ from tests.containers.fake_addresses import FakeAddresses
 from tests.docker.driver import ID, Driver
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import NetworkRequest
-from weftnet.docker.engine import Ipam, Member, NetworkInfo, Subnet
+from weftnet.docker.engine import EngineError, Ipam, Member, NetworkInfo, Subnet
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -54,6 +54,22 @@ async def test_without_its_state_a_placeholder_stays_isolated_in_its_subnet(driv
     assert [(each.name, each.internal) for each in again.service.enforced()] == [("a", True)]
 
 
+@pytest.mark.parametrize(
+    ("kind", "adopts", "isolated"),
+    [("weave", True, True), ("weavemesh", False, True), ("weavemesh", True, False)],
+)
+async def test_without_its_state_a_given_subnet_stays_isolated(driver, kind, adopts, isolated):
+    driver.engine.listed[ID] = NetworkInfo("a", kind, Ipam(kind, [Subnet(SUBNET)]), id=ID)
+    driver.engine.is_up = driver.state.is_new = False  # the node restarts before Docker responds
+    again = Driver(driver.state, driver.addresses, driver.engine, adopts=adopts).networks
+    await again.settings_for("w" * 9, IPv4Network(RANGE))
+    with pytest.raises(EngineError):
+        await again.settings_for(ID, IPv4Network(SUBNET))
+    driver.engine.is_up = True
+    assert (await again.settings_for(ID, IPv4Network(SUBNET))).inherited != isolated
+    assert (await again.acquire(ID)).isolated == isolated
+
+
 async def test_a_comparison_releases_what_docker_lacks_but_not_what_it_is_creating(driver):
     await driver.create("a", pool := await driver.request_pool())
     await driver.address(pool)
@@ -71,6 +87,7 @@ async def test_a_late_listing_does_not_bring_a_network_back(driver):
 
 
 async def test_an_inherited_network_is_open_until_it_is_created_again(driver):
+    await driver.networks.compare(set(), [])
     await driver.networks.learn(NetworkInfo("a", "weave", Ipam("weave", [Subnet(SUBNET)]), id=ID))
     assert not (await driver.networks.acquire(ID)).isolated
     await driver.call("NetworkDriver.DeleteNetwork", {"NetworkID": ID})

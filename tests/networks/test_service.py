@@ -18,6 +18,7 @@ from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.service import IpamService
 from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
+from weftnet.networks.store import NetworkStore
 from weftnet.networks.wire import Claim, Kind, Message, Record, Settings, Usage, encode_value
 from weftnet.state.store import StateStore
 
@@ -38,7 +39,7 @@ def load(state, universe="10.32.0.0/24") -> tuple[NetworkService, IpamService]:
     name = mesh.options.name
     options = AllocatorOptions(name=name, nick="host1", uid=1, universe=Cidr.parse(universe))
     ipam = IpamService(options, IpamStore(state))
-    return NetworkService(name, IpamAddresses(ipam), Node(mesh, ipam, state)), ipam
+    return NetworkService(name, IpamAddresses(ipam), Node(mesh, ipam, NetworkStore(state))), ipam
 
 
 @asynccontextmanager

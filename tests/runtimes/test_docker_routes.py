@@ -115,6 +115,7 @@ async def test_routes_and_ports() -> None:
         if int((await docker("version", "--format={{.Server.Version}}")).split(".")[0]) >= 28:
             await _options_of_endpoints(docker, lan)
         await _the_ports_outlast_changes(docker, lan, web)
+        await _isolation_outlasts_the_state_file(docker, plain)
         await docker("rm", "-f", *(await docker("ps", "-aq")).split())
         await until_clean(docker)
 
@@ -130,7 +131,7 @@ async def _the_host_is_the_gateway(docker: Docker, lan: Host) -> Box:
     assert [name for _, name in app.call(socket.if_nameindex) if "eth" in name] == ["ethwe0"]
     await reaches(app, lan, lan.address, source=docker.host.address)
     await reaches(app, lan, LAN6, source=HOST6)
-    await docker(*OURS, "--internal", "back")
+    await docker(*OURS, "--internal", "--subnet=10.40.3.0/24", "back")
     routes = await docker("run", "--rm", "--net=back", IMAGE, "sh", "-c", "ip route; ip -6 route")
     assert "ethwe0" in routes
     assert "default" not in routes
@@ -239,6 +240,24 @@ async def _the_ports_outlast_changes(docker: Docker, lan: Host, web: Box) -> Non
         await host.start_weft("--ipalloc-range6", PREFIX, peers=[], attach=False)
         await reaches(lan, web, HOST6, 8090, source=LAN6)
     await reaches(web, await box(docker, "plain"), "10.40.1.9")
+
+
+async def _isolation_outlasts_the_state_file(docker: Docker, plain: Box) -> None:
+    host = docker.host
+    await docker(*OURS, "--subnet=10.40.4.0/24", "idle")
+    db, peer = [await run(docker, name, "--net=back") for name in ("db", "peer")]
+    await docker("exec", "--privileged", "db", "ip", "route", "add", "default", "dev", "ethwe0")
+    assert "cannot configure" not in host.weft.stderr()
+    await host.kill_weft()
+    await host.run("sh", "-c", f"rm {host.state_prefix}data.db*")
+    with _without_api(docker):
+        await host.start_weft("--ipalloc-range6", PREFIX, peers=[], attach=False)
+        await reaches(peer, db, db.on("back"))
+        assert not exchange(plain, db, (db.on("back"), 90))
+    await docker("run", "--rm", "--net=idle", IMAGE, "true")
+    shown = await host.weft_command("network", "ls", "--http-addr", host.http_socket)
+    assert any("idle" in line and "isolated" in line for line in shown.splitlines())
+    assert not exchange(plain, db, (db.on("back"), 90))
 
 
 @contextlib.contextmanager

@@ -56,6 +56,8 @@ from weftnet.migration.leftovers import clean_up
 from weftnet.nameserver.scopes import Scopes
 from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
+from weftnet.networks.store import COPY, NetworkStore
+from weftnet.networks.subnets import cidr_of
 from weftnet.options.node import ControlOptions
 
 log = logging.getLogger(__name__)
@@ -85,7 +87,10 @@ class MeshControl(Control):
         )
         self.networks: NetworkService | None = None
         if ipam is not None and not options.kubernetes:
-            self.networks = NetworkService(name, IpamAddresses(ipam, plan), Node(node, ipam, store))
+            shared = Node(node, ipam, NetworkStore(store, options.control_socket.parent / COPY))
+            used = (plan.number(one.network) for each in found.alive for one in each.addresses)
+            shared.store.recover({cidr_of(each) for each in used if each})
+            self.networks = NetworkService(name, IpamAddresses(ipam, plan), shared)
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(
@@ -117,7 +122,7 @@ class MeshControl(Control):
         self._docker: DockerDriver | None = None
         if ipam is not None and self.networks is not None and host.settings.docker_driver:
             self._docker = DockerDriver(
-                containers, ipam, plan, self.names, store, self.networks, host
+                containers, ipam, plan, self.names, store, self.networks, host, adopts=options.adopt
             )
             scopes.network_name = self._docker.network_name
         self._connect(mesh.signals)

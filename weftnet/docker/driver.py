@@ -94,6 +94,8 @@ class DockerDriver:
         state: StateStore,
         networks: NetworkService,
         host: HostService,
+        *,
+        adopts: bool,
     ) -> None:
         self._host = host
         # before the host's first rules, which would otherwise lack these ports
@@ -103,7 +105,7 @@ class DockerDriver:
         files = containers.attachments.host.files
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
         addresses = IpamAddresses(ipam, plan)
-        self._networks = Networks(state, addresses, networks, self._engine)
+        self._networks = Networks(state, addresses, networks, self._engine, adopts=adopts)
         self._pools = Pools(addresses, partial(owned_by, ipam), self._networks)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None

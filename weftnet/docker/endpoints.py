@@ -97,6 +97,7 @@ class Endpoints:
         await self._await_deletions()
         ident = self._pools.ident_for(number)
         try:
+            network = await self._networks.settings_for(request.network, number.network)
             if not network.inherited:
                 check_endpoint_options(request.options or {})
                 await self._networks.acquire(request.network)

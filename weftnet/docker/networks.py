@@ -18,21 +18,23 @@ import anyio
 import anyio.to_thread
 import msgspec
 
-from weftnet.base.errors import ConfigError, NoAddressError
+from weftnet.base.errors import ConfigError, NoAddressError, WeftError
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.engine import Engine, EngineError, NetworkInfo
-from weftnet.docker.messages import WAIT_S, NetworkRequest, Reply
+from weftnet.docker.messages import DRIVERS, WAIT_S, NetworkRequest, Reply
 from weftnet.docker.settings import Network, check_against, described, read_request, recovered
 from weftnet.docker.subnets import numbers_of
-from weftnet.ipam.addresses import NETWORK_IDENT, Addresses
+from weftnet.ipam.addresses import Addresses
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 
 _T = TypeVar("_T")
 
 _PREFIX: Final = "docker-network:"
+#: Set from the creation of the state file until Docker has listed its networks.
+_UNLISTED: Final = "docker-networks:unlisted"
 _USER: Final = "docker:"
 #: Longest wait for Docker's API within a call of Docker, which at boot waits for the call.
 _API_S: Final = 10.0
@@ -44,16 +46,29 @@ _DELETED_MAX: Final = 1024
 class Networks:
     """The networks of the driver. One that is unknown, as Weave Net's are, has the defaults.
 
+    A network that is older than the state file may have been isolated, and so counts as new. The
+    exception are those with Weave Net's driver on a node that ``adopts``.
+
     Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """
 
     def __init__(
-        self, state: StateStore, addresses: Addresses, service: NetworkService, engine: Engine
+        self,
+        state: StateStore,
+        addresses: Addresses,
+        service: NetworkService,
+        engine: Engine,
+        *,
+        adopts: bool = False,
     ) -> None:
         self.service = service
         self._state = state
         self._addresses = addresses
         self._engine = engine
+        self._adopts = adopts
+        if state.is_new:
+            state.set_setting(_UNLISTED, "1")
+        self._is_unlisted = state.setting(_UNLISTED) is not None
         self._writing = anyio.Lock()
         self._known: dict[str, Network] = {}
         self._created_at: dict[str, float] = {}
@@ -68,6 +83,25 @@ class Networks:
     def get(self, ident: str) -> Network:
         """Return the settings of a network."""
         return self._known.get(ident, Network())
+
+    async def settings_for(self, ident: str, subnet: IPv4Network) -> Network:
+        """Return the settings for an endpoint in a subnet; never the defaults for lost ones."""
+        if ident not in self._known and self._may_be_lost(subnet):
+            await self._learn_all()
+        return self.get(ident)
+
+    def _may_be_lost(self, subnet: IPv4Network) -> bool:
+        return self._is_unlisted and not self._addresses.default_subnet.subnet_of(subnet)
+
+    def _is_lost(self, info: NetworkInfo) -> bool:
+        if self._is_unlisted and not (self._adopts and info.driver == DRIVERS[1]):
+            return True
+        is_user = _USER + info.id in self.service.users().get(info.name, ())
+        return is_user and any(each.isolated for each in self.service.named(info.name))
+
+    async def _learn_all(self) -> None:
+        for info in await _ask(self._engine.networks):
+            await self.learn(info)
 
     def named(self, ident: str) -> NamedNetwork | None:
         """Return the network of all hosts; None without a name, or if it is not acquired."""
@@ -138,7 +172,7 @@ class Networks:
         """Forget a network, and release it."""
         self._deleted.append(request.network)
         await self._forget(request.network)
-        await self._release_removed()
+        await self._release_removed(request.network)
         return {}
 
     async def learn(self, info: NetworkInfo) -> None:
@@ -146,8 +180,7 @@ class Networks:
         async with self._writing:
             if not self.get(info.id).name and info.id not in self._deleted:
                 if (known := self._known.get(info.id)) is None:
-                    own = await self._addresses.lookup(NETWORK_IDENT, self._addresses.universe)
-                    known = recovered(info, self._addresses, {each.network for each in own})
+                    known = recovered(info, self._addresses, is_lost=self._is_lost(info))
                 await self._store(info.id, described(known, info, self._addresses))
 
     def settled(self) -> set[str]:
@@ -160,6 +193,9 @@ class Networks:
         """Make the records agree with a listing that began after the call of :meth:`settled`."""
         for info in listed:
             await self.learn(info)
+        if self._is_unlisted:
+            await anyio.to_thread.run_sync(self._state.forget_setting, _UNLISTED)
+            self._is_unlisted = False
         for ident in settled - {each.id for each in listed}:
             await self._forget(ident)
         await self._release_removed()
@@ -201,14 +237,13 @@ class Networks:
             raise
         self._refusals.pop(ident, None)
         if ident not in self._known:  # deleted meanwhile
-            await self._release_removed()
+            await self._release_removed(ident)
         return found
 
     async def acquire_placeholder(self, token: str) -> tuple[IPv4Network, IPv4Network]:
         """Return the subnet for which a placeholder stands, and the part to allocate from."""
         if self.with_token(token) is None:  # the state file is newer than the network
-            for info in await _ask(self._engine.networks):
-                await self.learn(info)
+            await self._learn_all()
         if (ident := self.with_token(token)) is None:
             raise ConfigError("with another network driver, --ipam-driver weave needs a --subnet")
         subnet = (await self.acquire(ident)).subnet
@@ -217,15 +252,19 @@ class Networks:
     async def acquire_subnet(self, subnet: IPv4Network) -> None:
         """Acquire the networks with this given subnet; a refusal is left to their endpoints."""
         text = str(subnet)
+        if self._may_be_lost(subnet):
+            with contextlib.suppress(WeftError):
+                await self._learn_all()
         for ident, one in list(self._known.items()):
             if one.subnet == text and not one.inherited:
                 with contextlib.suppress(ConfigError):
                     await self.acquire(ident)
 
-    async def _release_removed(self) -> None:
+    async def _release_removed(self, only: str = "") -> None:
+        """Release networks without a record: one, or all after a listing has restored theirs."""
         for name, users in list(self.service.users().items()):
             for user in users:
-                if user.startswith(_USER) and user.removeprefix(_USER) not in self._known:
+                if user.startswith(_USER + only) and user.removeprefix(_USER) not in self._known:
                     await self.service.release(name, user)
 
     def _check_subnet(self, network: Network) -> None:

@@ -6,7 +6,7 @@ Source of truth: docs/guides/docker.md#options.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, ip_interface, ip_network
 from typing import Final
 
@@ -130,19 +130,21 @@ def read_request(request: NetworkRequest, addresses: Addresses) -> Network:
     return network
 
 
-def recovered(info: NetworkInfo, addresses: Addresses, joined: Collection[IPv4Network]) -> Network:
-    """Return the settings of a network without a record, as after the loss of the state file.
+def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Network:
+    """Return the settings of a network without a record.
 
-    It was isolated if it has a placeholder, or if the host has its address in it: ``joined`` are
-    those subnets. The others keep the defaults, with which Weave Net's networks are served.
+    If the record ``is_lost``, as that of a placeholder must be, the network counts as new. The
+    others keep the defaults, with which Weave Net's networks are served.
     """
     subnets = info.subnets()
-    signs = (is_placeholder(each) or addresses.plan.number(each) in joined for each in subnets)
-    if info.ipam.driver not in DRIVERS or not any(signs):
+    signs = (is_placeholder(each) or (is_lost and is_served(each, addresses)) for each in subnets)
+    if info.has_dockers_ipam or not any(signs):
         return Network()
     options = info.options or {}
-    network = Network(_multicast(options), _mtu(options), ipv6=info.ipv6, inherited=False)
-    for subnet, config in subnets.items():
+    network = Network(ipv6=info.ipv6, inherited=False)
+    with contextlib.suppress(ConfigError):  # Weave Net accepted any value
+        network = replace(network, multicast=_multicast(options), mtu=_mtu(options))
+    for subnet, config in subnets.items() if info.ipam.driver in DRIVERS else ():
         network = _with_gateway(network, subnet, config.gateway)
     # containers that still run have the subnet, which the nodes need not choose again
     for member in (info.containers or {}).values():

@@ -32,7 +32,6 @@ from weftnet.networks.core import Changes, NetworkCore, Stored
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import Space, cidr_of
 from weftnet.networks.wire import UNFILTERED, Settings, is_name
-from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +52,7 @@ class Node(NamedTuple):
 
     mesh: Mesh
     ipam: IpamService
-    state: StateStore
+    store: NetworkStore
 
 
 class NetworkService:
@@ -71,7 +70,7 @@ class NetworkService:
         self._addresses = addresses
         self._node = node
         self._mesh = _without_peers(name) if node is None else node.mesh
-        self._store = None if node is None else NetworkStore(node.state)
+        self._store = None if node is None else node.store
         stored = Stored() if self._store is None else self._store.load()
         self._work, self._unsaved = Trigger(), Trigger()
         self._names, self._writing = KeyedLocks(), anyio.Lock()

@@ -1,23 +1,35 @@
 """Networks in the state file, as settings that earlier releases ignore.
 
+The host's own networks have a copy in the run directory. It lasts as long as containers do, and
+keeps these isolated if the state file is lost or replaced by an older one.
+
 Source of truth: docs/protocol/networks.md#stored-state.
 """
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+import logging
+from collections.abc import Collection, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.files import replace_file
+from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.ipam.address import Cidr
 from weftnet.networks.core import Changes, Holding, Stored
 from weftnet.networks.wire import Record
 from weftnet.state.store import SET_SETTING, StateStore
 
+log = logging.getLogger(__name__)
+
+#: The name of the copy, next to the control socket.
+COPY: Final = "networks.json"
 _OWN: Final = "networks:own:"
 _RECORD: Final = "networks:record:"
 _OLD: Final = "networks:old"
@@ -26,8 +38,22 @@ _OLD: Final = "networks:old"
 class NetworkStore:
     """The networks in a state file. Methods block, and raise ConfigError if the disk fails."""
 
-    def __init__(self, state: StateStore) -> None:
+    def __init__(self, state: StateStore, copy: Path | None = None) -> None:
         self._state = state
+        self._copy = copy
+
+    def recover(self, in_use: Collection[Cidr]) -> None:
+        """Store the networks that only the copy has, if containers still use their subnets."""
+        copied: list[Holding] = []
+        if self._copy is not None:
+            with suppress(OSError, ValueError, msgspec.DecodeError):
+                copied = msgspec.json.decode(self._copy.read_bytes(), type=list[Holding])
+        for each in copied:
+            key, network = _OWN + each.claim.key, each.claim.settings
+            if network.subnet in in_use and self._state.setting(key) is None:
+                self._state.set_setting(key, msgspec.json.encode(each).decode())
+                log.warning("network restored to the state file", extra=kv(name=network.name))
+        self._write_copy()
 
     def load(self) -> Stored:
         """Read everything. What peers can send again is left out if it is damaged."""
@@ -65,6 +91,20 @@ class NetworkStore:
                     connection.execute(SET_SETTING, (key, value.decode()))
                 else:
                     connection.execute("DELETE FROM setting WHERE key = ?", (key,))
+        if changes:
+            self._write_copy()
+
+    def _write_copy(self) -> None:
+        if self._copy is None:
+            return
+        try:
+            if holdings := self._values(_OWN):
+                self._copy.parent.mkdir(parents=True, exist_ok=True)
+                replace_file(self._copy, f"[{','.join(holdings)}]".encode())
+            else:
+                self._copy.unlink(missing_ok=True)
+        except OSError as err:
+            log.warning("cannot write the copy of the networks", extra=kv(err=str(err)))
 
     def _values(self, prefix: str) -> list[str]:
         rows = self._state.rows("SELECT value FROM setting WHERE key GLOB ?", (f"{prefix}*",))
