@@ -28,6 +28,11 @@ pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 PREFIX = "fd00:32::/56"
 HOST6, LAN6 = "fd00:1::1", "fd00:1::2"
 OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
+#: The remedy of docs/guides/docker.md for a Docker without its userland proxy.
+HAIRPIN = (
+    "iptables -I DOCKER-USER -i docker_gwbridge -o docker_gwbridge "
+    "-m conntrack --ctstate DNAT -j ACCEPT"
+)
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
 
 
@@ -111,6 +116,7 @@ async def test_routes_and_ports() -> None:
         await _dockers_bridges_are_apart(docker, app)
         await _overlapping_subnets(docker, lan, app, plain)
         web = await _published_ports(docker, lan, app)
+        await _open_networks(docker, lan, plain, app, web)
         await _a_container_as_gateway(docker, lan, web)
         if int((await docker("version", "--format={{.Server.Version}}")).split(".")[0]) >= 28:
             await _options_of_endpoints(docker, lan)
@@ -198,6 +204,38 @@ async def _published_ports(docker: Docker, lan: Host, app: Box) -> Box:
     return web
 
 
+async def _open_networks(docker: Docker, lan: Host, plain: Box, app: Box, web: Box) -> None:
+    host = docker.host
+    near = await run(docker, "near", "--net=weave", "-p=7091:90", "-p=7091:90/udp")
+    own = mapped(near.on("weave"))
+    for kind in (TCP, UDP):
+        assert exchange(lan, near, (HOST6, 7091), kind=kind) == LAN6
+    await reaches(lan, plain, HOST6, 7090, source=LAN6)
+    await reaches(near, lan, LAN6, source=HOST6)
+    for neighbour in (plain, app, near, host):
+        await reaches(neighbour, near, HOST6, 7091)
+    await reaches(near, web, HOST6, 8090)
+    await lan.run("ip", "route", "add", PREFIX, "via", HOST6)
+    for stranger in (lan, app):
+        assert not exchange(stranger, near, (own, 90))
+    await host.ask_weft("expose")
+    await reaches(lan, near, HOST6, 7091, source=LAN6)
+    await reaches(near, lan, LAN6, source=HOST6)
+    await reaches(plain, near, HOST6, 7091)
+    await reaches(lan, near, own)
+    await host.ask_weft("hide")
+    await reaches(near, lan, LAN6, source=HOST6)
+    await host.run(*HAIRPIN.split())
+    await reaches(plain, near, host.address, 7091)
+    await host.run(*HAIRPIN.replace("-I", "-D").split())
+    await docker("rm", "-f", "near")
+
+    async def has_no_route() -> bool:
+        return not (await host.run("ip", "-6", "route", "show", own)).stdout
+
+    await until(has_no_route)
+
+
 async def _a_container_as_gateway(docker: Docker, lan: Host, web: Box) -> None:
     host = docker.host
     shop = await run(docker, "shop", "--net=routed", "-p=6090:90")
@@ -223,6 +261,10 @@ async def _options_of_endpoints(docker: Docker, lan: Host) -> None:
 
         await until(is_preferred)
         assert await docker("exec", name, "cat", "/proc/sys/net/ipv4/conf/wide/tag") == "7"
+    first = ("run", "--rm", "--net=local", "-p=5091:90")
+    for network, target in (("front", lan.address), ("weave", LAN6)):
+        preferred = f"--net=name={network},gw-priority=1"
+        assert "dev ethwe0" in await docker(*first, preferred, IMAGE, "ip", "route", "get", target)
     await reaches(lan, ranked, docker.host.address, 5090, source=lan.address)
 
 
@@ -239,6 +281,7 @@ async def _the_ports_outlast_changes(docker: Docker, lan: Host, web: Box) -> Non
     with _without_api(docker):
         await host.start_weft("--ipalloc-range6", PREFIX, peers=[], attach=False)
         await reaches(lan, web, HOST6, 8090, source=LAN6)
+    await reaches(lan, await box(docker, "plain"), HOST6, 7090, source=LAN6)
     await reaches(web, await box(docker, "plain"), "10.40.1.9")
 
 
@@ -252,6 +295,7 @@ async def _isolation_outlasts_the_state_file(docker: Docker, plain: Box) -> None
     await host.run("sh", "-c", f"rm {host.state_prefix}data.db*")
     with _without_api(docker):
         await host.start_weft("--ipalloc-range6", PREFIX, peers=[], attach=False)
+        assert not (await host.run("ip", "-6", "route", "show", mapped("10.40.1.9"))).stdout
         await reaches(peer, db, db.on("back"))
         assert not exchange(plain, db, (db.on("back"), 90))
     await docker("run", "--rm", "--net=idle", IMAGE, "true")

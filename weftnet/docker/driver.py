@@ -26,6 +26,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.node_container import in_container
+from weftnet.containers.interfaces import logged
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.containers.runtimes.path_watch import PathWatch
@@ -35,6 +36,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.duties import Duties
 from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
+from weftnet.docker.host_routes import HostRoutes
 from weftnet.docker.joins import Joins
 from weftnet.docker.layouts import Layouts
 from weftnet.docker.messages import (
@@ -64,12 +66,15 @@ log = logging.getLogger(__name__)
 #: Where Docker searches for the sockets of drivers.
 PLUGINS: Final = "/run/docker/plugins"
 _STOP_S: Final = 3
+_EMPTY: Final = (
+    "invalid request: it is empty, as when an old Docker repeats a call that began while the node "
+    "was down; run the command again"
+)
 #: The calls whose response is always the same. Docker takes "not found" for "not needed" only for
 #: those about external connectivity, which are left out.
 _CONSTANT: Final[dict[str, Reply]] = {
     "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
     "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
-    "NetworkDriver.EndpointOperInfo": {"Value": {}},
     "NetworkDriver.DiscoverNew": {},
     "NetworkDriver.DiscoverDelete": {},
     "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
@@ -100,6 +105,7 @@ class DockerDriver:
         self._host = host
         # before the host's first rules, which would otherwise lack these ports
         self._duties = Duties(state, partial(host.set_published, source="docker"))
+        self._routes = HostRoutes(host, self._duties)
         self._containers = containers
         self._names = names
         files = containers.attachments.host.files
@@ -211,7 +217,9 @@ class DockerDriver:
         registry = attachments.registry
         dns = None if names is None else names.namespaces
         plan, networks = pools.addresses.plan, self._networks.service
-        layouts = Layouts(attachments.host, plan, networks, self._duties, self._engine)
+        layouts = Layouts(
+            attachments.host, plan, networks, self._duties, self._routes, self._engine
+        )
         sandboxes = Sandboxes(attachments.host, dns, layouts, tasks)
         endpoints = Endpoints(containers, pools, self._networks, sandboxes, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
@@ -219,6 +227,8 @@ class DockerDriver:
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
         sandboxes.restored.set()
+        with logged("cannot restore the routes to Docker's containers"):
+            await self._routes.reconcile()
         joins = Joins(plan, self._networks, endpoints, sandboxes, self._host.addresses.join)
         registry.watch(joins.keep_only)
         networks.changed.connect(sandboxes.networks_changed)
@@ -238,6 +248,7 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints, joins: Joi
         "NetworkDriver.CreateEndpoint": (EndpointRequest, joins.create),
         "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
         "NetworkDriver.Join": (EndpointRequest, joins.join),
+        "NetworkDriver.EndpointOperInfo": (EndpointRequest, joins.settle),
         "NetworkDriver.Leave": (EndpointRequest, joins.leave),
     }
 
@@ -248,8 +259,10 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints, joins: Joi
         if call not in calls:
             return JSONResponse({"Err": "the driver does not have this call"}, 404)
         kind, handler = calls[call]
+        if not (body := await request.body()):
+            return JSONResponse({"Err": _EMPTY}, 400)
         try:
-            message: object = msgspec.json.decode(await request.body(), type=kind)
+            message: object = msgspec.json.decode(body, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:
             return JSONResponse({"Err": f"invalid request: {err}"}, 400)
         try:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, IPv6Interface
 from typing import Final
 
 import anyio
@@ -30,6 +30,8 @@ class Duty(msgspec.Struct, frozen=True, omit_defaults=True):
 
     - ``placed``: the node configures the interface.
     - ``host``, ``gateway``: next hops that Docker does not set, in the ring's form.
+    - ``link_hop``, ``routed``: without these, the next hop for IPv6, and the address to which the
+      host has a route (:mod:`weftnet.docker.host_routes`).
     - ``bindings``: the ports that the container publishes.
     - ``ipv6``: the endpoint's address on a network with ``--ipv6``.
     - ``leads``: whether Docker would choose this endpoint as gateway; None until it is asked.
@@ -40,6 +42,8 @@ class Duty(msgspec.Struct, frozen=True, omit_defaults=True):
     placed: bool = False
     host: IPv4Address | None = None
     gateway: IPv4Address | None = None
+    link_hop: IPv6Address | None = None
+    routed: IPv6Interface | None = None
     bindings: tuple[PortBinding, ...] = ()
     ipv6: IPv6Address | None = None
     leads: bool | None = None
@@ -51,6 +55,11 @@ class Duty(msgspec.Struct, frozen=True, omit_defaults=True):
     def hop(self) -> IPv4Address | None:
         """The next hop of the endpoint's default route."""
         return self.gateway or self.host
+
+    @property
+    def has_hop(self) -> bool:
+        """True if the node sets a default route of any family."""
+        return bool(self.hop or self.link_hop)
 
 
 class Duties:
@@ -82,6 +91,10 @@ class Duties:
     def ports(self) -> list[str]:
         """List the host ends that have a duty."""
         return list(self._by_port)
+
+    def routed(self) -> set[IPv6Interface]:
+        """Return the addresses that need a host route."""
+        return {duty.routed for duty in self._by_port.values() if duty.routed}
 
     def get(self, port: str) -> Duty:
         """Return the duty for a host end."""

@@ -77,6 +77,8 @@ class Endpoints:
         self._bridge_ready = containers.bridge_ready
         self._tasks = tasks
         self._locks = KeyedLocks()
+        #: The host ends after Leave, which a late description must not put back.
+        self.left: set[str] = set()
         self._deleting: dict[str, anyio.Event] = {}
 
     def find(self, port: str) -> Attachment | None:
@@ -222,6 +224,8 @@ class Endpoints:
                 )
             if known != record:
                 await self._attachments.rename(record, known)
+            if port in self.left:
+                return False
             await self._sandboxes.join(sandbox, known)
         return True
 

@@ -56,6 +56,7 @@ class Member(msgspec.Struct, rename="pascal"):
 
     endpoint: str = msgspec.field(default="", name="EndpointID")
     network: str = msgspec.field(default="", name="NetworkID")
+    gw_priority: int = 0
     address: str = msgspec.field(default="", name="IPv4Address")
     address6: str = msgspec.field(default="", name="IPv6Address")
 
@@ -109,8 +110,13 @@ class DefaultPool(msgspec.Struct, frozen=True, rename="pascal"):
         return subnet[0] in base and subnet.prefixlen == max(self.size, base.prefixlen)
 
 
+class _Joined(msgspec.Struct, rename="pascal"):
+    networks: dict[str, Member] | None = None
+
+
 class _Listed(msgspec.Struct, rename="pascal"):
     names: list[str] | None = None
+    network_settings: _Joined | None = None
 
 
 class _Info(msgspec.Struct, rename="pascal"):
@@ -166,6 +172,21 @@ class Engine:
     def container(self, ident: str) -> dict[str, Any] | None:
         """Return the description of a container."""
         return self._get(f"/containers/{quote(ident)}/json", dict[str, Any])
+
+    def is_preferred(self, network: str, endpoint: str) -> bool:
+        """Return whether an endpoint has its container's highest ``gw_priority``, above 0.
+
+        Unlike an inspection, these requests do not wait for the end of the container's start.
+        """
+        if (info := self.network(network)) is None:
+            return False
+        ids = [key for key, one in (info.containers or {}).items() if one.endpoint == endpoint]
+        path = f"/containers/json?all=1&filters={quote(json.dumps({'id': ids}))}"
+        for listed in (self._get(path, list[_Listed]) if ids else None) or ():
+            members = (listed.network_settings or _Joined()).networks or {}
+            own = members.pop(info.name, Member()).gw_priority
+            return own > max([0, *(each.gw_priority for each in members.values())])
+        return False
 
     def stopped(self) -> list[str]:
         """Return the ids of the containers that have exited."""

@@ -49,6 +49,7 @@ class Joins:
         self._endpoints = endpoints
         self._sandboxes = sandboxes
         self._duties = sandboxes.layouts.duties
+        self._routes = sandboxes.layouts.host_routes
         self._join_host = join_host
         self._options: dict[str, EndpointOptions] = {}
 
@@ -63,6 +64,7 @@ class Joins:
     def keep_only(self, ports: Mapping[str, object]) -> None:
         """Forget all endpoints but those with these host ends."""
         self._options = {port: each for port, each in self._options.items() if port in ports}
+        self._endpoints.left.intersection_update(ports)
         self._sandboxes.keep_only(ports)
 
     async def join(self, request: EndpointRequest) -> Reply:
@@ -71,6 +73,7 @@ class Joins:
         if (record := self._endpoints.find(port)) is None:
             raise ConfigError(f"endpoint {request.endpoint} is not attached")
         self._sandboxes.leave(port)
+        self._endpoints.left.discard(port)
         exists = self._sandboxes.exists(path)
         duty = replace(await self._duty(request, record), placed=self._conflicts(path, record))
         options = self._options.get(port, EndpointOptions())
@@ -92,9 +95,15 @@ class Joins:
         await self._enter(path, record, duty, options)
         return reply
 
+    async def settle(self, request: EndpointRequest) -> Reply:
+        """Use EndpointOperInfo, which follows each Join, to finish before the program starts."""
+        await self._sandboxes.settle(port_of(request.endpoint), request)
+        return {"Value": {}}
+
     async def leave(self, request: EndpointRequest) -> Reply:
         """Let go of the container's namespace."""
-        self._sandboxes.leave(port_of(request.endpoint))
+        self._endpoints.left.add(port := port_of(request.endpoint))
+        self._sandboxes.leave(port)
         return {}
 
     async def _enter(
@@ -105,6 +114,7 @@ class Joins:
             self._duties.put(port, duty)
             if port in self._duties:
                 await self._duties.save()
+                await self._routes.reconcile()
             if duty.placed:
                 self._sandboxes.layouts.unplaced[port] = options
             await self._sandboxes.join(path, record)
@@ -128,14 +138,12 @@ class Joins:
         bindings = () if settings.internal else options_of(request).bindings or ()
         named = self._networks.named(request.network)
         own = [each for each in map(self._plan.number, record.addresses) if each is not None]
-        host, ipv6, gateway = None, None, None if named is None else named.gateway
+        host, gateway = None, None if named is None else named.gateway
         if named is not None and named.isolated:
             if named.internal:
                 return Duty()
             ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
             host = await self._join_host(named, ip_range)
-            if settings.ipv6 and isinstance(last := record.addresses[-1], IPv6Interface):
-                ipv6 = last.ip
         else:  # each host may have its own gateway for such a network
             texts = (*settings.gateways, *settings.gateways6)
             given = (self._plan.number(ip_interface(each)) for each in texts)
@@ -143,7 +151,14 @@ class Joins:
             gateway = next((one.ip for one in given if one and one.network in subnets), None)
         if any(each.ip == gateway for each in own):
             gateway = None
-        return Duty(host=host, gateway=gateway, bindings=bindings, ipv6=ipv6)
+        duty = Duty(host=host, gateway=gateway, bindings=bindings)
+        if not isinstance(last := record.addresses[-1], IPv6Interface):
+            return duty
+        # until Docker's API has named a network, it may be internal
+        is_external = bool(settings.name) and not settings.internal
+        if duty.hop is None and is_external and (link_hop := await self._routes.next_hop()):
+            duty = replace(duty, link_hop=link_hop, routed=last)
+        return replace(duty, ipv6=last.ip) if settings.ipv6 and (host or duty.routed) else duty
 
 
 def _names(endpoint: str, ifname: str) -> Reply:

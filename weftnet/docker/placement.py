@@ -29,10 +29,13 @@ _NAMES: Final = "ethwex%d"
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The host ends whose placement is complete, and whether IPv6 has only the node's route."""
+    """The host ends whose placement is complete, and whether IPv6 has only the node's route.
+
+    ``routes_ipv6`` is None until the interface for that route is ready.
+    """
 
     placed: tuple[str, ...]
-    routes_ipv6: bool
+    routes_ipv6: bool | None
 
 
 def apply_layout(
@@ -56,6 +59,10 @@ def apply_layout(
             if not is_early:
                 placed.append(leg.port)
         others = policy_routing.reconcile(inside, list(entries(layout, up)))
+    if any(
+        one.fallback and (one.port not in up or layout.is_early(one, up)) for one in layout.legs
+    ):
+        return Applied(tuple(placed), None)
     has_ours = any(
         one.fallback and 6 in up[one.port].versions for one in layout.legs if one.port in up
     )

@@ -89,6 +89,21 @@ def ipv6_forwards(
     return tuple(merged)
 
 
+def fixed_ports(bindings: Iterable[PortBinding]) -> dict[str, list[HostPort] | None]:
+    """Return what Docker will list for the given host ports, if it binds them on all addresses."""
+    found: dict[str, list[HostPort]] = {}
+    for each in filter(is_fixed, bindings):
+        listed = found.setdefault(f"{each.port}/{_NAMES[each.proto]}", [])
+        listed.append(HostPort("::", str(each.host_port)))
+    return {**found}
+
+
+def is_fixed(binding: PortBinding) -> bool:
+    """Return whether a binding names one port of TCP or UDP, and no address."""
+    is_one = binding.host_port > 0 and binding.host_port_end <= binding.host_port
+    return is_one and not binding.host_ip and binding.proto in _NAMES
+
+
 def _reserved(binding: PortBinding, listed: Iterable[HostPort], host_ip: str) -> list[int]:
     first = binding.host_port
     last = max(first, binding.host_port_end) if first else 0xFFFF

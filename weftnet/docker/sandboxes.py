@@ -21,10 +21,12 @@ from anyio.abc import TaskGroup
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
+from weftnet.containers.interfaces import logged
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.docker.duties import Duty
 from weftnet.docker.layouts import Layouts
+from weftnet.docker.messages import EndpointRequest
 from weftnet.docker.placement import is_up
 from weftnet.docker.routes import Layout
 from weftnet.linux.errors import NetnsError, NetnsGoneError
@@ -44,6 +46,7 @@ class _Sandbox(msgspec.Struct):
     path: str
     records: dict[str, Attachment] = {}
     container: str = ""
+    settled: set[str] = set()
     routed: Layout = Layout()
     redirected: Layout = Layout()
     routing: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
@@ -104,6 +107,21 @@ class Sandboxes:
         if port in self.layouts.unplaced and port in self._by_port:
             await self._route(self._by_port[port])
 
+    async def settle(self, port: str, request: EndpointRequest) -> None:
+        """Apply an endpoint's duty now, as far as its namespace exists; a failure is logged."""
+        if (sandbox := self._by_port.get(port)) is None or port not in self._duties:
+            return
+        with logged("cannot configure a container's interface before its start"):
+            if (duty := self._duties.get(port)).leads is None and port not in sandbox.settled:
+                sandbox.settled.add(port)
+                self.layouts.forward_early(port, sandbox.records)
+                if duty.has_hop and self._is_connected and self.exists(sandbox.path):
+                    await self.layouts.rank_early(port, request)
+            await self._route(sandbox)
+            await self._redirect(sandbox)
+            if self._duties.get(port).is_forwarded:
+                await self.layouts.host_routes.apply_rules()
+
     def leave(self, port: str) -> None:
         """Stop serving the endpoint with this host end, and its namespace with the last one."""
         had_duty = port in self._duties
@@ -112,6 +130,7 @@ class Sandboxes:
         if (sandbox := self._by_port.pop(port, None)) is None:
             return
         del sandbox.records[port]
+        sandbox.settled.discard(port)
         if not sandbox.records:
             del self._by_path[sandbox.path]
         if self._dns is not None:
@@ -142,7 +161,7 @@ class Sandboxes:
     def _soon(self, step: Callable[..., Awaitable[None]], sandbox: _Sandbox, *args: str) -> None:
         ports = set(sandbox.records)
 
-        async def logged() -> None:
+        async def attempt() -> None:
             await self.restored.wait()
             try:
                 await step(sandbox, *args)
@@ -151,10 +170,10 @@ class Sandboxes:
                     fields = kv(netns=sandbox.path, err=str(err) or "Docker has not set it up")
                     log.warning("cannot configure a container's interface", extra=fields)
 
-        self._tasks.start_soon(logged)
+        self._tasks.start_soon(attempt)
 
     def _inspect_soon(self, sandbox: _Sandbox) -> None:
-        if self._is_connected and any(self._duties.get(port).hop for port in sandbox.records):
+        if self._is_connected and any(self._duties.get(port).has_hop for port in sandbox.records):
             self._soon(self._inspect, sandbox)
 
     async def _inspect(self, sandbox: _Sandbox) -> None:
@@ -166,8 +185,11 @@ class Sandboxes:
         """Route, guard and announce an interface once it is up."""
         host = self._host
         with anyio.fail_after(_WAIT_S):
-            while port in sandbox.records and not self.exists(sandbox.path):
-                await self._pause(sandbox)
+            if not self.exists(sandbox.path):
+                while port in sandbox.records and not self.exists(sandbox.path):
+                    await self._pause(sandbox)
+                # such a Docker has reserved the ports by now, and may not call the driver again
+                self.layouts.forward_early(port, sandbox.records)
             if port in self._duties:
                 self._soon(self._redirect, sandbox)
             await self.place(port)
@@ -189,6 +211,7 @@ class Sandboxes:
         await anyio.sleep(_URGENT_POLL_S if is_urgent else _POLL_S)
 
     async def _reconcile(self, sandbox: _Sandbox) -> None:
+        await self.layouts.host_routes.reconcile()
         await self._route(sandbox)
         await self._redirect(sandbox)
         await self._duties.save()

@@ -107,8 +107,8 @@ class EngineSync:
         self._is_connected = False
         #: Whether the connection has not had its first comparison, which does more than others.
         self._is_new = False
-        #: Held while the node creates or removes networks in Docker.
-        self._changing = anyio.Lock()
+        #: A name's lock is held while the node creates or removes that network in Docker.
+        self._changing = KeyedLocks()
         self._reset_until = -math.inf
         self._acquiring: set[str] = set()
 
@@ -154,7 +154,7 @@ class EngineSync:
         Raises:
             WeftError: Docker refused, or does not respond.
         """
-        async with self._changing:
+        async with self._changing.hold(DEFAULT_NETWORK):
             for network in await self._request(self._engine.networks) if self._is_connected else ():
                 for container in network.containers or ():
                     await self._request(self._engine.disconnect, network.id, container)
@@ -191,7 +191,7 @@ class EngineSync:
                 await _logged(self._give_our_ipam, each.id)
             if self._networks.get(each.id).dockers_ipam:
                 warnings.append(_own_ipam(each))
-        async with self._changing:
+        async with self._changing.hold(DEFAULT_NETWORK):
             is_reset = anyio.current_time() < self._reset_until
             problem = None if is_reset else await self._create_default_network()
         self.warnings = warnings if problem is None else [problem, *warnings]
@@ -324,8 +324,10 @@ class EngineSync:
         ``docker network create -d weave`` leaves the addresses to Docker, whose daemons would all
         hand out the same ones, and the protocol gives a driver no means to overrule that.
         """
-        async with self._changing:
-            if (found := await self._request(self._engine.network, network)) is None:
+        if (found := await self._request(self._engine.network, network)) is None:
+            return
+        async with self._changing.hold(found.name):  # Compose is about to start its containers
+            if not self._networks.get(network).awaits_replacement:
                 return
             await self._request(self._replace, found)
         log.info("Docker network recreated with the node's IPAM", extra=kv(name=found.name))

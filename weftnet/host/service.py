@@ -161,6 +161,7 @@ class HostService:
         self._universe = None if addresses is None else addresses.universe
         self._isolation: Isolation | None = None
         self._publisher = Publisher(settings.bridge)
+        self._outbound: tuple[Network, ...] = ()
         self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
         self._inputs_changed = Trigger()
@@ -279,6 +280,12 @@ class HostService:
                 "with the program that does"
             )
         await self._apply_own()
+
+    def add_outbound(self, subnets: Iterable[Network]) -> None:
+        """Add open subnets for whose containers the host routes unexposed; applied soon."""
+        if (wanted := tuple(dict.fromkeys((*self._outbound, *subnets)))) != self._outbound:
+            self._outbound = wanted
+            self._inputs_changed.set()
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
         """Set the addresses and ports of the neighbours' routers; applied soon."""
@@ -407,6 +414,7 @@ class HostService:
             isolation=self._isolation,
             network_addresses=tuple(one for each in joined for one in each.own),
             anycast=tuple(filter(None, (each.network.gateway for each in joined if each.anycast))),
+            outbound=self._outbound,
             other_routers=self._routers,
             joined=tuple(port.other or port.name for port in others if port.role is Role.JOIN),
             unmanaged_ports=tuple(port.name for port in others if port.role is not Role.JOIN),

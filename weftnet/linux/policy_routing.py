@@ -116,8 +116,17 @@ def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRou
     return others
 
 
-def _dump(netlink: RouteSocket, kind: int, family: Family) -> list[bytes]:
-    request = Request(kind, _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routes and rules", rt.DUMP)
+def own_routes(netlink: RouteSocket, family: Family, index: int) -> set[TableRoute]:
+    """Return the node's routes through a link. The kernel filters, since a host may have many."""
+    body = _HEAD.pack(family.af, 0, 0, PROTOCOL, 0, 0)
+    found = (_read_route(family, each) for each in _dump(netlink, rt.GETROUTE, family, body))
+    return {route for protocol, route in found if (protocol, route.index) == (PROTOCOL, index)}
+
+
+def _dump(netlink: RouteSocket, kind: int, family: Family, body: bytes = b"") -> list[bytes]:
+    request = Request(
+        kind, body or _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routes and rules", rt.DUMP
+    )
     found = netlink.listed(request, bytes, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
     # a kernel without IPv6 responds with the routes of all families
     return [each[HEADER.size :] for each in found if each[HEADER.size] == family.af]

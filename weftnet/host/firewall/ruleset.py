@@ -56,6 +56,7 @@ from weftnet.host.firewall.expressions import (
 from weftnet.host.firewall.gateway import Gateway
 from weftnet.host.firewall.network_sets import add_sets
 from weftnet.host.firewall.networks import Isolation
+from weftnet.host.firewall.outbound import Outbound
 from weftnet.host.firewall.ports import Ports, Published
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
@@ -125,6 +126,7 @@ class HostRules:
       :mod:`weftnet.linux.packet_filter.revoked_flows`.
     - ``untracked``: the families in which VXLAN datagrams are not tracked; see
       :mod:`weftnet.host.firewall.firewall`.
+    - ``outbound``: see :mod:`weftnet.host.firewall.outbound`.
     - ``isolation``: the isolated networks of all hosts, None if there are none.
     - ``isolated_bridges``: the bridges that container runtimes close to their other networks.
     - ``network_addresses``, ``anycast``: the host's own addresses in these, and the numbers of the
@@ -152,6 +154,7 @@ class HostRules:
     port_security: bool = False
     revoked_flows: bool = False
     untracked: frozenset[Family] = frozenset()
+    outbound: tuple[Network, ...] = ()
     isolation: Isolation | None = None
     isolated_bridges: frozenset[str] = frozenset()
     network_addresses: tuple[Interface, ...] = ()
@@ -285,7 +288,7 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     published, gateway = _published_in(rules, family), rules.gateway(family)
     masquerades = _masqueraded(rules, family) or (gateway and gateway.is_member)
     # a kernel may lack NAT for IPv6, which many networks do not need
-    if family is Family.IPV4 or rules.joined or published or masquerades:
+    if family is Family.IPV4 or rules.joined or rules.outbound or published or masquerades:
         yield "joined", "postrouting", "nat", _SRCNAT - 1, _from_joined(rules, family)
         # the first translation wins, and the operator's come first
         yield "postrouting", "postrouting", "nat", _SRCNAT + 1, _postrouting(rules, family)
@@ -315,6 +318,7 @@ def _postrouting(rules: HostRules, family: Family) -> _Rules:
         yield "bridged packets keep their source", [*BRIDGED, RETURN]
     if gateway:
         yield from gateway.postrouting()
+    yield from _outbound(rules, family).postrouting()
     if rules.local_ranges is not None:
         owned = match(payload(family.nft, "daddr"), f"@{LOCAL_SET}")
         yield "no masquerade to owned ranges", [owned, RETURN]
@@ -369,7 +373,8 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
 
     A client keeps its address where that holds anyway: it is neither a container nor 127.0.0.1.
     """
-    near = (_LOOPBACK[family], *_networks(rules, family))
+    outbound = _outbound(rules, family)
+    near = (_LOOPBACK[family], *outbound.exposed, *outbound.subnets)
     from_outside = [saddr(network, "!=") for network in near]
     if gateway := rules.gateway(family):
         from_outside += [gateway.not_from_named]
@@ -379,6 +384,8 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
         if keeps_source:
             yield f"clients of {address}", [*translated, *from_outside, RETURN]
         masquerade = gateway.masquerade_to(address) if gateway else MASQUERADE
+        if masquerade == MASQUERADE:
+            masquerade = outbound.masquerade_to(address)
         yield f"masquerade clients of {address}", [*translated, masquerade]
 
 
@@ -433,8 +440,10 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
         # early, since most packets end here; the rules for routers and Docker cannot match them
         yield "overlay to overlay", [out_of, into, ACCEPT]
     yield from _to_other_routers(rules, family)
+    closed = {*_container_bridges(rules)[1:], *rules.isolated_bridges}
     if gateway:
-        yield from gateway.forward({*_container_bridges(rules)[1:], *rules.isolated_bridges})
+        yield from gateway.forward(closed)
+    yield from _outbound(rules, family).forward(closed)
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
         yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, {"drop": None}]
     if not is_delegated:
@@ -563,6 +572,11 @@ def _networks(rules: HostRules, family: Family) -> list[Network]:
     """Return the exposed subnets of a family, each once, in the order of exposure."""
     found = dict.fromkeys(each.address.network for each in rules.exposed)
     return [each for each in found if Family.of(each) is family]
+
+
+def _outbound(rules: HostRules, family: Family) -> Outbound:
+    subnets = [each for each in rules.outbound if Family.of(each) is family]
+    return Outbound(rules.bridge, subnets, _networks(rules, family))
 
 
 def _masqueraded(rules: HostRules, family: Family) -> list[Network]:

@@ -1,0 +1,85 @@
+"""The host as the IPv6 router of its containers on open networks.
+
+``docker_gwbridge`` has no IPv6, and an address in an open network would expose the host to all of
+it. So the next hop is the bridge's link-local address, and each container has a host route.
+
+Source of truth: docs/protocol/docker.md#ipv6-on-open-networks.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from ipaddress import IPv6Address, IPv6Interface, IPv6Network
+from typing import Final
+
+import anyio
+from anyio.to_thread import run_sync
+
+from weftnet.base.ip import Family
+from weftnet.base.log import kv
+from weftnet.docker.duties import Duties
+from weftnet.host.service import HostService
+from weftnet.linux.addresses import address_of, list_messages
+from weftnet.linux.devices import index_of
+from weftnet.linux.policy_routing import TableRoute, own_routes
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.settings import forwarding
+
+log = logging.getLogger(__name__)
+
+#: Worse than that of an operator's route.
+_METRIC: Final = 2048
+
+
+class HostRoutes:
+    """The routes and rules of the host that the duties need. Methods raise WeftError."""
+
+    def __init__(self, host: HostService, duties: Duties) -> None:
+        self._host = host
+        self._bridge = host.settings.bridge
+        self._duties = duties
+        self._lock = anyio.Lock()
+        #: The addresses that have their route; None until the kernel's routes are compared.
+        self._applied: set[IPv6Interface] | None = None
+        host.add_outbound(each.network for each in duties.routed())
+
+    async def next_hop(self) -> IPv6Address | None:
+        """Make the host forward IPv6, and return its link-local address; None if it cannot."""
+        return await run_sync(self._next_hop) if self._host.settings.filters_packets else None
+
+    async def reconcile(self) -> None:
+        """Add and delete routes; a route follows the rules that close its subnet to others."""
+        async with self._lock:
+            if (wanted := self._duties.routed()) != self._applied:
+                if new := wanted - (self._applied or set()):
+                    self._host.add_outbound(each.network for each in new)
+                    await self.apply_rules()
+                self._applied = None
+                await run_sync(self._set_routes, wanted)
+                self._applied = wanted
+
+    async def apply_rules(self) -> None:
+        """Wait until the packet filter has the subnets and ports of all duties."""
+        await self._host.require_rules(up_to_date=True)
+
+    def _next_hop(self) -> IPv6Address | None:
+        with suppress(OSError):
+            if changes := forwarding.enable_if_safe(Family.IPV6, self._bridge):
+                log.info("forwarding enabled", extra=kv(reason=", ".join(changes)))
+        index = index_of(self._bridge)
+        if not index or forwarding.forwarding_changes(Family.IPV6, self._bridge):
+            return None
+        with RouteSocket() as netlink:
+            own = [address_of(each).ip for each in list_messages(netlink, index)]
+        return next((ip for ip in own if isinstance(ip, IPv6Address) and ip.is_link_local), None)
+
+    def _set_routes(self, addresses: Iterable[IPv6Interface]) -> None:
+        if not (index := index_of(self._bridge)):
+            return
+        wanted = {TableRoute(IPv6Network(int(each)), index, metric=_METRIC) for each in addresses}
+        with RouteSocket() as netlink:
+            for each in wanted ^ own_routes(netlink, Family.IPV6, index):
+                netlink.one(each.request(add=each in wanted), errno.EEXIST, errno.ESRCH)
