@@ -288,8 +288,10 @@ async def _the_ports_outlast_changes(docker: Docker, lan: Host, web: Box) -> Non
 async def _isolation_outlasts_the_state_file(docker: Docker, plain: Box) -> None:
     host = docker.host
     await docker(*OURS, "--subnet=10.40.4.0/24", "idle")
-    db, peer = [await run(docker, name, "--net=back") for name in ("db", "peer")]
-    await docker("exec", "--privileged", "db", "ip", "route", "add", "default", "dev", "ethwe0")
+    db, peer = [
+        await run(docker, name, "--net=back", "--cap-add=NET_ADMIN") for name in ("db", "peer")
+    ]
+    await docker("exec", "db", "ip", "route", "add", "default", "dev", "ethwe0")
     assert "cannot configure" not in host.weft.stderr()
     await host.kill_weft()
     await host.run("sh", "-c", f"rm {host.state_prefix}data.db*")
