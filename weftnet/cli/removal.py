@@ -22,6 +22,7 @@ from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
+from weftnet.contract.networks import NETWORKS_COPY
 from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
 from weftnet.host.addresses.reconciler import withdraw
@@ -29,7 +30,6 @@ from weftnet.host.files import HostFiles
 from weftnet.kube.addressing import cache as addressing
 from weftnet.kube.prepare import remove_drop_ins
 from weftnet.migration.take_over import adopted_path
-from weftnet.networks.store import COPY
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
@@ -107,7 +107,7 @@ class Removal(msgspec.Struct, frozen=True):
         install.remove_records(self.directory)
         for name in (snapshot.FILE, journal.FILE, addressing.FILE):
             (self.directory / name).unlink(missing_ok=True)
-        (self.control_socket.parent / COPY).unlink(missing_ok=True)
+        (self.control_socket.parent / NETWORKS_COPY).unlink(missing_ok=True)
         # a later --adopt would take this file for a state that is still to be taken over
         adopted_path(state_path(self.db_prefix)).unlink(missing_ok=True)
 

@@ -16,6 +16,8 @@ from weftnet.base.names import PeerName
 
 #: The network of the default subnet. It has no record, and is not isolated.
 DEFAULT_NETWORK: Final = "weave"
+#: The file with a copy of the host's networks, next to the control socket.
+NETWORKS_COPY: Final = "networks.json"
 #: The search domain of podman's containers.
 PODMAN_DOMAIN: Final = "dns.podman"
 

@@ -36,6 +36,7 @@ from weftnet.cni.readiness import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
 from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
+from weftnet.contract.networks import NETWORKS_COPY
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
@@ -56,7 +57,7 @@ from weftnet.migration.leftovers import clean_up
 from weftnet.nameserver.scopes import Scopes
 from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
-from weftnet.networks.store import COPY, NetworkStore
+from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import cidr_of
 from weftnet.options.node import ControlOptions
 
@@ -87,7 +88,8 @@ class MeshControl(Control):
         )
         self.networks: NetworkService | None = None
         if ipam is not None and not options.kubernetes:
-            shared = Node(node, ipam, NetworkStore(store, options.control_socket.parent / COPY))
+            copy = options.control_socket.parent / NETWORKS_COPY
+            shared = Node(node, ipam, NetworkStore(store, copy))
             used = (plan.number(one.network) for each in found.alive for one in each.addresses)
             shared.store.recover({cidr_of(each) for each in used if each})
             self.networks = NetworkService(name, IpamAddresses(ipam, plan), shared)

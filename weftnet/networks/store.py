@@ -28,8 +28,6 @@ from weftnet.state.store import SET_SETTING, StateStore
 
 log = logging.getLogger(__name__)
 
-#: The name of the copy, next to the control socket.
-COPY: Final = "networks.json"
 _OWN: Final = "networks:own:"
 _RECORD: Final = "networks:record:"
 _OLD: Final = "networks:old"
