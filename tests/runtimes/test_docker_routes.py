@@ -185,6 +185,7 @@ async def _published_ports(docker: Docker, lan: Host, app: Box) -> Box:
         docker, "web", "--net=front", "--expose=94", "-P", *(f"-p={each}" for each in ports)
     )
     own = web.on("front")
+    assert "255.255.255.255 dev ethwe0" in await docker("exec", "web", "ip", "route")
     chosen = {port: int(web.settings["Ports"][f"{port}/tcp"][0]["HostPort"]) for port in (92, 94)}
     for target, source, named in ((host.address, lan.address, own), (HOST6, LAN6, mapped(own))):
         for bound in (("", 90), (named, 90)):

@@ -113,6 +113,7 @@ class Layouts:
             return replace(leg, fallback=hop, outbound=(hop,) if is_preferred else ())
         if not is_first or duty.hop is None:
             return leg
+        leg = replace(leg, broadcasts=duty.leads is not False)
         if Family.IPV6 in self._plan.families:
             leg = replace(leg, fallback=self._plan.mapped(duty.host or duty.hop))
         # Docker's default route also leads through this host, which mostly is as good

@@ -17,6 +17,7 @@ from weftnet.linux.link_requests import host_network
 from weftnet.linux.policy_routing import MAIN, Entry, Rule, TableRoute
 
 DEFAULT: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/0"), 6: IPv6Network("::/0")}
+_BROADCAST: Final = IPv4Network("255.255.255.255/32")
 #: Tables for the subnets that Docker must not see yet, and for a default route before Docker's.
 _EARLY, _OUTBOUND = 6783, 6784
 #: The first of the rules, just before that of the main table.
@@ -34,6 +35,7 @@ class Leg(msgspec.Struct, frozen=True):
     - ``outsiders``: addresses in its subnets that are on other networks.
     - ``fallback``: next hop for IPv6 while Docker has none.
     - ``outbound``: next hops that take precedence over Docker's.
+    - ``broadcasts``: it gets limited broadcasts, which would follow Docker's default route.
     """
 
     port: str
@@ -42,6 +44,7 @@ class Leg(msgspec.Struct, frozen=True):
     outsiders: frozenset[Address] = frozenset()
     fallback: Address | None = None
     outbound: tuple[Address, ...] = ()
+    broadcasts: bool = False
 
 
 class Layout(msgspec.Struct, frozen=True):
@@ -104,6 +107,8 @@ def _on_link(
 
 def _defaults(layout: Layout, leg: Leg, address: Interface, index: int) -> Iterator[Entry]:
     family, everywhere = Family.of(address), DEFAULT[address.version]
+    if leg.broadcasts and family is Family.IPV4:
+        yield TableRoute(_BROADCAST, index, metric=_METRIC)
     if leg.fallback is not None and family is Family.IPV6:
         yield TableRoute(everywhere, index, leg.fallback, metric=_METRIC)
     for hop in (each for each in leg.outbound if each.version == address.version):
