@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from ipaddress import IPv4Network
 
 import pytest
 from msgspec.structs import replace
@@ -86,6 +87,20 @@ def test_a_node_without_networks_says_why(weft):
     code, _, err = weft("network", "ls")
     assert code == 1
     assert "allocates no addresses or runs on Kubernetes" in err
+
+
+def test_networks_of_one_name_have_their_own_containers():
+    winner, name = NETWORKS[0], NETWORKS[0].name
+    moved = replace(winner, subnet=IPv4Network("10.32.8.0/22"), conflict="subnet")
+    closed = replace(winner, internal=True, hosts=frozenset({name_of(2)}), conflict="internal")
+    addresses = {0: ("4.1", "4.2"), 1: ("4.3", "8.1", "8.2"), 2: ("4.4",)}
+    endpoints = {
+        name_of(host): [endpoint(name, one, f"10.32.{one}/22") for one in found]
+        for host, found in addresses.items()
+    }
+    view = NetworksView(Network.of(3).view(), [winner, moved, closed], endpoints, ())
+    assert [one["Containers"] for one in view.networks()] == [0, 3, 2, 1]
+    assert {one["Peer"] for one in view.hosts(name)} == set(map(str, endpoints))
 
 
 def test_the_web_ui_has_bounded_tables_and_finds_the_rest():

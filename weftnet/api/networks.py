@@ -68,8 +68,7 @@ def routes(observe: Observe, host: NetworkHost | None) -> list[Route]:
         await own.remove(name)
         if request.query_params.get("force") == "true":
             await own.forget(name)
-        left = (await current()).inspect(name)
-        return _json({"Name": name, "Hosts": [] if left is None else left["Hosts"]})
+        return _json({"Name": name, "Hosts": (await current()).hosts(name)})
 
     return [
         route("/networks", networks),

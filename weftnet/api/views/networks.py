@@ -45,7 +45,10 @@ class NetworksView:
             default = NamedNetwork(DEFAULT_NETWORK, subnet, isolated=False, hosts=self._reachable)
             self._networks.insert(0, default)
         self._endpoints = [(peer, one) for peer, found in endpoints.items() for one in found]
-        self._counts = Counter(one.network for _, one in self._endpoints)
+        self._named: dict[str, list[NamedNetwork]] = {}
+        for network in self._networks:
+            self._named.setdefault(network.name, []).append(network)
+        self._counts = Counter(id(self._network_of(*each)) for each in self._endpoints)
         self._old_peers = old_peers
 
     def networks(self) -> list[dict[str, Any]]:
@@ -58,6 +61,10 @@ class NetworksView:
             return None
         members = (each for each in self._endpoints if each[1].network == name)
         return self._network(found) | {"Endpoints": list(self._records(members))}
+
+    def hosts(self, name: str) -> list[dict[str, Any]]:
+        """Return the records of the hosts that have a network with this name."""
+        return self._hosts({peer for one in self._named.get(name, ()) for peer in one.hosts})
 
     def endpoints(self) -> dict[str, Any]:
         """Return the records of all endpoints, and of the hosts whose endpoints are unknown."""
@@ -93,6 +100,14 @@ class NetworksView:
             unlisted=tuple(sorted(printable(self._nick(one)) for one in self._old_peers)),
         )
 
+    def _network_of(self, peer: PeerName, endpoint: Endpoint) -> NamedNetwork | None:
+        """Return the network of an endpoint. Hosts may have one name with different settings."""
+        named = self._named.get(endpoint.network, ())
+        if len(named) < 2:
+            return next(iter(named), None)
+        subnets = {self._plan.number(each.network) for each in endpoint.addresses}
+        return max(named, key=lambda one: (one.subnet in subnets, peer in one.hosts))
+
     def _network(self, network: NamedNetwork) -> dict[str, Any]:
         gateway = network.gateway
         gateways = () if gateway is None else self._plan.addresses(IPv4Interface(gateway))
@@ -105,7 +120,7 @@ class NetworksView:
             "Isolated": network.isolated,
             "Conflict": network.conflict,
             "Hosts": self._hosts(network.hosts),
-            "Containers": self._counts[network.name],
+            "Containers": self._counts[id(network)],
         }
 
     def _network_row(self, network: NamedNetwork) -> NetworkRow:
@@ -114,7 +129,7 @@ class NetworksView:
             _kind(network),
             tuple(map(str, self._plan.networks(network.subnet))),
             tuple(sorted((printable(self._nick(one)) for one in network.hosts), key=natural)),
-            self._counts[network.name],
+            self._counts[id(network)],
         )
 
     def _records(self, found: Iterable[tuple[PeerName, Endpoint]]) -> Iterator[dict[str, Any]]:
