@@ -50,6 +50,7 @@ class FakeAddresses:
         *,
         is_container: bool = False,
         no_error_on_unknown: bool = False,
+        timeout_s: float | None = None,
     ) -> None:
         for other, several in self.held.items():
             if other != ident and any(each.ip == cidr.ip for each in several):

@@ -334,6 +334,8 @@ async def test_no_address_in_time_leaves_nothing(tmp_path: Path) -> None:
         with new_netns() as one:
             with pytest.raises(AllocationError):
                 await node.attach("c1", one, timeout_s=0.05)
+            with pytest.raises(AllocationError, match="gave up waiting for the ring"):
+                await node.attach("c1", one, "10.32.0.9/16", timeout_s=0.05)
             assert node.store.load() == []
             assert node.attachments.registry.records == []
             await node.clean()

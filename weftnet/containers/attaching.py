@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from weftnet.base.errors import (
     ClaimConflictError,
     ConfigError,
-    NoAddressError,
     RequestCancelledError,
     WeftError,
 )
@@ -284,9 +283,12 @@ class Attaching:
         for each in given:
             check_length(each, (*there, *self.obtained))
         if allocator is not None and number is not None:
-            with _claiming(self._request.timeout_s, asked, number):
+            with _claiming(asked, number):
                 await allocator.claim(
-                    self.ident, number, no_error_on_unknown=self._request.owner_is_dead
+                    self.ident,
+                    number,
+                    no_error_on_unknown=self._request.owner_is_dead,
+                    timeout_s=self._request.timeout_s,
                 )
         elif allocator is not None and (holder := self._holder_of(asked)):
             raise ClaimConflictError(f"address {asked} is already owned by {holder}")
@@ -403,17 +405,10 @@ class Attaching:
 
 
 @contextlib.contextmanager
-def _claiming(timeout_s: float | None, address: Interface, number: IPv4Interface) -> Iterator[None]:
-    """Limit the time of the enclosed claim of ``number``; errors name the ``address`` asked for.
-
-    Raises:
-        NoAddressError: the timeout has expired.
-    """
+def _claiming(address: Interface, number: IPv4Interface) -> Iterator[None]:
+    """Name the ``address`` asked for in a conflict of the enclosed claim of ``number``."""
     try:
-        with anyio.fail_after(timeout_s):
-            yield
-    except TimeoutError as err:
-        raise NoAddressError(f"{address} was not granted within {timeout_s:g} s") from err
+        yield
     except ClaimConflictError as err:
         if address == number:
             raise

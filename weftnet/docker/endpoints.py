@@ -159,10 +159,7 @@ class Endpoints:
 
     async def _claim(self, ident: str, address: IPv4Interface, network: Network) -> None:
         try:
-            with anyio.fail_after(WAIT_S):
-                await self._pools.addresses.claim(ident, address)
-        except TimeoutError as err:
-            raise ConfigError(f"{address} was not granted in time; see 'weft status ipam'") from err
+            await self._pools.addresses.claim(ident, address, timeout_s=WAIT_S)
         except ClaimConflictError as err:
             options = "--ip6 or --ip" if Family.IPV6 in self._plan.families else "--ip"
             remedy = f"give another {options}"

@@ -97,6 +97,7 @@ class Addresses(Protocol):
         *,
         is_container: bool = False,
         no_error_on_unknown: bool = False,
+        timeout_s: float | None = None,
     ) -> None:
         """Record that ``ident`` uses a specific address, inside the universe or not.
 
@@ -106,7 +107,7 @@ class Addresses(Protocol):
         Raises:
             ClaimConflictError: another ident uses the address, on this host or at the address's
                 owner.
-            NoAddressError: the address's owner is unreachable.
+            NoAddressError: the address's owner has not granted it within ``timeout_s``.
             RequestCancelledError: as for :meth:`allocate`.
         """
 

@@ -52,6 +52,7 @@ class IpamAddresses:
         *,
         is_container: bool = False,
         no_error_on_unknown: bool = False,
+        timeout_s: float | None = None,
     ) -> None:
         """Record that ``ident`` uses a specific address."""
         await self._service.claim(
@@ -59,6 +60,7 @@ class IpamAddresses:
             Cidr(int(cidr.ip), cidr.network.prefixlen),
             is_container=is_container,
             no_error_on_unknown=no_error_on_unknown,
+            timeout_s=timeout_s,
         )
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:

@@ -74,6 +74,7 @@ class FileIpam:
         *,
         is_container: bool = False,
         no_error_on_unknown: bool = False,
+        timeout_s: float | None = None,
     ) -> None:
         for owner, ips in self._given.items():
             if cidr.ip in {one.ip for one in ips}:
