@@ -243,6 +243,8 @@ class NetworkService:
     def mesh_started(self) -> None:
         """Note that the mesh has its peers to dial."""
         self._has_mesh_started = True
+        if self._node is not None:  # the previous run may have ended before a share arrived
+            self._node.ipam.allocator.shares.renew()
         self._work.set()
 
     async def run(self) -> None:

@@ -120,6 +120,47 @@ def test_a_share_arrives_when_its_owner_is_back() -> None:
     assert not two.core.shares.wanted
 
 
+@pytest.mark.parametrize("loss", ["rmpeer", "drain", "restart"])
+def test_a_missing_share_is_taken_again(loss: str) -> None:
+    cluster = primed(2)
+    one, two = cluster.hosts
+    if loss == "restart":
+        cluster.lose(2)
+    create([one, two])
+    if loss == "drain":
+        two.leave()
+        two.ask("resume")
+    elif loss == "rmpeer":
+        cluster.lose(2)
+        one.ask("take_over", "host2")
+        assert share(one) == 256
+    else:
+        two.restart()
+        two.core.set_networks(filter(None, [one.core.network_around(Cidr.parse(SHOP))]))
+        two.core.shares.renew()
+    cluster.lose()
+    cluster.gossip()
+    cluster.pass_time(60)
+    assert min(map(share, cluster.hosts)) >= 64
+
+
+def test_hosts_that_began_alone_have_shares_and_name_their_duplicates() -> None:
+    cluster = Cluster(2, RANGE, expected=1)
+    cluster.lose(2)
+    create(cluster.hosts)
+    cluster.pass_time(60)
+    for host in cluster.hosts:
+        host.core.set_container_names(lambda *_: "web")
+        assert host.allocate("docker:35513b1af79e", SHOP) == "10.33.1.36/24"
+    cluster.lose()
+    cluster.gossip()
+    cluster.pass_time(60)
+    assert sum(map(share, cluster.hosts)) == 256
+    assert min(map(share, cluster.hosts)) >= 64
+    (line,) = (each for host in cluster.hosts for each in host.core.status().conflicts)
+    assert line.startswith("10.33.1.36 of web is in use at ")
+
+
 def test_a_busy_host_leaves_the_others_some_addresses() -> None:
     cluster = primed(4)
     create(cluster.hosts)

@@ -81,9 +81,9 @@ class Allocator:
             self._gossip_changed,
         )
         self._donations = Donations(self._context, self.counters)
-        self._peer_states = PeerStates(self._context, self._donations, self.counters)
-        self._requests = Requests(self._context, self._donations)
         self.shares = Shares(self._context, self._donations)
+        self._peer_states = PeerStates(self._context, self._donations, self.shares, self.counters)
+        self._requests = Requests(self._context, self._donations)
         self._lifecycle = Lifecycle(self._context, self._requests, self._donations)
         self._encoded: bytes | None = None
         self._tick_at = now + TICK_S
@@ -248,6 +248,7 @@ class Allocator:
     def resume(self, request: int, now: float) -> None:
         """Allocate again after :meth:`shutdown`."""
         self._lifecycle.resume(request)
+        self.shares.renew()
         self._retry(now)
 
     # --- containers ------------------------------------------------------------------------------
@@ -289,10 +290,11 @@ class Allocator:
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Replace the named networks; waiting requests notice that at the next tick."""
         self._context.subnets = NamedSubnets(networks)
+        self.shares.follow_networks()
 
     def set_container_names(self, container_at: Callable[[PeerName, int], str]) -> None:
         """Set the look-up of a peer's container by address, for errors; "" means unknown."""
-        self._requests.container_at = container_at
+        self._requests.container_at = self.outside.container_at = container_at
 
     def network_around(self, subnet: Cidr) -> NamedNetwork | None:
         """Return the isolated network that contains a subnet."""
@@ -300,7 +302,7 @@ class Allocator:
 
     def take_share(self, subnet: Cidr, now: float) -> None:
         """Begin to request a fair part of a subnet, which is or lies in an isolated network's."""
-        self.shares.wanted.setdefault(subnet.range, 0)
+        self.shares.add(subnet.range)
         self._context.establish(now)
         self._retry(now)
 

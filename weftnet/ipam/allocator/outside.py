@@ -159,6 +159,8 @@ class OutsideLists:
         self._on_lists = on_lists
         #: The result of :meth:`lists` may have changed.
         self.changed = Signal[[]]()
+        #: Returns the name of a peer's container at an address, or "".
+        self.container_at: Callable[[PeerName, int], str] = lambda _peer, _addr: ""
 
     # --- announcing ------------------------------------------------------------------------------
 
@@ -310,7 +312,10 @@ class OutsideLists:
             what = f"{IPv6Address(addr)} of {self._ipv6[addr]}"
         else:
             held = self._state.allocations.at(addr)
-            what = f"{format_address(addr)} of {held.ident if held else '?'}"
+            holder = held.ident if held else "?"
+            if ":" in holder:  # the node's own invention, which no command of a runtime shows
+                holder = self.container_at(PeerName.from_int(self._state.peer), addr) or holder
+            what = f"{format_address(addr)} of {holder}"
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
         return f"{what} is in use at {who}, too; detach one of the two"
 

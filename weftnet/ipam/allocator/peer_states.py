@@ -21,6 +21,7 @@ from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
 from weftnet.ipam.allocator.refusals import Refusals
 from weftnet.ipam.allocator.separate_rings import Reaction, SeparateRings
+from weftnet.ipam.allocator.shares import Shares
 from weftnet.ipam.ring.merge import (
     MergeConflictError,
     Outcome,
@@ -42,9 +43,12 @@ _REMEDY: Final = (
 class PeerStates:
     """The part of the allocator that processes the gossip of other peers."""
 
-    def __init__(self, context: Context, donations: Donations, counters: Counter[str]) -> None:
+    def __init__(
+        self, context: Context, donations: Donations, shares: Shares, counters: Counter[str]
+    ) -> None:
         self._context = context
         self._donations = donations
+        self._shares = shares
         self._counters = counters
         self._repeats = gob.Repeats()
         self.refusals = Refusals(context.out)
@@ -99,6 +103,7 @@ class PeerStates:
             context.hold_down_new_ring(now)
         if outcome.lost:
             self._log_lost(outcome.lost)
+            self._shares.renew()
         self._donations.gained(outcome.gained)
         if outcome.won:
             context.out.broadcast()
@@ -131,6 +136,7 @@ class PeerStates:
                 context.out.send_state(peer)
             return False
         state.join(theirs.entries, theirs.seeds)
+        self._shares.renew()
         context.hold_down.begin(state.ring.owned_joined(state.peer), now + HOLD_DOWN_S)
         who = format_peer(peer, context.peers.nick(theirs.peer))
         text = f"this node's ring was seeded separately; it has adopted the ring of {who}"

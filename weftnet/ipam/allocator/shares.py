@@ -10,6 +10,7 @@ from typing import Final
 from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import Donations
+from weftnet.ipam.allocator.subnets import subnet_of
 
 #: A share is fair if no peer has this many times as much. Each donation may cost two tokens.
 _FACTOR: Final = 4
@@ -24,6 +25,26 @@ class Shares:
         self._donations = donations
         #: The number of requests that were sent for each.
         self.wanted: dict[Range, int] = {}
+        #: The subnets of this host's networks, with the pools that were given since the start.
+        self._pools: dict[Range, set[Range]] = {}
+
+    def add(self, pool: Range) -> None:
+        """Want a share of a pool, which is or lies in the subnet of an isolated network."""
+        if (network := self._context.subnets.around(pool)) is not None:
+            self._pools.setdefault(subnet_of(network).range, set()).add(pool)
+            self.wanted.setdefault(pool, 0)
+
+    def follow_networks(self) -> None:
+        """Update the list of this host's networks."""
+        own = self._context.subnets.of_host(self._context.options.name)
+        self._pools = {subnet: self._pools.get(subnet, set()) for subnet in own}
+
+    def renew(self) -> None:
+        """Want a share again in each network of this host in which it has no free address."""
+        for subnet, pools in self._pools.items():
+            for pool in pools or (subnet,):
+                if not self._context.usable_in(pool):
+                    self.wanted[pool] = 0
 
     def request(self, now: float) -> None:
         """Request what is missing; forget shares that are fair, or whose network is gone."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from weftnet.base.names import PeerName
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.rangeset import RangeSet
@@ -57,6 +58,10 @@ class NamedSubnets:
             if subnet in self._isolated and subnet.range.covers(where):
                 return self._isolated[subnet]
         return None
+
+    def of_host(self, name: PeerName) -> list[Range]:
+        """List the isolated subnets that a host has."""
+        return [subnet.range for subnet, one in self._isolated.items() if name in one.hosts]
 
     def allocated_for(self, address: Cidr) -> NamedNetwork | None:
         """Return the isolated network in whose subnet or ``ip_range`` an address was allocated."""
