@@ -14,6 +14,7 @@ from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.addresses import NETWORK_IDENT, host_pool
 from weftnet.ipam.allocator.fixed_addresses import FIXED_MAX, FixedAddresses
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.store import Allocation, Change
 from weftnet.state.store import StateStore
 
@@ -159,6 +160,19 @@ def test_hosts_that_began_alone_have_shares_and_name_their_duplicates() -> None:
     assert min(map(share, cluster.hosts)) >= 64
     (line,) = (each for host in cluster.hosts for each in host.core.status().conflicts)
     assert line.startswith("10.33.1.36 of web is in use at ")
+
+
+def test_a_donor_that_learns_of_the_network_late_keeps_none_of_it() -> None:
+    cluster, subnet = primed(2), Cidr.parse(SHOP)
+    one, two = cluster.hosts
+    networks = [NamedNetwork("shop", IPv4Network(SHOP), hosts=frozenset({two.name}))]
+    two.core.set_networks(networks)
+    two.core.take_share(subnet, cluster.now)
+    (request,) = (each for each in two.step() if isinstance(each, SendUnicast))
+    one.core.on_unicast(two.name, request.data, cluster.now)
+    one.core.set_networks(networks)
+    cluster.settle()
+    assert share(two) == 256
 
 
 def test_a_busy_host_leaves_the_others_some_addresses() -> None:

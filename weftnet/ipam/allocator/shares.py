@@ -50,11 +50,17 @@ class Shares:
         """Request what is missing; forget shares that are fair, or whose network is gone."""
         context = self._context
         for where, sent in list(self.wanted.items()):
-            if context.stopped or context.subnets.around(where) is None:
+            if context.stopped or (network := context.subnets.around(where)) is None:
                 del self.wanted[where]
             elif context.state.ring and not self._donations.in_flight(where, now):
                 limit = max(context.usable_in(where) * _FACTOR, 1)
-                rich = {peer for peer, free in context.free_of_peers(where).items() if free > limit}
+                free = context.free_of_peers(where)
+                rich = {peer for peer, count in free.items() if count > limit}
+                if sent == 1:
+                    # The first request overtakes the record of a new network, so its donor keeps
+                    # half. Fixed addresses there would depend on a host without the network.
+                    others = free.keys() - set(map(int, network.hosts))
+                    rich.update(filter(context.peers.reachable, others))
                 if not rich or sent == _REQUESTS_MAX:
                     del self.wanted[where]
                 elif self._donations.request_part(where, now, among=rich):
