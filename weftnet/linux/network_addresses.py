@@ -46,7 +46,7 @@ _LABEL: Final = struct.Struct("=BxBxI4x")
 _IFAL_ADDRESS, _IFAL_LABEL = 1, 2
 _OUR_LABEL: Final = attribute(_IFAL_LABEL, 6783)
 
-_NEWNEIGH, _GETNEIGH = 28, 30
+_NEWNEIGH, _DELNEIGH, _GETNEIGH = 28, 29, 30
 #: Family, interface index, flags.
 _NEIGHBOUR: Final = struct.Struct("=B3xI2xBx")
 _NDA_DST, _NDA_LLADDR = 1, 2
@@ -106,18 +106,24 @@ def remove_stale_labels() -> None:
                 host.one(Request(_DELADDRLABEL, body, request.what), errno.ESRCH)
 
 
+def forget_neighbour(bridge: str, address: Address) -> None:
+    """Delete an entry of the neighbour cache, if there is one."""
+    with RouteSocket() as host:
+        host.one(_neighbour(_DELNEIGH, bridge, address), errno.ENOENT)
+
+
 def resolve(bridge: str, address: Address) -> Mac | None:
     """Return a neighbour's MAC address; if that is not known yet, have the kernel solicit it."""
-
-    def request(kind: int, use: int = 0, flags: int = 0) -> Request:
-        head = _NEIGHBOUR.pack(Family.of(address).af, index_of(bridge), use)
-        return Request(kind, head + attribute(_NDA_DST, address.packed), str(address), flags)
-
     with RouteSocket() as host:
-        host.one(request(_NEWNEIGH, _NTF_USE, CREATE))
-        (message,) = host.listed(request(_GETNEIGH), bytes)
+        host.one(_neighbour(_NEWNEIGH, bridge, address, _NTF_USE, CREATE))
+        (message,) = host.listed(_neighbour(_GETNEIGH, bridge, address), bytes)
     octets = read_attributes(message[HEADER.size + _NEIGHBOUR.size :]).get(_NDA_LLADDR)
     return Mac(octets) if octets else None
+
+
+def _neighbour(kind: int, bridge: str, address: Address, use: int = 0, flags: int = 0) -> Request:
+    head = _NEIGHBOUR.pack(Family.of(address).af, index_of(bridge), use)
+    return Request(kind, head + attribute(_NDA_DST, address.packed), str(address), flags)
 
 
 def _addition(index: int, address: Interface) -> Request:

@@ -62,6 +62,20 @@ async def test_neighbour_caches_follow_the_gateway(tmp_path: Path) -> None:
             await router.detach(ROUTER)
             await follow(*bridges)
 
+            for host in lab.hosts:  # as if their entries for the last holder had stayed
+                for address in GATEWAYS:
+                    await host.run(
+                        "ip",
+                        "neigh",
+                        "replace",
+                        address,
+                        "lladdr",
+                        mac,
+                        "dev",
+                        "weave",
+                        "nud",
+                        "stale",
+                    )
             await first.expose(ROUTER)
             await follow(bridges[0], bridges[0])
             await first.weft_command("hide", "--http-addr", first.http_socket, ROUTER)

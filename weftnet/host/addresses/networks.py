@@ -165,6 +165,7 @@ class NetworkAddresses:
 
     async def _announce_holder(self, gateway: Address) -> None:
         with suppress(NetlinkError):  # the caches also expire
+            await run_sync(kernel.forget_neighbour, self._bridge, gateway)  # an earlier holder
             for pause_s in _RESOLVE_S:
                 await anyio.sleep(pause_s)
                 mac = await run_sync(kernel.resolve, self._bridge, gateway)
