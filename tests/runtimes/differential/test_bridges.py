@@ -41,6 +41,7 @@ async def test_docker(seed):
         await _compare(ours, theirs, lab.hosts[3], ipv6, set())
 
 
+@pytest.mark.xdist_group("netavark")  # all of root's podmans share one aardvark-dns
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_podman(seed):
     ipv6, services = seed % 2 == 1, generate(seed)
