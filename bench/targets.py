@@ -264,6 +264,7 @@ GOALS = (
         reach=1.25,
         at_least=False,
     ),
+    Goal("docker_run_weave_over_user_bridge", "the same with --net=weave", at_least=False),
     Goal(
         "reattach_ms",
         "from docker restart until an attached container has its network",
