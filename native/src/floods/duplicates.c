@@ -30,10 +30,7 @@
  */
 #define OVERLAP_MS 6000u
 
-void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms)
-{
-    dp->floods.simulated_ms = now_ms;
-}
+void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms) { dp->floods.simulated_ms = now_ms; }
 
 uint64_t wn_coarse_ms(const wn_datapath *dp)
 {
