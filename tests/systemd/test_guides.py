@@ -393,7 +393,7 @@ def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     shows(first, "weft status connections", "receives no VXLAN heartbeats")
     page.section("Traffic is slow").replay(run)
 
-    drop(second, "meta length > 1400")
+    drop(second, "udp dport 6784", "meta length > 1400")
     shows(first, "weft status connections", "mtu=13")
     page.section("Large packets vanish").replay(run)
     page.section("Packets are lost").replay(run)
