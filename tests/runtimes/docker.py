@@ -195,6 +195,11 @@ class Docker:
         """Run a docker command and return its output, stripped."""
         return (await self.run(*arguments, check=check)).stdout.strip()
 
+    def netns_path(self, described: dict) -> str:
+        """Return an inspected container's namespace, which is mounted only where dockerd runs."""
+        key = described["NetworkSettings"]["SandboxKey"]
+        return f"/proc/{self.daemon.pid}/root{key.removeprefix('/var')}"
+
     def log(self) -> str:
         """Return the end of the running dockerd's log."""
         return self.daemon.stderr()[-4000:] if self.daemon else ""

@@ -41,9 +41,7 @@ class Box:
 
     def __init__(self, docker: Docker, shown: dict) -> None:
         self.settings = shown["NetworkSettings"]
-        self._path = (
-            f"/proc/{docker.daemon.pid}/root{self.settings['SandboxKey'].removeprefix('/var')}"
-        )
+        self._path = docker.netns_path(shown)
 
     def call(self, function):
         with Netns.open(self._path) as netns:

@@ -47,7 +47,7 @@ class Networks:
     """The networks of the driver. One that is unknown, as Weave Net's are, has the defaults.
 
     A network that is older than the state file may have been isolated, and so counts as new. The
-    exception are those with Weave Net's driver on a node that ``adopts``.
+    exceptions are those with Weave Net's driver on a node that ``adopts``.
 
     Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """

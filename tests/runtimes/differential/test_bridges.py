@@ -139,8 +139,7 @@ async def _compose_up(engine, services, driver, ipv6):
     found = []
     for service in services:
         for one in json.loads(await engine("container", "inspect", *service.containers)):
-            key = Path(one["NetworkSettings"]["SandboxKey"]).name
-            netns = f"/proc/{engine.daemon.pid}/root/run/docker/netns/{key}"
+            netns = engine.netns_path(one)
             resolv_conf = (await engine.host.run("cat", one["ResolvConfPath"])).stdout
             found.append(Running(service, one, netns, resolv_conf, engine.host))
     return found

@@ -313,7 +313,7 @@ class OutsideLists:
         else:
             held = self._state.allocations.at(addr)
             holder = held.ident if held else "?"
-            if ":" in holder:  # the node's own invention, which no command of a runtime shows
+            if ":" in holder:  # an ident such as docker:ID, which no runtime shows
                 holder = self.container_at(PeerName.from_int(self._state.peer), addr) or holder
             what = f"{format_address(addr)} of {holder}"
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
