@@ -102,6 +102,20 @@ rules:
   resources: [endpointslices]
   verbs: [list, watch]
 ---
+# The nodes' Leases are not in kube-system, where this right would include the control plane's.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: weave-net-leases
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weftnet
+  namespace: kube-public
+rules:
+- apiGroups: [coordination.k8s.io]
+  resources: [leases]
+  verbs: [get, list, watch, create, update, delete]
+---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
@@ -114,6 +128,23 @@ roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
   name: weave-net
+subjects:
+- kind: ServiceAccount
+  name: weave-net
+  namespace: kube-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: weave-net-leases
+  labels:
+    name: weave-net
+    app.kubernetes.io/name: weftnet
+  namespace: kube-public
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: weave-net-leases
 subjects:
 - kind: ServiceAccount
   name: weave-net

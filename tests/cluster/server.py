@@ -29,6 +29,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from tests.cluster.collection import Collection
+from tests.cluster.leases import serve_lease
 from tests.waiting import until_sync
 from weftnet.base.ip import Family
 
@@ -41,6 +42,7 @@ POLICIES = "/apis/networking.k8s.io/v1/networkpolicies"
 CLUSTER_POLICIES = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolicies"
 SYSTEM_SERVICES = "/api/v1/namespaces/kube-system/services"
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-public/leases"
 _GROUP = "/apis/policy.networking.k8s.io"
 _DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
@@ -105,6 +107,7 @@ class ApiServer:
                 SERVICES,
                 SYSTEM_SERVICES,
                 SLICES,
+                LEASES,
             )
         }
         self.collections[NAMESPACES].put(
@@ -115,6 +118,8 @@ class ApiServer:
         #: The pods of the DaemonSet, and the rights that an access review denies, as "get nodes".
         self.daemon_pods: list[Object] = []
         self.denied: set[str] = set()
+        #: Refuse all requests for Leases, as after the rollback to a release without that right.
+        self.forbids_leases = False
         #: The source ports of all requests.
         self.ports: set[int] = set()
         #: Respond to everything with this status, or not at all.
@@ -137,6 +142,8 @@ class ApiServer:
                 Route(f"{_MAP}/weave-net", self._one_map, methods=["GET", "PATCH"]),
                 Route(NAMESPACES + "/{namespace}/events", self._create_event, methods=["POST"]),
                 Route(NAMESPACES + "/{namespace}/pods", self._serve_collection),
+                Route(LEASES, self._serve_leases, methods=["GET", "POST"]),
+                Route(LEASES + "/{name}", self._serve_leases, methods=["GET", "PUT", "DELETE"]),
                 *(Route(path, self._serve_collection) for path in self.collections),
                 Route(f"{CLUSTER_POLICIES}/{{name}}/status", self._apply_status, methods=["PATCH"]),
             ]
@@ -384,6 +391,15 @@ class ApiServer:
         if request.url.path == CLUSTER_POLICIES and "v1alpha2" not in (self.policy_versions or ()):
             return _status(404, "the server could not find the requested resource")
         return self.collections[PODS if request.path_params else request.url.path].serve(request)
+
+    async def _serve_leases(self, request: Request) -> Response:
+        if (refusal := await self._check(request)) is not None:
+            return refusal
+        if self.forbids_leases:
+            return _status(403, "leases.coordination.k8s.io is forbidden")
+        if request.method == "GET" and not request.path_params:
+            return self.collections[LEASES].serve(request)
+        return await serve_lease(self.collections[LEASES], request)
 
     async def _one_node(self, request: Request) -> Response:
         if (refusal := await self._check(request)) is not None:

@@ -16,7 +16,7 @@ DENIED: Final = (401, 403)
 _RETRY_AFTER_MAX_S: Final = 120.0
 _REMEDIES: Final = {
     401: "it does not accept this pod's token",
-    403: "apply the manifest's ClusterRole and Role weave-net again",
+    403: "apply the manifest's ClusterRole and Roles again",
 }
 
 
