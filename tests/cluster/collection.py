@@ -4,15 +4,39 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gzip
 import json
+import re
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
+import msgspec
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import Response, StreamingResponse
 
 Object = dict[str, Any]
 _POLL_S = 0.005
+
+
+_REQUIREMENT = re.compile(r"(!?)([^,=! ]+)(?:=([^,]*)| (in|notin) \(([^)]*)\))?(?:,|$)")
+
+
+def _has_labels(selector: str, labels: dict[str, str]) -> bool:
+    for each in _REQUIREMENT.finditer(selector):
+        negated, key, value, operator, values = each.groups()
+        given = values if operator else value
+        found = key in labels if given is None else labels.get(key) in given.split(",")
+        if found == bool(negated or operator == "notin"):
+            return False
+    return True
+
+
+def listed(request: Request, meta: Object, items: list[Object]) -> Response:
+    """Respond with a list, which is compressed at kube-apiserver's level if it is long."""
+    body = msgspec.json.encode({"metadata": meta, "items": items})
+    if len(body) < 32 << 10 or "gzip" not in request.headers.get("accept-encoding", ""):
+        return Response(body)
+    return Response(gzip.compress(body, 1), headers={"Content-Encoding": "gzip"})
 
 
 class Collection:
@@ -21,7 +45,7 @@ class Collection:
     def __init__(self, revision: int = 100) -> None:
         self.objects: dict[str, Object] = {}
         self.revision = revision
-        self.changes: list[tuple[int, str, Object]] = []
+        self.changes: list[tuple[int, str, Object, Object | None]] = []
         self.generation = 0
         #: While true, watches hold their changes back.
         self.lags = False
@@ -44,12 +68,12 @@ class Collection:
 
     def _change(self, kind: str, key: str, shape: Object) -> None:
         shape["metadata"]["resourceVersion"] = str(self.revision + 1)
-        self.objects = self.objects | {key: shape}
-        self.changes.append((self.revision + 1, kind, shape))
+        before, self.objects = self.objects.get(key), self.objects | {key: shape}
+        self.changes.append((self.revision + 1, kind, shape, before))
         self.revision += 1
 
     def serve(self, request: Request) -> Response:
-        """Serve a list or a watch, with one selector of a field's value or a label's presence."""
+        """Serve a list or a watch, with a label selector and one field's value."""
         query = request.query_params
         field, _, value = query.get("fieldSelector", "").partition("=")
         label, namespace = query.get("labelSelector"), request.path_params.get("namespace")
@@ -59,21 +83,23 @@ class Collection:
             meta = shape["metadata"]
             return (
                 (not field or shape.get(part, {}).get(key) == value)
-                and (not label or label in (meta.get("labels") or ()))
+                and (not label or _has_labels(label, meta.get("labels") or {}))
                 and namespace in (None, meta.get("namespace"))
             )
 
         if query.get("watch") == "true":
             stream = self._stream(int(query["resourceVersion"]), self.generation, selects)
             return StreamingResponse(stream, media_type="application/json")
-        first = int(query.get("continue") or 0)
+        # read first, so that a watch repeats what another thread changes meanwhile
+        offset, _, version = query.get("continue", f"0@{self.revision}").partition("@")
+        first = int(offset)
         found = list(self.objects.values())
         if field or label or namespace:
             found = list(filter(selects, found))
         last = first + int(query.get("limit") or len(found) or 1)
-        token = str(last) if last < len(found) else ""
-        meta = {"resourceVersion": str(self.revision), "continue": token}
-        return JSONResponse({"metadata": meta, "items": found[first:last]})
+        token = f"{last}@{version}" if last < len(found) else ""
+        meta = {"resourceVersion": version, "continue": token}
+        return listed(request, meta, found[first:last])
 
     async def _stream(
         self, since: int, generation: int, selects: Callable[[Object], bool]
@@ -84,10 +110,12 @@ class Collection:
             at = len(self.changes)
             while at and self.changes[at - 1][0] > since:
                 at -= 1
-            for revision, kind, shape in [] if self.lags else self.changes[at:]:
+            for revision, kind, shape, before in [] if self.lags else self.changes[at:]:
                 since = revision
                 if selects(shape):
                     yield json.dumps({"type": kind, "object": shape}).encode() + b"\n"
+                elif before is not None and selects(before):
+                    yield json.dumps({"type": "DELETED", "object": shape}).encode() + b"\n"
             if tick % 200 == 199:
                 mark = {"metadata": {"resourceVersion": str(since)}}
                 yield json.dumps({"type": "BOOKMARK", "object": mark}).encode() + b"\n"

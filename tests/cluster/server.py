@@ -28,7 +28,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from tests.cluster.collection import Collection
+from tests.cluster.collection import Collection, listed
 from tests.cluster.leases import serve_lease
 from tests.waiting import until_sync
 from weftnet.base.ip import Family
@@ -304,7 +304,7 @@ class ApiServer:
             if rest:
                 meta["continue"] = f"{rest[0]}@{version or self.revision}"
             items = [copy.deepcopy(self.nodes[name]) for name in names[:limit]]
-        return JSONResponse({"kind": "NodeList", "metadata": meta, "items": items})
+        return listed(request, meta, items)
 
     def _watch(self, query: dict[str, str]) -> Response:
         since = int(query["resourceVersion"])

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
 import pytest
 
-from tests.cluster.server import CLUSTER_POLICIES, ApiServer, listen
+from tests.cluster.server import CLUSTER_POLICIES, PODS, ApiServer, listen
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
+from weftnet.cluster import store
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.reflector import Reflector
+from weftnet.cluster.store import Source, Store
 from weftnet.cluster.watching import reflect
 
 pytestmark = pytest.mark.anyio
@@ -28,7 +28,7 @@ def server(tmp_path: Path) -> Iterator[ApiServer]:
 
 
 def node_cache(server: ApiServer) -> NodeCache:
-    return NodeCache(Api(Server.of(server.environ)), "n1", random.Random(1))
+    return NodeCache(Api(Server.of(server.environ)), "n1")
 
 
 async def test_errors_give_the_reason_and_a_remedy(server: ApiServer) -> None:
@@ -196,10 +196,9 @@ async def test_a_session_outlives_a_cancelled_request(server: ApiServer) -> None
         assert await api.request("GET", "/api/v1/nodes")
 
 
-async def test_a_list_with_pages_that_are_too_long(
-    server: ApiServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("weftnet.cluster.api._BODY_LEN_MAX", 40_000)
+async def test_a_list_is_not_read_whole(server: ApiServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weftnet.cluster.list_parser.OBJECT_LEN_MAX", 40_000)
+    monkeypatch.setattr("weftnet.cluster.api._PIECE_LEN", 4000)
     for number in range(600):
         server.add_node(f"n{number}")
     copy = node_cache(server)
@@ -215,10 +214,10 @@ async def test_objects_stay_while_their_definition_does(
 ) -> None:
     monkeypatch.setattr("weftnet.cluster.reflector.MISSING_S", 0.2)
     server.collections[CLUSTER_POLICIES].put({"metadata": {"name": "deny"}})
-    copy = Reflector(bytes, random.Random(1), optional=True)
+    copy = Store(Source(CLUSTER_POLICIES, optional=True), bytes)
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(reflect, Api(Server.of(server.environ)), CLUSTER_POLICIES, copy, bool)
-        await until(lambda: copy.is_watching, "a watch")
+        tasks.start_soon(reflect, Api(Server.of(server.environ)), copy, bool)
+        await until(lambda: server.requests.count(("GET", CLUSTER_POLICIES)) == 2, "a watch")
         server.policy_versions = versions
         server.abort_watches()
         await until(lambda: copy.is_unserved or not copy.items, "the version is gone")
@@ -226,3 +225,24 @@ async def test_objects_stay_while_their_definition_does(
         server.policy_versions = ["v1alpha2"]
         await until(lambda: bool(copy.items) and not copy.is_unserved, "the version is back")
         tasks.cancel_scope.cancel()
+
+
+async def test_stores_of_one_source_share_a_watch(server: ApiServer) -> None:
+    api, pods = Api(Server.of(server.environ)), server.collections[PODS]
+    first, second, late = (Store(store.pods(), read) for read in (bytes, len, len))
+    pods.put({"metadata": {"name": "a"}})
+    async with anyio.create_task_group() as others:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(reflect, api, first, bool)
+            others.start_soon(reflect, api, second, bool)
+            await until(lambda: first.synced and second.synced, "a list")
+            pods.put({"metadata": {"name": "b"}})
+            await until(lambda: "b" in first.items and "b" in second.items, "an event")
+            assert len(server.requests) == 2
+            others.start_soon(reflect, api, late, bool)
+            await until(lambda: late.items == second.items, "a list for the late store")
+            tasks.cancel_scope.cancel()
+        pods.remove("a")
+        await until(lambda: [*late.items, *second.items] == ["b", "b"], "another store reads on")
+        others.cancel_scope.cancel()
+    assert (list(first.items), api.watches) == (["a", "b"], {})

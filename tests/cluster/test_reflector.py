@@ -8,9 +8,11 @@ import random
 import msgspec
 import pytest
 
-from weftnet.cluster.errors import TOO_LONG
+from weftnet.cluster.errors import ApiError
+from weftnet.cluster.list_parser import ListParser
 from weftnet.cluster.nodes import ClusterNode, contacts_of, peers_of, read_node
 from weftnet.cluster.reflector import PAGE_ITEMS, Reflector
+from weftnet.cluster.store import NODES, Source, Store
 
 
 def node(name: str, version: int = 1, address: str = "192.0.2.1") -> dict[str, object]:
@@ -29,48 +31,82 @@ def change(kind: str, shape: object) -> bytes:
     return json.dumps({"type": kind, "object": shape}).encode()
 
 
-@pytest.fixture
-def copy() -> Reflector[ClusterNode]:
-    return Reflector(read_node, random.Random(1))
+class Copy(Reflector):
+    """A reflector with one store of Nodes."""
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(source, random.Random(1))
+        self.store = Store(source, read_node)
+        self.items = self.store.items
+        self.add(self.store)
+
+    def page(self, body: bytes):
+        self.data(body)
+        return self.page_ended()
 
 
 @pytest.fixture
-def watched(copy: Reflector[ClusterNode]) -> Reflector[ClusterNode]:
-    assert copy.page(page(10, "a", "b"), 0)
+def copy() -> Copy:
+    return Copy(Source(NODES.path))
+
+
+@pytest.fixture
+def watched(copy: Copy) -> Copy:
+    assert copy.page(page(10, "a", "b"))
     copy.watching(0)
     return copy
 
 
-def test_list_is_applied_after_its_last_page(copy: Reflector[ClusterNode]) -> None:
+def test_list_is_applied_after_its_last_page(copy: Copy) -> None:
     assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
-    assert not copy.page(page(10, "a", token="next"), 0)
+    assert not copy.page(page(10, "a", token="next"))
     assert copy.items == {}
     assert copy.next_request().query["continue"] == "next"
-    assert copy.page(page(10, "b"), 0)
+    assert copy.page(page(10, "b"))
     assert set(copy.items) == {"a", "b"}
     request = copy.next_request()
     assert request.watch
     assert request.query["resourceVersion"] == "10"
 
 
-def test_pages_shrink_until_they_can_be_read(copy: Reflector[ClusterNode]) -> None:
-    limits = []
-    for _ in range(6):
-        copy.failed("too long", TOO_LONG, 0)
-        limits.append(copy.next_request().query["limit"])
-    assert limits == ["125", "31", "7", "1", "1", "1"]
-
-
-@pytest.mark.parametrize("status", [400, 410])
-def test_refused_continue_token_relists_in_pages(copy: Reflector[ClusterNode], status: int) -> None:
-    copy.page(page(10, "a", token="next"), 0)
-    copy.failed("expired", status, 0)
+def test_only_the_first_list_comes_from_any_cache() -> None:
+    copy = Copy(NODES)
+    assert copy.next_request().query["resourceVersion"] == "0"
+    copy.page(page(10, "a"))
+    copy.add(Store(NODES, bytes))
+    assert copy.next_request().query["resourceVersion"] == "10"
+    copy.data(page(11, "x", "y")[:-5])
+    copy.failed("reset", 0, 0)
     assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
-    copy.page(page(11, "b"), 0)
+    copy.page(page(12, "b"))
     assert set(copy.items) == {"b"}
 
 
-def test_changes(watched: Reflector[ClusterNode]) -> None:
+@pytest.mark.parametrize("seed", range(20))
+def test_items_are_taken_out_as_they_arrive(seed: int) -> None:
+    rng = random.Random(seed)
+    decoys = [',{"metadata":', [{"metadata": 1}, {"metadata": 2}], "x" * 300]
+    items = [{"metadata": at, "spec": rng.choices(decoys, (9, 1, 9))} for at in range(300)]
+    parts = [("items", items), ("metadata", {"resourceVersion": "7"})]
+    body = msgspec.json.encode(dict(rng.sample(parts, 2)))
+    parser, step = ListParser(), rng.randint(1, 2000)
+    early = [one for at in range(0, len(body), step) for one in parser.feed(body[at : at + step])]
+    late, meta = parser.finish()
+    assert [msgspec.json.decode(each) for each in (*early, *late)] == items
+    assert meta.resource_version == "7"
+    assert len(late) < 100
+
+
+@pytest.mark.parametrize("status", [400, 410])
+def test_refused_continue_token_relists_in_pages(copy: Copy, status: int) -> None:
+    copy.page(page(10, "a", token="next"))
+    copy.failed("expired", status, 0)
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
+    copy.page(page(11, "b"))
+    assert set(copy.items) == {"b"}
+
+
+def test_changes(watched: Copy) -> None:
     assert not watched.line(change("MODIFIED", node("a", 11)), 0), "a heartbeat"
     assert watched.line(change("MODIFIED", node("a", 12, "192.0.2.9")), 0)
     assert watched.line(change("DELETED", node("b", 13)), 0)
@@ -83,34 +119,34 @@ def test_changes(watched: Reflector[ClusterNode]) -> None:
     assert set(watched.items) == {"a", "c"}
 
 
-def test_a_version_that_is_too_old_costs_one_list(watched: Reflector[ClusterNode]) -> None:
+def test_a_version_that_is_too_old_costs_one_list(watched: Copy) -> None:
     gone = {"kind": "Status", "code": 410, "message": "too old"}
     watched.line(change("ERROR", gone), 0)
     assert not watched.is_watching
     assert not watched.next_request().watch
     assert watched.wait_s(0) == 0
     assert set(watched.items) == {"a", "b"}, "the copy holds meanwhile"
-    watched.page(page(30, "a"), 0)
+    watched.page(page(30, "a"))
     watched.failed("too old", 410, 0)
     assert watched.wait_s(0) > 0, "again at once: the server is failing"
 
 
-def test_lower_resource_version_forces_a_list(watched: Reflector[ClusterNode]) -> None:
+def test_lower_resource_version_forces_a_list(watched: Copy) -> None:
     watched.line(change("MODIFIED", node("a", 3)), 0)
     assert not watched.is_watching
     assert not watched.next_request().watch
 
 
-def test_empty_watch_forces_a_list(watched: Reflector[ClusterNode]) -> None:
+def test_empty_watch_forces_a_list(watched: Copy) -> None:
     watched.ended(400)
     assert not watched.next_request().watch
     assert watched.wait_s(400) == 0
 
 
-def test_watch_that_ends_at_once_backs_off(copy: Reflector[ClusterNode]) -> None:
+def test_watch_that_ends_at_once_backs_off(copy: Copy) -> None:
     waits = []
     for _ in range(8):
-        copy.page(page(10, "a"), 0)
+        copy.page(page(10, "a"))
         copy.watching(0)
         copy.ended(0)
         waits.append(copy.wait_s(0))
@@ -119,9 +155,7 @@ def test_watch_that_ends_at_once_backs_off(copy: Reflector[ClusterNode]) -> None
 
 
 @pytest.mark.parametrize("status", [0, 401, 403, 429, 500])
-def test_failures_of_the_server_keep_the_version(
-    watched: Reflector[ClusterNode], status: int
-) -> None:
+def test_failures_of_the_server_keep_the_version(watched: Copy, status: int) -> None:
     watched.failed("why", status, 0, 7.0)
     assert watched.problem == "why"
     assert watched.wait_s(0) >= 7
@@ -131,7 +165,7 @@ def test_failures_of_the_server_keep_the_version(
 @pytest.mark.parametrize(
     "line", [b"", b"{", b"[]", b'{"type":"ADDED"}', b'{"type":"ADDED","object":{}}', b"\xff"]
 )
-def test_malformed_event_forces_a_list(watched: Reflector[ClusterNode], line: bytes) -> None:
+def test_malformed_event_forces_a_list(watched: Copy, line: bytes) -> None:
     watched.line(line, 0)
     assert "cannot be parsed" in watched.problem
     assert not watched.next_request().watch
@@ -139,11 +173,10 @@ def test_malformed_event_forces_a_list(watched: Reflector[ClusterNode], line: by
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b'{"metadata":{}}', b'{"items":3}', b"<html>"])
-def test_malformed_list(copy: Reflector[ClusterNode], body: bytes) -> None:
-    assert not copy.page(body, 0)
-    assert copy.problem
-    assert copy.wait_s(0) > 0
-    assert not copy.synced
+def test_malformed_list(copy: Copy, body: bytes) -> None:
+    with pytest.raises(ApiError, match="list"):
+        copy.page(body)
+    assert not copy.store.synced
 
 
 def test_addresses_of_peers() -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError
-from weftnet.cluster.reflector import Reflector
 from weftnet.ipam.address import Cidr, format_address, parse_address
 from weftnet.kube.addressing.annotations import (
     EXCLUSIVE_S,
@@ -163,6 +162,5 @@ def test_pods_without_a_fixed_address_are_not_kept() -> None:
         {"metadata": {"name": f"db-{n}", "labels": {STATEFUL_LABEL: ""}, "annotations": notes}}
         for n, notes in enumerate([{}, {IPS: "10.33.0.1"}])
     ]
-    cache: Reflector[Pod] = Reflector(read_fixed_pod, random.Random(1))
-    cache.page(json.dumps({"metadata": {"resourceVersion": "1"}, "items": items}).encode(), 0)
-    assert cache.items == {"db-1": Pod("", Annotations("10.33.0.1"), 1)}
+    found = [read_fixed_pod(json.dumps(each).encode()) for each in items]
+    assert found == [None, Pod("", Annotations("10.33.0.1"), 1)]

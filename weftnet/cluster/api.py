@@ -13,18 +13,22 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-from collections.abc import AsyncIterator, Mapping
+import zlib
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import urlencode
 
 import anyio
+import anyio.lowlevel
 import httpcore
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.cluster.errors import TOO_LONG, ApiError
+from weftnet.cluster.errors import ApiError
+from weftnet.cluster.reflector import Reflector
+from weftnet.cluster.store import Source, Store
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _NAMESPACE: Final = "kube-system"
@@ -33,7 +37,9 @@ _CONNECT_S: Final = 5.0
 #: A connection that was idle for longer is not reused, as in client-go.
 _IDLE_S: Final = 90.0
 _IDLE_MAX: Final = 2
-#: Largest response body. One page of a Node list with many images is about 15 MB.
+#: Largest piece of a compressed response that is processed without a pause for other tasks.
+_PIECE_LEN: Final = 256 << 10
+#: Largest response that is read whole, and largest watch event.
 _BODY_LEN_MAX: Final = 64 << 20
 _REASON_LEN_MAX: Final = 300
 #: Keep-alive settings that detect a dead server within 30 s, even on an idle watch.
@@ -48,6 +54,7 @@ _FAILURES: Final = (
     httpcore.NetworkError,
     httpcore.ProtocolError,
     httpcore.TimeoutException,
+    zlib.error,
     OSError,  # includes TLS errors and unreadable service account files
 )
 
@@ -141,11 +148,27 @@ def _trust(authorities: Path) -> ssl.SSLContext:
     return context
 
 
+class SharedWatch:
+    """A reflector with its subscribers, of which one at a time sends the requests for all."""
+
+    def __init__(self, reflector: Reflector) -> None:
+        self.reflector = reflector
+        self.subscribers: dict[Store[Any], Callable[[], object]] = {}
+        self.turn = anyio.Lock()
+        #: The scope of the request that is under way.
+        self.request = anyio.CancelScope()
+
+
 class Api:
-    """A client of one server. A request has its own connection, except during a :meth:`session`."""
+    """A client of one server. A request has its own connection, except during a :meth:`session`.
+
+    A process has one client, so that its parts share the ``watches``; see
+    :func:`weftnet.cluster.watching.reflect`.
+    """
 
     def __init__(self, server: Server) -> None:
         self.server = server
+        self.watches: dict[Source, SharedWatch] = {}
         self._sessions = 0
         self._idle: list[_Connection] = []
 
@@ -184,6 +207,14 @@ class Api:
             raise self._error(f"no response in {timeout_s:g} s") from None
 
     @asynccontextmanager
+    async def stream(
+        self, path: str, query: Mapping[str, str]
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Yield a response of any length piece by piece. Raises as :meth:`request`."""
+        async with self._send("GET", path, query, b"", "") as response:
+            yield _body(response)
+
+    @asynccontextmanager
     async def watch(
         self, path: str, query: Mapping[str, str]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -211,6 +242,7 @@ class Api:
                     f"https://{self.server.authority}{target}",
                     headers={
                         "Accept": "application/json",
+                        "Accept-Encoding": "gzip",
                         "Authorization": f"Bearer {token}",
                         "User-Agent": "weft",
                         **({"Content-Type": content_type} if content else {}),
@@ -259,6 +291,26 @@ class _Status(msgspec.Struct):
     message: str = ""
 
 
+async def _body(response: httpcore.Response) -> AsyncIterator[bytes]:
+    """Yield the pieces of a body, decompressed."""
+    headers = {name.lower(): value for name, value in response.headers}
+    is_gzip = headers.get(b"content-encoding") == b"gzip"
+    gzip = None
+    async for part in response.aiter_stream():
+        if not is_gzip:
+            yield part
+            continue
+        rest, is_full = part, False
+        while rest or is_full:
+            if gzip is None or gzip.eof:  # a stream may have several members (RFC 1952)
+                gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
+            piece = gzip.decompress(rest, _PIECE_LEN)
+            rest = gzip.unused_data if gzip.eof else gzip.unconsumed_tail
+            yield piece
+            if is_full := len(piece) == _PIECE_LEN:
+                await anyio.lowlevel.checkpoint()
+
+
 async def _read(response: httpcore.Response) -> bytes:
     """Read a body to its end.
 
@@ -266,19 +318,18 @@ async def _read(response: httpcore.Response) -> bytes:
         ApiError: the body is longer than 64 MiB.
     """
     parts, length = [], 0
-    async for part in response.aiter_stream():
+    async for part in _body(response):
         parts.append(part)
         length += len(part)
         if length > _BODY_LEN_MAX:
-            reason = f"a response from the API server exceeds {_BODY_LEN_MAX} bytes"
-            raise ApiError(reason, TOO_LONG)
+            raise ApiError(f"a response from the API server exceeds {_BODY_LEN_MAX} bytes")
     return b"".join(parts)
 
 
 async def _lines(response: httpcore.Response) -> AsyncIterator[bytes]:
     """Split a stream into lines; drop an unfinished last line."""
     rest = b""
-    async for part in response.aiter_stream():
+    async for part in _body(response):
         *lines, last = part.split(b"\n")
         if lines:
             lines[0] = rest + lines[0]

@@ -8,8 +8,6 @@ from weftnet.base.errors import WeftError
 
 #: The first and the longest back-off after a failed request.
 BACKOFF_S: Final = (0.5, 30.0)
-#: The status of an error for a response that is longer than the client reads.
-TOO_LONG: Final = 413
 NOT_FOUND: Final = 404
 #: The statuses by which the server refuses the pod's account.
 DENIED: Final = (401, 403)

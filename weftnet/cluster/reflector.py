@@ -1,4 +1,4 @@
-"""A cache of one collection of API objects, kept up to date by list and watch. Sans-IO.
+"""The list and watch that keep all stores of one source up to date. Sans-IO.
 
 A list is paginated and has a resourceVersion; a watch from that version delivers events, each with
 its own version. The shell calls :meth:`Reflector.next_request`, sends the request, and passes the
@@ -8,13 +8,12 @@ response back:
       ▲                                  │
       └── 410 (version too old), versions that go back, a watch without any events ──◀┘
 
-- Only a complete list replaces the cache, which thus stays usable while the server is down.
+- Only a complete list replaces the records, which thus stay usable while the server is down.
 - A server that was restored from a backup continues from an earlier version. The reflector detects
   this by a version lower than the last one, or by a watch without a single line, since a server
   sends a bookmark each minute. In both cases the next request is a list.
-- If the continue token expires or is refused, the list restarts, again in pages. client-go then
-  asks for all objects at once, but it reads responses of any length.
-- If a page is too long to be read, the pages of this list become smaller.
+- If the continue token expires or is refused, the list restarts, again in pages.
+- Only the first list may come from the server's cache, so that no record goes back in time.
 
 Source of truth: Kubernetes API concepts, "Efficient detection of changes"; KEP-956 (bookmarks).
 """
@@ -22,15 +21,18 @@ Source of truth: Kubernetes API concepts, "Efficient detection of changes"; KEP-
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
-from typing import Final, Generic, TypeVar
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.backoff import Backoff
-from weftnet.cluster.errors import BACKOFF_S, TOO_LONG
+from weftnet.cluster.errors import BACKOFF_S, ApiError
+from weftnet.cluster.list_parser import ListParser
+from weftnet.cluster.store import Source, Store
 
-T = TypeVar("T")
+#: The stores whose records have changed, or that have got their first list.
+Changed = list[Store[Any]]
 
 PAGE_ITEMS: Final = 500
 #: Limits of a watch's random duration, so that not all nodes reconnect at once.
@@ -43,6 +45,7 @@ _GONE: Final = 410
 MISSING_S: Final = 30.0
 #: Statuses that a resourceVersion or continue token may cause; all others are the server's fault.
 _OF_VERSION: Final = (400, _GONE, 422, 504)
+_MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
 
 
 class ApiRequest(msgspec.Struct, frozen=True):
@@ -51,17 +54,6 @@ class ApiRequest(msgspec.Struct, frozen=True):
     watch: bool
     query: Mapping[str, str]
     timeout_s: float
-
-
-class _ListMeta(msgspec.Struct, rename="camel"):
-    resource_version: str = ""
-    # "continue" is a keyword of Python
-    token: str = msgspec.field(name="continue", default="")
-
-
-class _List(msgspec.Struct):
-    metadata: _ListMeta
-    items: list[msgspec.Raw] | None = None
 
 
 class _Event(msgspec.Struct):
@@ -84,71 +76,48 @@ class _Status(msgspec.Struct):
     message: str = ""
 
 
-class Reflector(Generic[T]):
-    """A cache of one collection of API objects.
+class Reflector:
+    """The reader of one source, for any number of stores."""
 
-    An ``optional`` collection is one that the cluster may lack; it is empty then. ``read`` makes a
-    record from an object's JSON; an object counts as changed if its record
-    differs. ``items`` holds the records by the objects' names, ``namespace/name`` where there are
-    namespaces. Objects for which ``read`` returns None are left out. ``selectors`` are added to the
-    query of each request. With ``journal``, the owner has to call :meth:`take_changes`.
-    """
-
-    def __init__(
-        self,
-        read: Callable[[msgspec.Raw], T | None],
-        rng: random.Random,
-        *,
-        optional: bool = False,
-        selectors: Mapping[str, str] | None = None,
-        journal: bool = False,
-    ) -> None:
-        self._read = read
-        self._selectors = selectors or {}
+    def __init__(self, source: Source, rng: random.Random) -> None:
+        self.source = source
+        selectors = {"fieldSelector": source.fields, "labelSelector": source.labels}
+        self._selectors = {key: text for key, text in selectors.items() if text}
         self._rng = rng
-        self.optional = optional
         self._backoff = Backoff(*BACKOFF_S, rng)
-        self.items: dict[str, T] = {}
-        self._journal: dict[str, T | None] | None = {} if journal else None
-        #: True once a complete list was read.
-        self.synced = False
-        #: The last failure; "" while the cache is kept up to date.
+        #: The stores, each with its records of the list that is being read.
+        self._stores: dict[Store[Any], dict[str, Any]] = {}
+        #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
-        #: The HTTP status of the last failure.
-        self.failure_status = 0
-        #: True while the collection exists, but not in the API version that is requested.
-        self.is_unserved = False
+        self._status = 0
         #: Version to watch from; "": list first.
         self._version = ""
+        #: The oldest version that the next list may have; "0": any, "": the current one.
+        self._oldest = "0" if source.cached else ""
         self._token = ""
-        self._pages: dict[str, T] = {}
-        self._page_items = PAGE_ITEMS
+        self._parser = ListParser()
         self._not_before = 0.0
         self._relisted = False
         self._watch_began: float | None = None
         self._lines = 0
 
-    def take_changes(self) -> dict[str, T | None]:
-        """Return the records that have changed since the last call, None for a deleted object."""
-        assert self._journal is not None
-        changes, self._journal = self._journal, {}
-        return changes
+    def add(self, store: Store[Any]) -> None:
+        """Update a store from now on. A new one needs a list, so no request may be under way."""
+        if store in self._stores:
+            return
+        self._stores[store] = {}
+        self._report(self.problem, self._status)
+        self._relist((self._version or self._oldest) if self.source.cached else "")
+        self._watch_began = None
 
-    def replace_items(self, items: Mapping[str, T]) -> bool:
-        """Replace all records; return whether one has changed. The others keep their identity."""
-        gone = [self._put(key, None) for key in self.items.keys() - items.keys()]
-        return any([*gone, *(self._put(key, record) for key, record in items.items())])
+    def remove(self, store: Store[Any]) -> None:
+        """Stop updating a store."""
+        self._stores.pop(store, None)
 
-    def _put(self, key: str, record: T | None) -> bool:
-        if self.items.get(key) == record:
-            return False
-        if record is None:
-            del self.items[key]
-        else:
-            self.items[key] = record
-        if self._journal is not None:
-            self._journal[key] = record
-        return True
+    @property
+    def has_items(self) -> bool:
+        """True if any store has a record."""
+        return any(each.items for each in self._stores)
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -159,9 +128,14 @@ class Reflector(Generic[T]):
     def next_request(self) -> ApiRequest:
         """Return the request to send now."""
         if not self._version:
-            query = {**self._selectors, "limit": str(self._page_items)}
+            if not self._token:
+                self._relist(self._oldest)  # an aborted response may have left records
+            self._parser = ListParser()
+            query = {**self._selectors, "limit": str(PAGE_ITEMS)}
             if self._token:
                 query["continue"] = self._token
+            elif self._oldest:
+                query |= {"resourceVersion": self._oldest, "resourceVersionMatch": "NotOlderThan"}
             return ApiRequest(watch=False, query=query, timeout_s=60.0)
         timeout_s = self._rng.randint(WATCH_MIN_S, WATCH_MAX_S)
         query = {
@@ -175,37 +149,60 @@ class Reflector(Generic[T]):
 
     # --- responses -------------------------------------------------------------------------------
 
-    def page(self, body: bytes, now: float) -> bool:
-        """Process one page of the list; return whether ``items`` has changed."""
+    def data(self, part: bytes) -> None:
+        """Process the next bytes of a page of the list.
+
+        Raises:
+            ApiError: they cannot be parsed.
+        """
+        self._oldest = ""  # if the response is too long to arrive whole, pages are next
         try:
-            found = msgspec.json.decode(body, type=_List)
-            for raw in found.items or ():
-                meta = msgspec.json.decode(raw, type=_Object).metadata
-                if (record := self._read(raw)) is not None:
-                    self._pages[_key(meta)] = record
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-            self.failed(f"the API server's list cannot be parsed: {err}", 0, now)
-            return False
-        if not found.metadata.resource_version:
-            self.failed("the API server's list has no version", 0, now)
-            return False
-        self._token = found.metadata.token
+            self._collect(self._parser.feed(part))
+        except _MALFORMED as err:
+            raise _malformed_list(err) from err
+
+    def page_ended(self) -> Changed:
+        """Process the end of a page. Raises as :meth:`data`."""
+        parser, self._parser = self._parser, ListParser()
+        try:
+            items, meta = parser.finish()
+            self._collect(items)
+        except _MALFORMED as err:
+            raise _malformed_list(err) from err
+        if not meta.resource_version:
+            raise ApiError("the API server's list has no version")
+        self._token = meta.token
         if self._token:
-            return False
-        self._version = found.metadata.resource_version
-        changed = self.replace_items(self._pages) or not self.synced
-        self._pages = {}
-        self.synced, self.is_unserved, self._page_items = True, False, PAGE_ITEMS
-        self.problem = ""
+            return []
+        changed = self._complete(is_unserved=False)
+        self._version = meta.resource_version
+        return changed
+
+    def _collect(self, items: Iterable[msgspec.Raw]) -> None:
+        for raw in items:
+            key = _key(msgspec.json.decode(raw, type=_Object).metadata)
+            for store, listed in self._stores.items():
+                if (record := store.read(raw)) is not None:
+                    known = store.items.get(key)  # so that a new list does not double the memory
+                    listed[key] = known if known == record else record
+
+    def _complete(self, *, is_unserved: bool) -> Changed:
+        changed = []
+        for store, listed in self._stores.items():
+            if (not is_unserved and store.replace_items(listed)) or not store.synced:
+                changed.append(store)
+            store.synced, store.is_unserved = True, is_unserved
+        self._relist()
+        self._report("")
         return changed
 
     def watching(self, now: float) -> None:
         """Record that the server has accepted the watch."""
         self._watch_began, self._lines = now, 0
-        self.problem = ""
+        self._report("")
 
-    def line(self, line: bytes, now: float) -> bool:
-        """Process one watch event; return whether ``items`` has changed.
+    def line(self, line: bytes, now: float) -> Changed:
+        """Process one watch event.
 
         :attr:`is_watching` is false afterwards if this line has ended the watch.
         """
@@ -214,24 +211,25 @@ class Reflector(Generic[T]):
             if event.type == "ERROR":
                 status = msgspec.json.decode(event.object, type=_Status)
                 self.failed(status.message or "the API server ended the watch", status.code, now)
-                return False
+                return []
             meta = msgspec.json.decode(event.object, type=_Object).metadata
-            record = None if event.type in ("BOOKMARK", "DELETED") else self._read(event.object)
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
+            exists = event.type not in ("BOOKMARK", "DELETED")
+            records = {each: each.read(event.object) if exists else None for each in self._stores}
+        except _MALFORMED as err:
             self.failed(f"a watch event from the API server cannot be parsed: {err}", 0, now)
             self._relist()
-            return False
+            return []
         if _is_before(meta.resource_version, self._version):
             self.failed("the API server went back to an earlier state", 0, now)
             self._relist()
-            return False
+            return []
         self._lines += 1
         self._backoff.reset()
         self._relisted = False
         self._version = meta.resource_version or self._version
         if event.type == "BOOKMARK":
-            return False
-        return self._put(_key(meta), record)
+            return []
+        return [each for each, record in records.items() if each.put(_key(meta), record)]
 
     def ended(self, now: float) -> None:
         """Record that the watch has ended without an error."""
@@ -255,42 +253,46 @@ class Reflector(Generic[T]):
                 return
         elif status in _OF_VERSION:
             self._relist()  # the server may not have reached the version yet
-        elif status == TOO_LONG:
-            self._page_items = max(1, self._page_items // 4)
         if began is not None and now - began >= _GOOD_S:
             self._backoff.reset()
-        self.problem, self.failure_status = reason, status
+        self._report(reason, status)
         self._not_before = now + max(self._backoff.next_delay(), retry_after_s)
 
     def is_missing(self, now: float) -> bool:
         """Return whether the next request waits because the cluster lacks the collection."""
-        return self.optional and not self._version and not self.problem and now < self._not_before
+        is_delayed = not self._version and not self.problem and now < self._not_before
+        return self.source.optional and is_delayed
 
     def retry_now(self) -> None:
         """Cancel that delay, since the collection may have been defined."""
         self._not_before = 0.0
 
-    def missing(self, now: float, *, is_defined: bool) -> bool:
-        """Record that an optional collection is not served; return whether ``items`` has changed.
+    def missing(self, now: float, *, is_defined: bool) -> Changed:
+        """Record that an optional collection is not served.
 
         If it ``is_defined`` all the same, its objects exist in another API version, and stay.
         """
-        changed = not self.synced or (bool(self.items) and not is_defined)
-        if not is_defined:
-            self.replace_items({})
-        self.synced, self.is_unserved, self.problem = True, is_defined, ""
         self._relist()
         self._not_before = now + MISSING_S * self._rng.uniform(0.5, 1.0)
-        return changed
+        return self._complete(is_unserved=is_defined)
 
     @property
     def is_watching(self) -> bool:
         """True while the watch is valid; the caller closes it when this becomes false."""
         return self._watch_began is not None
 
-    def _relist(self) -> None:
-        self._version = self._token = ""
-        self._pages = {}
+    def _relist(self, oldest: str = "") -> None:
+        self._version, self._token, self._oldest = "", "", oldest
+        self._stores = {each: {} for each in self._stores}
+
+    def _report(self, problem: str, status: int = 0) -> None:
+        self.problem, self._status = problem, status
+        for each in self._stores:
+            each.problem, each.failure_status = problem, status
+
+
+def _malformed_list(err: Exception) -> ApiError:
+    return ApiError(f"the API server's list cannot be parsed: {err}")
 
 
 def _key(meta: _Meta) -> str:

@@ -68,7 +68,7 @@ class ClusterService:
         self._sync_targets = sync_targets
         self._may_seed = may_seed
         self._rng = rng or random.SystemRandom()
-        self._node_cache = NodeCache(api, node, self._rng)
+        self._node_cache = NodeCache(api, node)
         self._events = NodeEvents(api, node)
         self._reconciler = PeerListReconciler(
             api, namespace, self._node_cache, local, self._events, self._rng, may_seed=may_seed

@@ -1,4 +1,4 @@
-"""The I/O shell of a reflector: sends its requests and reports changes of the cache.
+"""The I/O shell of reflectors: one list and watch for each source, shared by all of its stores.
 
 A collection that is not found may be of a custom resource that the cluster does not define. The
 server responds with 404 both if there is no such resource and if it is not served in the requested
@@ -12,18 +12,20 @@ CustomResourceDefinitions".
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
 import anyio
 import msgspec
 
 from weftnet.base.log import kv
-from weftnet.cluster.api import TIMEOUT_S, Api
+from weftnet.cluster.api import TIMEOUT_S, Api, SharedWatch
 from weftnet.cluster.errors import NOT_FOUND, ApiError
-from weftnet.cluster.reflector import ApiRequest, Reflector
+from weftnet.cluster.reflector import ApiRequest, Changed, Reflector
+from weftnet.cluster.store import Source, Store
 
 log = logging.getLogger(__name__)
 
@@ -38,29 +40,62 @@ _WATCH_S: Final = 2
 _NO_EVIDENCE: Final = (403, NOT_FOUND)
 
 
-async def reflect(
-    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
-) -> None:
-    """Cache the collection at ``path`` until cancelled; call ``on_change`` after each change."""
-    async with api.session() as session:
-        await _reflect(session, path, reflector, on_change)
+async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) -> None:
+    """Keep a store up to date until cancelled; call ``on_change`` after each change."""
+    if store.source not in api.watches:
+        api.watches[store.source] = SharedWatch(Reflector(store.source, random.SystemRandom()))
+    shared = api.watches[store.source]
+    shared.subscribers[store] = on_change
+    shared.request.cancel()
+    try:
+        async with shared.turn, api.session():
+            await _reflect(api, shared)
+    finally:
+        shared.reflector.remove(store)
+        del shared.subscribers[store]
+        if not shared.subscribers:
+            del api.watches[store.source]
 
 
-async def _reflect(
-    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
-) -> None:
+async def list_once(
+    api: Api, source: Source, read: Callable[[msgspec.Raw], T | None], timeout_s: float
+) -> dict[str, T]:
+    """Return the records of a source without watching it.
+
+    Raises:
+        ApiError: the list fails, or takes too long.
+    """
+    store, reflector = Store(source, read), Reflector(source, random.SystemRandom())
+    reflector.add(store)
+    with anyio.move_on_after(timeout_s):
+        while not store.synced:
+            await _list(api, reflector.next_request(), reflector)
+        return store.items
+    raise ApiError(f"API server {api.server.authority}: no response in {timeout_s:g} s")
+
+
+async def _reflect(api: Api, shared: SharedWatch) -> None:
+    reflector, path = shared.reflector, shared.reflector.source.path
+
+    def notify(changed: Changed) -> None:
+        for each in changed:
+            shared.subscribers[each]()
+
     logged, definition = "", b""
     while True:
-        if reflector.is_missing(now := anyio.current_time()):
-            with anyio.move_on_after(reflector.wait_s(now)), suppress(ApiError):
-                definition = await new_definition(api, path, definition)
-                await anyio.sleep(_SERVED_S)
-                reflector.retry_now()
-        await anyio.sleep(reflector.wait_s(anyio.current_time()))
-        try:
-            await _update(api, path, reflector, on_change)
-        except ApiError as err:
-            reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
+        for store in shared.subscribers:
+            reflector.add(store)
+        with anyio.CancelScope() as shared.request:
+            if reflector.is_missing(now := anyio.current_time()):
+                with anyio.move_on_after(reflector.wait_s(now)), suppress(ApiError):
+                    definition = await new_definition(api, path, definition)
+                    await anyio.sleep(_SERVED_S)
+                    reflector.retry_now()
+            await anyio.sleep(reflector.wait_s(anyio.current_time()))
+            try:
+                await _update(api, reflector, notify)
+            except ApiError as err:
+                reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
         if reflector.problem != logged:
             logged = reflector.problem
             if logged:
@@ -69,45 +104,39 @@ async def _reflect(
                 log.info("API watch restored", extra=kv(path=path))
 
 
-async def _update(
-    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
-) -> None:
+async def _update(api: Api, reflector: Reflector, notify: Callable[[Changed], None]) -> None:
     """Send the next request; if an optional collection is not found, find out why."""
-    try:
-        await _request(api, path, reflector, on_change)
-    except ApiError as err:
-        if err.status != NOT_FOUND or not reflector.optional:
-            raise
-        defined = await is_defined(api, path, thorough=bool(reflector.items))
-        if reflector.missing(anyio.current_time(), is_defined=defined):
-            on_change()
-
-
-async def _request(
-    api: Api, path: str, reflector: Reflector[T], on_change: Callable[[], None]
-) -> None:
-    """Send the reflector's next request and pass the response to it."""
     request = reflector.next_request()
-    if not request.watch:
-        body = await api.request("GET", path, query=request.query, timeout_s=request.timeout_s)
-        if reflector.page(body, anyio.current_time()):
-            on_change()
-        return
     try:
         with anyio.fail_after(request.timeout_s):
-            await _watch(api, path, request, reflector, on_change)
+            if request.watch:
+                await _watch(api, request, reflector, notify)
+            else:
+                notify(await _list(api, request, reflector))
     except TimeoutError:
-        raise ApiError("the API server did not end a watch in time") from None
+        what = "watch" if request.watch else "list"
+        raise ApiError(f"the API server did not end a {what} in time") from None
+    except ApiError as err:
+        if err.status != NOT_FOUND or not reflector.source.optional:
+            raise
+        defined = await is_defined(api, reflector.source.path, thorough=reflector.has_items)
+        notify(reflector.missing(anyio.current_time(), is_defined=defined))
+
+
+async def _list(api: Api, request: ApiRequest, reflector: Reflector) -> Changed:
+    async with api.stream(reflector.source.path, request.query) as body:
+        async for part in body:
+            reflector.data(part)
+    return reflector.page_ended()
 
 
 async def _watch(
-    api: Api, path: str, request: ApiRequest, reflector: Reflector[T], on_change: Callable[[], None]
+    api: Api, request: ApiRequest, reflector: Reflector, notify: Callable[[Changed], None]
 ) -> None:
-    async with api.watch(path, request.query) as lines:
+    async with api.watch(reflector.source.path, request.query) as lines:
         reflector.watching(anyio.current_time())
         async for line in lines:
-            if reflector.line(line, anyio.current_time()):
-                on_change()
+            notify(reflector.line(line, anyio.current_time()))
             if not reflector.is_watching:
                 return
         reflector.ended(anyio.current_time())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 import socket
 import tempfile
 from collections.abc import AsyncIterator
@@ -71,7 +70,7 @@ async def three_nodes() -> AsyncIterator[Nodes]:
         for number, mesh in enumerate(meshes, 1):
             kube.add_node(f"n{number}", HOST.format(number))
             if number != 2:
-                caches.append(cache := NodeCache(api, f"n{number}", random.Random(number)))
+                caches.append(cache := NodeCache(api, f"n{number}"))
                 own = Denials(Shop())
                 accesses.append(DenialAccess(own, ClusterWatch(mesh, api, cache, own.recent)))
                 tasks.start_soon(cache.run)

@@ -8,11 +8,10 @@ is also saved, for a start while the API server is unreachable.
 from __future__ import annotations
 
 import logging
-import random
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 from urllib.parse import quote
 
 import anyio
@@ -23,10 +22,11 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
+from weftnet.cluster import store
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import NOT_FOUND, ApiError
 from weftnet.cluster.nodes import PATH as NODES
-from weftnet.cluster.reflector import Reflector
+from weftnet.cluster.store import Store
 from weftnet.cluster.watching import reflect
 from weftnet.ipam.address import Range
 from weftnet.kube.addressing.annotations import (
@@ -100,19 +100,14 @@ class AnnotationCache:
         plan: AddressPlan,
         on_reserved: Callable[[list[Range]], None],
     ) -> None:
-        rng = random.SystemRandom()
         self._api = api
         self._plan = plan
         self._path = directory / FILE
         self._on_reserved = on_reserved
         self._changed = Trigger()
-        self._namespaces: Reflector[Annotations] = Reflector(read_namespace, rng)
-        self._own: Reflector[Pod] = Reflector(
-            read_pod, rng, selectors={"fieldSelector": f"spec.nodeName={node}"}
-        )
-        self._fixed: Reflector[Pod] = Reflector(
-            read_fixed_pod, rng, selectors={"labelSelector": STATEFUL_LABEL}
-        )
+        self._namespaces = Store(store.NAMESPACES, read_namespace)
+        self._own = Store(store.pods_on(node), read_pod)
+        self._fixed = Store(store.pods(labels=STATEFUL_LABEL), read_fixed_pod)
         self._failure: tuple[float, ApiError] | None = None
         self._saved = _load(self._path)
         self._own.items = dict(self._saved.pods)
@@ -125,14 +120,9 @@ class AnnotationCache:
 
     async def run(self) -> None:
         """Watch the API until cancelled."""
-        watches: list[tuple[str, Reflector[Any]]] = [
-            (NAMESPACES, self._namespaces),
-            (PODS, self._own),
-            (PODS, self._fixed),
-        ]
         async with anyio.create_task_group() as tasks:
-            for path, cache in watches:
-                tasks.start_soon(reflect, self._api, path, cache, self._changed.set)
+            for cache in (self._namespaces, self._own, self._fixed):
+                tasks.start_soon(reflect, self._api, cache, self._changed.set)
             while True:
                 await self._changed.wait(_EXPIRE_S if self.leases else None)
                 self._update()

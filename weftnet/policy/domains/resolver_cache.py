@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Collection
 from typing import Final
 
 import anyio
 
 from weftnet.cluster.api import Api
-from weftnet.cluster.reflector import Reflector
+from weftnet.cluster.store import Source, Store
 from weftnet.cluster.watching import reflect
 from weftnet.policy.domains import resolvers
-from weftnet.policy.domains.resolvers import Resolvers, Service, Slice, find_resolvers
+from weftnet.policy.domains.resolvers import Resolvers, find_resolvers
 
 #: How long the first pod that needs the resolvers waits for their lists.
 _FIRST_LIST_S: Final = 2.0
@@ -28,12 +27,11 @@ class ResolverCache:
     def __init__(
         self, api: Api, configured: Collection[str], saved: Resolvers, on_change: Callable[[], None]
     ) -> None:
-        rng = random.SystemRandom()
         self._api = api
         self._configured = configured
         self._on_change = on_change
-        self._services: Reflector[Service] = Reflector(resolvers.read_service, rng)
-        self._slices: Reflector[Slice] = Reflector(resolvers.read_slice, rng)
+        self._services = Store(Source(resolvers.SERVICES), resolvers.read_service)
+        self._slices = Store(Source(resolvers.SLICES), resolvers.read_slice)
         self._needed = anyio.Event()
         self._synced = anyio.Event()
         fixed = find_resolvers((), (), configured)
@@ -45,8 +43,8 @@ class ResolverCache:
         """Watch the API from the first :meth:`require` on, until cancelled."""
         await self._needed.wait()
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(reflect, self._api, resolvers.SERVICES, self._services, self._update)
-            tasks.start_soon(reflect, self._api, resolvers.SLICES, self._slices, self._update)
+            tasks.start_soon(reflect, self._api, self._services, self._update)
+            tasks.start_soon(reflect, self._api, self._slices, self._update)
 
     async def require(self) -> None:
         """Begin to watch; the first call waits briefly if no resolvers were saved."""

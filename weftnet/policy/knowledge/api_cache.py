@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import anyio
 import msgspec
 
-from weftnet.cluster import nodes
+from weftnet.cluster import store
 from weftnet.cluster.api import Api
-from weftnet.cluster.reflector import Reflector
+from weftnet.cluster.store import Source, Store
 from weftnet.cluster.watching import reflect
 from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
@@ -41,18 +40,19 @@ class ApiCache:
     def __init__(
         self, api: Api, saved: ClusterSnapshot | None, on_change: Callable[[], None]
     ) -> None:
-        rng = random.SystemRandom()
         self._api = api
         self._on_change = on_change
-        self._pods: Reflector[KnownPod] = Reflector(objects.read_pod, rng, journal=True)
-        self._namespaces: Reflector[Labels] = Reflector(objects.read_namespace, rng, journal=True)
-        self._policies: Reflector[Policy] = Reflector(
-            network_policy.read_network_policy, rng, journal=True
+        self._pods = Store(store.pods(), objects.read_pod, journal=True)
+        self._namespaces = Store(store.NAMESPACES, objects.read_namespace, journal=True)
+        self._policies = Store(
+            Source(network_policy.PATH), network_policy.read_network_policy, journal=True
         )
-        self._cluster_policies: Reflector[Policy] = Reflector(
-            cluster_policy.read_cluster_policy, rng, optional=True, journal=True
+        self._cluster_policies = Store(
+            Source(cluster_policy.PATH, optional=True),
+            cluster_policy.read_cluster_policy,
+            journal=True,
         )
-        self._nodes: Reflector[Node] = Reflector(objects.read_node, rng, journal=True)
+        self._nodes = Store(store.NODES, objects.read_node, journal=True)
         self._nodes_selected = anyio.Event()
         self._has_saved = saved is not None
         if saved is not None:
@@ -66,23 +66,17 @@ class ApiCache:
 
     async def run(self) -> None:
         """Watch the API until cancelled."""
-        paths: list[tuple[str, Reflector[Any]]] = [
-            (objects.PODS, self._pods),
-            (objects.NAMESPACES, self._namespaces),
-            (network_policy.PATH, self._policies),
-        ]
         async with anyio.create_task_group() as tasks:
-            for path, cache in paths:
-                tasks.start_soon(reflect, self._api, path, cache, self._on_change)
+            for cache in (self._pods, self._namespaces, self._policies):
+                tasks.start_soon(reflect, self._api, cache, self._on_change)
             tasks.start_soon(
                 reflect,
                 self._api,
-                cluster_policy.PATH,
                 self._cluster_policies,
                 self._on_cluster_policies,
             )
             await self._nodes_selected.wait()
-            await reflect(self._api, nodes.PATH, self._nodes, self._on_change)
+            await reflect(self._api, self._nodes, self._on_change)
 
     def _on_cluster_policies(self) -> None:
         """Handle changed ClusterNetworkPolicies; one that selects Nodes waits for their list."""
@@ -92,7 +86,7 @@ class ApiCache:
         self._on_change()
 
     @property
-    def _all(self) -> tuple[Reflector[Any], ...]:
+    def _all(self) -> tuple[Store[Any], ...]:
         always = self._pods, self._namespaces, self._policies, self._cluster_policies
         return (*always, self._nodes) if self._nodes_selected.is_set() else always
 

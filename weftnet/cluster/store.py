@@ -1,0 +1,92 @@
+"""The records that one part of the node keeps of a collection of API objects. Without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final, Generic, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+T = TypeVar("T")
+
+
+class Source(msgspec.Struct, frozen=True):
+    """A collection, or the part of it that a field selector and a label selector choose.
+
+    An ``optional`` collection is one that the cluster may lack; it is empty then. The first list of
+    a ``cached`` one comes from the API server's memory, which spares etcd but may lag like a watch.
+    """
+
+    path: str
+    fields: str = ""
+    labels: str = ""
+    optional: bool = False
+    cached: bool = False
+
+
+NAMESPACES: Final = Source("/api/v1/namespaces")
+NODES: Final = Source("/api/v1/nodes", cached=True)
+
+
+def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> Source:
+    """Return the source of some pods.
+
+    A cached list has no pages, and older servers build it in memory. So that of all pods is not.
+    """
+    within = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
+    return Source(f"/api/v1{within}/pods", fields, labels, cached=any((namespace, fields, labels)))
+
+
+def pods_on(node: str) -> Source:
+    """Return the source of a Node's pods, for which the API server has an index."""
+    return pods(fields=f"spec.nodeName={node}")
+
+
+class Store(Generic[T]):
+    """The records of a source, which stay usable while the API server is unreachable.
+
+    ``read`` makes a record from an object's JSON; an object counts as changed if its record
+    differs. ``items`` holds the records by the objects' names, ``namespace/name`` where there are
+    namespaces. Objects for which ``read`` returns None are left out. With ``journal``, the owner
+    has to call :meth:`take_changes`.
+    """
+
+    def __init__(
+        self, source: Source, read: Callable[[msgspec.Raw], T | None], *, journal: bool = False
+    ) -> None:
+        self.source = source
+        self.read = read
+        self.items: dict[str, T] = {}
+        self._journal: dict[str, T | None] | None = {} if journal else None
+        #: True once a complete list was read.
+        self.synced = False
+        #: The last failure; "" while the records are kept up to date.
+        self.problem = ""
+        #: The HTTP status of the last failure.
+        self.failure_status = 0
+        #: True while the collection exists, but not in the API version that is requested.
+        self.is_unserved = False
+
+    def take_changes(self) -> dict[str, T | None]:
+        """Return the records that have changed since the last call, None for a deleted object."""
+        assert self._journal is not None
+        changes, self._journal = self._journal, {}
+        return changes
+
+    def replace_items(self, items: Mapping[str, T]) -> bool:
+        """Replace all records; return whether one has changed. The others keep their identity."""
+        gone = [self.put(key, None) for key in self.items.keys() - items.keys()]
+        return any([*gone, *(self.put(key, record) for key, record in items.items())])
+
+    def put(self, key: str, record: T | None) -> bool:
+        """Set or remove one record; return whether it has changed."""
+        if self.items.get(key) == record:
+            return False
+        if record is None:
+            del self.items[key]
+        else:
+            self.items[key] = record
+        if self._journal is not None:
+            self._journal[key] = record
+        return True
