@@ -8,7 +8,7 @@ and the ownership of its memory.
 ``native/src`` has the layout of a batch and of the datapath, and these directories:
 
 - ``packets``: reads and builds frames, IP packets and sleeve datagrams
-- ``tables``: maps MAC addresses to peers, and peers to next hops
+- ``tables``: maps MAC addresses to peers, and peers to next hops; searches conntrack dumps
 - ``floods``: finds the hosts that need an ARP request or a multicast packet
 - ``encapsulation``: segments frames, packs them into datagrams, and unpacks them
 - ``crypto``: seals and opens datagrams

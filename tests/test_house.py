@@ -15,7 +15,7 @@ from tests.tree import IS_CLONE, METADATA, ROOT, sources, tracked
 ARROWS: dict[str, set[str]] = {
     "base": set(),
     "contract": {"base"},
-    "linux": {"base"},
+    "linux": {"base", "native"},
     "native": {"base"},
     "cluster": {"base", "contract"},
     "ui": {"base", "contract"},

@@ -159,5 +159,6 @@ size_t wn_fdb_dump(const wn_fdb *fdb, wn_fdb_entry *out, size_t cap);
 #include "weft_flows.h"
 #include "weft_floods.h"
 #include "weft_echoes.h"
+#include "weft_conntrack.h"
 
 #endif

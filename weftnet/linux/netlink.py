@@ -19,7 +19,8 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import Final, Self, TypeVar
 
 from weftnet.linux import socket_filter
@@ -203,15 +204,23 @@ class NetlinkSocket:
         finally:
             buffer[:] = bytes(len(buffer))
 
-    def stream(self, kind: int, body: bytes) -> Iterator[bytes]:
+    def stream(
+        self,
+        kind: int,
+        body: bytes,
+        select: Callable[[bytes], Iterable[bytes]] = lambda whole: (whole,),
+    ) -> Iterator[bytes]:
         """Yield the messages of a dump as they arrive, with their headers.
+
+        ``select`` returns the parts of a datagram that are read, among them the end of the dump.
 
         Raises:
             OSError: the kernel refused.
         """
         self._send(kind, DUMP, body)
         while True:
-            for response, flags, _, message in split(self._socket.recv(RECEIVE_LEN)):
+            parts = select(self._socket.recv(RECEIVE_LEN))
+            for response, flags, _, message in chain.from_iterable(map(split, parts)):
                 if response in (DONE, ERROR):
                     if code := read_status(response, flags, message)[0]:
                         raise OSError(code, os.strerror(code))

@@ -43,7 +43,7 @@ GETTFILTER: Final = 46
 GETNSID: Final = 90
 #: The request for conntrack entries, in the protocol NETFILTER.
 GETFLOW: Final = 0x101
-_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETRULE, GETQDISC, GETTFILTER, GETFLOW)
+_LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETRULE, GETQDISC, GETTFILTER)
 
 #: Flags of a request that creates an object.
 MAKE: Final = nl.CREATE | nl.EXCL

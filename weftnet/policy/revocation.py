@@ -90,7 +90,8 @@ class FlowJudge:
         self._enforced = enforced
         #: The packed addresses of this host's pods.
         self.local = frozenset(pack(address) for pod in enforced.local for address in pod.addresses)
-        self._changed = self.local if changed is None else set(map(pack, changed))
+        #: The packed addresses whose flows are judged.
+        self.changed = self.local if changed is None else set(map(pack, changed))
         self._host = host
         #: Denials are not cached: a connection that a later round allows may appear in this sweep.
         self._passing: set[tuple[bytes, bytes, int, int]] = set()
@@ -98,7 +99,7 @@ class FlowJudge:
 
     def is_revoked(self, client: bytes, server: bytes, protocol: int, port: int) -> bool | None:
         """Return whether policies deny a flow; None if this sweep does not judge it."""
-        if client not in self._changed and server not in self._changed:
+        if client not in self.changed and server not in self.changed:
             return None
         if client not in self.local and server not in self.local:
             return None
@@ -234,7 +235,7 @@ class Revoker:
                     with suppress(OSError):
                         tcp_abort.abort(kernel, *ends)
 
-            return mark_flows(judge.is_revoked, abort, checkpoint)
+            return mark_flows(judge.changed, judge.is_revoked, abort, checkpoint)
 
     def _open_diag_socket(self, held: ExitStack, address: bytes) -> NetlinkSocket | None:
         try:

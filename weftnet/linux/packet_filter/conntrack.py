@@ -4,39 +4,48 @@ When a node stops, the entries of its data path are deleted. The kernel makes th
 the first datagram of a flow, and keeps it while the flow is active. A stale decision, for example
 because the host moved to another network, would isolate a restarted node from its peers.
 
-For each dump the kernel walks its whole hash table, which takes milliseconds even when empty.
-A pod's start waits for that, so there is one dump, searched as bytes before anything is decoded.
+For each dump the kernel walks its whole hash table, which takes milliseconds even when empty. To
+list an entry costs it about seven times as much as to skip one, but a filter (CTA_FILTER) names
+only one address in one direction. So a large table is dumped with a few filters, and otherwise
+once and whole. In both cases C code selects the entries, so a kernel may ignore the filter, as
+those before 5.8 do. IPv6 addresses are never filtered: most kernels invert that comparison.
 
 Source of truth: docs/protocol/node.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations
 
-import errno
 import logging
-import re
 import socket
 from collections.abc import Callable, Collection, Iterable
-from typing import Final
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-from weftnet.base.errors import NetlinkError
-from weftnet.base.ip import pack
+from weftnet.base.ip import Family, pack
 from weftnet.base.log import kv
-from weftnet.linux.netlink import NETFILTER, attribute, read_attributes
-from weftnet.linux.rtnetlink import DUMP, GETFLOW, Request, RouteSocket
+from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute, read_attributes
+from weftnet.linux.packet_filter.nft_netlink import nested
+from weftnet.linux.rtnetlink import GETFLOW
+
+if TYPE_CHECKING:
+    from weftnet.native.conntrack import DumpSearch
 
 log = logging.getLogger(__name__)
 
 _DELETE: Final = GETFLOW + 1
-_WHAT: Final = "connection tracking"
-_ALL_FAMILIES: Final = bytes(4)
+_COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
+#: Filtered dumps are faster than a whole one up to this number, with so many entries for each.
+_DUMPS_MAX, _ENTRIES_PER_DUMP = 4, 5000
 #: Offsets of a message's nfgenmsg, which has the family, and of its attributes.
 _FAMILY_AT, _ATTRIBUTES_AT = 16, 20
-_NESTED: Final = 0x8000
 #: Attributes of an entry, of its two tuples, and of a tuple's transport part.
-_ORIGINAL, _REPLY, _ZONE = 1, 2, 18
+_ORIGINAL, _REPLY, _ZONE, _FILTER = 1, 2, 18, 25
 _ADDRESSES, _TRANSPORT = 1, 2
 _PROTOCOL, _TO_PORT = 1, 3
+_IPV4_SOURCE: Final = 1
+#: The fields of a tuple that a filter compares.
+_BY_SOURCE, _BY_PROTOCOL, _BY_TO_PORT = 0x1, 0x8, 0x20
 
 _Attributes = dict[int, bytes]
 
@@ -52,7 +61,11 @@ def delete_flows(*ports: int) -> int:
         transport = _part(entry[_ORIGINAL], _TRANSPORT)
         return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] in packed
 
-    return _delete(packed, is_wanted)
+    udp = attribute(_PROTOCOL, bytes([socket.IPPROTO_UDP]))
+    parts = (nested(_TRANSPORT, udp, attribute(_TO_PORT, port)) for port in [*packed][:_DUMPS_MAX])
+    fields = _BY_PROTOCOL | _BY_TO_PORT
+    dumps = [_filter(family, _ORIGINAL, part, fields) for part in parts for family in Family]
+    return _delete(packed, _cheapest(dumps), is_wanted)
 
 
 def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
@@ -68,7 +81,7 @@ def delete_translated_flows(addresses: Iterable[str], port: int) -> int:
         to_port = _part(entry[_ORIGINAL], _TRANSPORT).get(_TO_PORT) == port.to_bytes(2, "big")
         return to_port and destination in packed and responder != destination
 
-    return _delete(packed, is_wanted)
+    return _delete([port.to_bytes(2, "big")], [_head()] if packed else [], is_wanted)
 
 
 def delete_address_flows(addresses: Iterable[str]) -> int:
@@ -78,44 +91,75 @@ def delete_address_flows(addresses: Iterable[str]) -> int:
     established connections bypass the filter rules. Blocks; errors are only logged.
     """
     packed = set(map(pack, addresses))
+    return _delete(packed, dumps_for(packed))
 
-    def is_wanted(entry: _Attributes) -> bool:
-        # behind a Service only the replies have the address
-        ends = (_part(entry[direction], _ADDRESSES).values() for direction in (_ORIGINAL, _REPLY))
-        return not all(map(packed.isdisjoint, ends))
 
-    return _delete(packed, is_wanted)
+def dumps_for(addresses: Collection[bytes]) -> list[bytes]:
+    """Return the requests that list at least the flows whose client or server is one of these."""
+    ipv4 = [each for each in addresses if len(each) == 4]
+    dumps = [
+        # behind a Service only the reply has the server's address
+        _filter(
+            Family.IPV4, direction, nested(_ADDRESSES, attribute(_IPV4_SOURCE, each)), _BY_SOURCE
+        )
+        for each in ipv4[:_DUMPS_MAX]
+        for direction in (_ORIGINAL, _REPLY)
+    ]
+    return _cheapest(dumps if len(ipv4) == len(addresses) else [*dumps, _head(socket.AF_INET6)])
+
+
+def search_for(keys: Iterable[bytes], mark: int = 0) -> DumpSearch:
+    """Return a search; commands that only import this module do not load the C library."""
+    from weftnet.native.conntrack import DumpSearch
+
+    return DumpSearch(keys, mark)
+
+
+def identify(family: int, entry: _Attributes) -> bytes:
+    """Return the start of a request that changes or deletes an entry."""
+    zone = attribute(_ZONE, entry[_ZONE]) if _ZONE in entry else b""
+    return _head(family) + nested(_ORIGINAL, entry[_ORIGINAL]) + zone
+
+
+def _head(family: int = socket.AF_UNSPEC) -> bytes:
+    return bytes((family, 0, 0, 0))
+
+
+def _filter(family: Family, direction: int, part: bytes, fields: int) -> bytes:
+    return (
+        _head(family.af) + nested(direction, part) + nested(_FILTER, attribute(direction, fields))
+    )
+
+
+def _cheapest(dumps: list[bytes]) -> list[bytes]:
+    """Return these requests, or one for the whole table if that takes less time."""
+    try:
+        affordable = min(1 + int(_COUNT.read_bytes()) // _ENTRIES_PER_DUMP, _DUMPS_MAX)
+    except OSError:
+        affordable = 1
+    return dumps if len(dumps) <= affordable else [_head()]
 
 
 def _part(flow: bytes, kind: int) -> _Attributes:
     return read_attributes(read_attributes(flow)[kind])
 
 
-def _delete(marks: Collection[bytes], is_wanted: Callable[[_Attributes], bool]) -> int:
-    """Delete the wanted entries among those that contain one of the ``marks``."""
-    if not marks:
-        return 0
-    is_marked = re.compile(b"|".join(map(re.escape, marks))).search
-
-    def read(message: bytes) -> Request | None:
-        if is_marked(message) and is_wanted(entry := read_attributes(message[_ATTRIBUTES_AT:])):
-            return _deletion(message[_FAMILY_AT], entry)
-        return None
-
-    count = 0
+def _delete(
+    keys: Iterable[bytes],
+    dumps: Iterable[bytes],
+    is_wanted: Callable[[_Attributes], bool] = lambda _: True,
+) -> int:
+    """Delete the wanted entries among those that a search for ``keys`` finds in these dumps."""
+    count, search = 0, search_for(keys)
     try:
-        with RouteSocket(NETFILTER) as kernel:
-            for deletion in kernel.listed(Request(GETFLOW, _ALL_FAMILIES, _WHAT, DUMP), read):
-                if deletion is not None:
-                    # the entry may have expired since it was listed
-                    count += not kernel.one(deletion, errno.ENOENT).errno
-    except NetlinkError as err:
+        with NetlinkSocket(NETFILTER) as reader, NetlinkSocket(NETFILTER) as writer:
+            for dump in dumps:
+                for message in reader.stream(GETFLOW, dump, search.select):
+                    if is_wanted(entry := read_attributes(message[_ATTRIBUTES_AT:])):
+                        with suppress(FileNotFoundError):  # it has expired since it was listed
+                            body = identify(message[_FAMILY_AT], entry)
+                            writer.request(_DELETE, body, ACK, length=1024)
+                            count += 1
+    except OSError as err:
         log.debug("connection tracking entries not deleted", extra=kv(err=str(err)))
     return count
-
-
-def _deletion(family: int, entry: _Attributes) -> Request:
-    body = bytes((family, 0, 0, 0)) + attribute(_ORIGINAL | _NESTED, entry[_ORIGINAL])
-    if _ZONE in entry:
-        body += attribute(_ZONE, entry[_ZONE])
-    return Request(_DELETE, body, _WHAT)

@@ -7,8 +7,9 @@ mark is a whole value, not a bit, since every bit is in use by some other progra
 Packets renew an entry even if they are rejected. Without a handshake, a flow in the opposite
 direction between the same ports could then never begin, so such entries get a fixed timeout.
 
-A table may have millions of entries. They are read as a stream, and only the few fields that select
-one are read for all. Each family has fixed offsets, since a message begins with the tuples::
+A table may have millions of entries. C code selects those of the given addresses, and skips those
+that differ from a passing flow only in the client's port. Each family has fixed offsets, since a
+message begins with the tuples::
 
     0         20                                            20 + length
     | headers | length | 8 | source | 4 | destination | ... | the reply's tuple, likewise | ...
@@ -21,7 +22,8 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -29,6 +31,7 @@ import msgspec
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family
 from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute, read_attributes
+from weftnet.linux.packet_filter.conntrack import dumps_for, identify, search_for
 from weftnet.linux.rtnetlink import GETFLOW
 
 #: "weft" in ASCII.
@@ -37,12 +40,9 @@ MARK: Final = 0x77656674
 BLOCKED_S: Final = 120
 
 _UPDATE: Final = GETFLOW - 1
-_ALL_FAMILIES: Final = bytes(4)
 _FAMILY_AT, _HEAD_LEN = 16, 20
-_CHECKPOINT_FLOWS: Final = 256
-_NESTED: Final = 0x8000
 #: Attributes of an entry.
-_ORIGINAL, _REPLY, _STATUS, _TIMEOUT, _MARK, _ZONE = 1, 2, 3, 7, 8, 18
+_ORIGINAL, _REPLY, _STATUS, _TIMEOUT, _MARK = 1, 2, 3, 7, 8
 #: Bits of an entry's status.
 _EXPECTED, _SEEN_REPLY, _ASSURED, _FIXED_TIMEOUT = 0x1, 0x2, 0x4, 0x400
 _WITH_HANDSHAKE: Final = (socket.IPPROTO_TCP, socket.IPPROTO_SCTP)
@@ -72,9 +72,12 @@ class Changes(msgspec.Struct):
 
 
 def mark_flows(
-    judge: Judge, on_tcp_revoked: Callable[[Endpoints], None], checkpoint: Callable[[], None]
+    addresses: Collection[bytes],
+    judge: Judge,
+    on_tcp_revoked: Callable[[Endpoints], None],
+    checkpoint: Callable[[], None],
 ) -> Changes:
-    """Set or clear the mark of each flow, as ``judge`` says. Blocks.
+    """Set or clear the mark of each flow from or to these addresses, as ``judge`` says. Blocks.
 
     ``on_tcp_revoked`` is called with each of the two sockets of a newly revoked TCP connection.
     ``checkpoint`` is called every few hundred flows.
@@ -82,17 +85,22 @@ def mark_flows(
     Raises:
         NetlinkError: the kernel refused.
     """
-    changes = Changes()
+    changes, search = Changes(), search_for(addresses, MARK)
+
+    def select(datagram: bytes) -> Iterator[bytes]:
+        checkpoint()
+        return search.select(datagram)
+
     try:
         with NetlinkSocket(NETFILTER) as reader, NetlinkSocket(NETFILTER) as writer:
-            for number, message in enumerate(reader.stream(GETFLOW, _ALL_FAMILIES)):
-                if not number % _CHECKPOINT_FLOWS:
-                    checkpoint()
+            dumps = (reader.stream(GETFLOW, each, select) for each in dumps_for(addresses))
+            for message in chain.from_iterable(dumps):
                 start, sender, ends = _FIELDS[family := message[_FAMILY_AT]]
                 length, client = start.unpack_from(message, _HEAD_LEN)
                 server, protocol, port = sender.unpack_from(message, _HEAD_LEN + length)
                 revoke = judge(client, server, protocol, port)
                 if revoke is None or not (revoke or _MARKED in message):
+                    search.ignore()
                     continue
                 entry = read_attributes(message[_HEAD_LEN:])
                 if not _update(writer, family, entry, protocol, revoke=revoke):
@@ -122,9 +130,7 @@ def _update(
     if revoke and protocol not in _WITH_HANDSHAKE and not status & _FIXED_TIMEOUT:
         # the kernel refuses to clear two bits that a packet may have set since the dump
         numbers |= {_TIMEOUT: BLOCKED_S, _STATUS: status | _FIXED_TIMEOUT | _SEEN_REPLY | _ASSURED}
-    body = bytes((family, 0, 0, 0)) + attribute(_ORIGINAL | _NESTED, entry[_ORIGINAL])
-    if _ZONE in entry:
-        body += attribute(_ZONE, entry[_ZONE])
+    body = identify(family, entry)
     body += b"".join(attribute(kind, each.to_bytes(4, "big")) for kind, each in numbers.items())
     try:
         kernel.request(_UPDATE, body, ACK, length=1024)

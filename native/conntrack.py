@@ -1,0 +1,34 @@
+"""The search in a dump of the conntrack table; see ``native/include/weft_conntrack.h``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+
+from weftnet.native import ffi, lib
+
+
+class DumpSearch:
+    """A search for the entries whose client, server or original destination port is in ``keys``.
+
+    Addresses and ports are packed. :meth:`ignore` works only with a ``mark``, and not for the
+    entries that have this mark.
+    """
+
+    def __init__(self, keys: Iterable[bytes], mark: int = 0) -> None:
+        padded = sorted(bytes([len(key), *key]).ljust(lib.WN_CT_KEY_LEN, b"\0") for key in keys)
+        self._keys = ffi.new("uint8_t[]", b"".join(padded))
+        self._ignored = ffi.new("wn_ct_flow[]", lib.WN_CT_IGNORED_MAX) if mark else ffi.NULL
+        self._search = ffi.new("wn_ct_search *", (self._keys, len(padded), self._ignored, mark))
+
+    def select(self, datagram: bytes) -> Iterator[bytes]:
+        """Yield the wanted entries of a netlink datagram, and the messages that are no entries."""
+        at, end = 0, len(datagram)
+        while (at := lib.wn_ct_find(self._search, datagram, end, at)) < end:
+            length = int.from_bytes(datagram[at : at + 4], sys.byteorder)
+            yield datagram[at : at + length]
+            at += (length + 3) & ~3
+
+    def ignore(self) -> None:
+        """Skip most further entries with the client, server, protocol and port of the last one."""
+        lib.wn_ct_ignore(self._search)
