@@ -11,7 +11,7 @@ kind: ClusterRole
 metadata:
   name: weave-net-uninstall
 rules:
-- apiGroups: [""] # the condition NetworkUnavailable, the annotation weft/denials-key
+- apiGroups: [""] # the condition NetworkUnavailable, the annotations weft/*
   resources: [nodes/status]
   verbs: [get, patch]
 ---

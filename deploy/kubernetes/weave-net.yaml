@@ -40,7 +40,7 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [get, list, watch]
-- apiGroups: [""] # the condition NetworkUnavailable, the annotation weft/denials-key
+- apiGroups: [""] # the condition NetworkUnavailable, the annotations weft/*
   resources: [nodes/status]
   verbs: [patch]
 - apiGroups: [""]
@@ -252,6 +252,10 @@ spec:
           value: /host
         - name: WEFT_SYSCTL_ROOT # the container's own /proc/sys is read-only
           value: /host/proc/sys
+        - name: POD_REVISION
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.labels['controller-revision-hash']
         - name: WEFT_SPARE_SOCKET
           value: /run/pod/spare.sock
         - name: WEAVE_PASSWORD_DIR

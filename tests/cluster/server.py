@@ -226,8 +226,19 @@ class ApiServer:
     def beat(self, name: str) -> None:
         """Update a Node as its kubelet's heartbeat does, in fields that do not matter."""
         with self._lock:
-            self.nodes[name]["metadata"]["annotations"] = {"beat": str(self.revision)}
+            self.nodes[name]["metadata"].setdefault("annotations", {})["beat"] = str(self.revision)
             self._change("MODIFIED", self.nodes[name])
+
+    def annotate(self, name: str, annotations: dict[str, str]) -> None:
+        """Replace the annotations of a Node."""
+        with self._lock:
+            self.nodes[name]["metadata"]["annotations"] = annotations
+            self._change("MODIFIED", self.nodes[name])
+
+    def annotation(self, name: str, key: str) -> str:
+        """Return an annotation of a Node, "" without."""
+        with self._lock:
+            return str(self.nodes[name]["metadata"].get("annotations", {}).get(key, ""))
 
     def delete_node(self, name: str) -> None:
         """Delete a Node."""
@@ -409,7 +420,9 @@ class ApiServer:
             return _status(404, "no such node") if node is None else JSONResponse(node)
 
     async def _list_daemon_pods(self, request: Request) -> Response:
-        return await self._check(request) or JSONResponse({"items": self.daemon_pods})
+        node = request.query_params.get("fieldSelector", "").partition("spec.nodeName=")[2]
+        found = [pod for pod in self.daemon_pods if node in ("", pod["spec"]["nodeName"])]
+        return await self._check(request) or JSONResponse({"items": found})
 
     async def _review_access(self, request: Request) -> Response:
         asked = json.loads(await request.body())["spec"]["resourceAttributes"]

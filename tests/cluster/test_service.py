@@ -13,7 +13,7 @@ import pytest
 from tests.cluster.server import ApiServer, listen
 from tests.waiting import until
 from weftnet.base.errors import TakeOverRefusedError
-from weftnet.cluster import planner, reconciler, service
+from weftnet.cluster import own_node, planner, reconciler, service
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.service import ClusterService
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -34,8 +34,15 @@ class FakeNode:
         self.reachable: set[str] = set()
         self.said: list[str] = []
         self.mtu = 1438
+        self.was_ready = True
         self.full_mesh_limit = 64
         self.failing: frozenset[str] = frozenset()
+
+    def facts(self) -> own_node.Facts:
+        bridge = ("fd00:32::1", "10.32.0.1")
+        return own_node.Facts(
+            self.peer, self.mtu, bridge, self.is_seeded, "r2", serves=True, was_ready=self.was_ready
+        )
 
     def has_ring(self) -> bool:
         return self.is_seeded
@@ -68,7 +75,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ApiServe
     monkeypatch.setattr(planner, "GONE_S", 0.2)
     monkeypatch.setattr(reconciler, "_RESYNC_S", 0.5)
     monkeypatch.setattr(service, "_POLL_S", 0.1)
-    monkeypatch.setattr(service, "_ECHO_S", 0.1)
+    monkeypatch.setattr(own_node, "_READY_S", 0.05)
     monkeypatch.setattr(service, "_CONTACTS_POLL_S", 0.05)
     with ApiServer(tmp_path, listen()) as running:
         for number in (1, 2, 3):
@@ -82,12 +89,10 @@ async def part(
 ) -> AsyncIterator[ClusterService]:
     api = Api(Server.of(server.environ))
     made = ClusterService(
-        api, "kube-system", name, node, sync_targets=sync_targets, rng=random.Random(7)
+        api, "kube-system", name, node, node.facts, sync_targets=sync_targets, rng=random.Random(7)
     )
-    serving = anyio.Event()
-    serving.set()
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(made.run, serving)
+        tasks.start_soon(made.run)
         yield made
         tasks.cancel_scope.cancel()
 
@@ -130,6 +135,32 @@ async def test_peers_condition_and_ring(server: ApiServer) -> None:
         ("PATCH", "status"),
     }, "what the manifest has to allow"
     assert len(server.ports) <= 4 < len(server.requests), "connections are reused"
+
+
+async def test_annotations_are_written_and_repaired(server: ApiServer) -> None:
+    node = FakeNode()
+    node.is_seeded, node.was_ready = True, False
+    expected = {
+        "weft/peer": OWN,
+        "weft/mtu": "1438",
+        "weft/bridge-addresses": "10.32.0.1,fd00:32::1",
+        "weft/has-ring": "true",
+    }
+
+    def is_written() -> bool:
+        return bool(server.nodes["n1"]["metadata"].get("annotations") == expected)
+
+    server.annotate("n1", {"weft/revision": "r1"})
+    async with part(server, node):
+        await until(is_written, "no revision before the pod is ready")
+        node.was_ready, expected["weft/revision"] = True, "r2"
+        await until(is_written, "the revision")
+        server.annotate("n1", {"weft/mtu": "9" * 5000, "weft/peer": "x"})
+        await until(is_written, "a repair")
+    node.mtu, node.was_ready, version = 0, False, server.nodes["n1"]["metadata"]["resourceVersion"]
+    async with part(server, node) as made:
+        await until(lambda: made.other_routers() is not None, "a restart")
+    assert server.nodes["n1"]["metadata"]["resourceVersion"] == version
 
 
 async def test_only_one_of_two_nodes_seeds(server: ApiServer) -> None:

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from weftnet.base.trigger import Trigger
 from weftnet.cluster import store
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import DENIED
-from weftnet.cluster.nodes import DENIALS_KEY, PATH, ClusterNode, read_node
+from weftnet.cluster.nodes import ClusterNode, read_node
 from weftnet.cluster.store import Store
 from weftnet.cluster.watching import reflect
 
-
-async def set_denials_key(api: Api, node: str, text: str | None) -> None:
-    """Write a Node's annotation DENIALS_KEY, or remove it. Raises ApiError.
-
-    The subresource ``status`` takes annotations too, so the pod needs no right to change the spec.
-    """
-    await api.request(
-        "PATCH",
-        f"{PATH}/{node}/status",
-        body={"metadata": {"annotations": {DENIALS_KEY: text}}},
-        content_type="application/strategic-merge-patch+json",
-    )
+#: Takes a Node before and after a change; None stands for one that does not exist.
+Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
 
 
 class NodeCache:
@@ -32,29 +22,48 @@ class NodeCache:
     def __init__(self, api: Api, name: str) -> None:
         self._api = api
         self.name = name
-        self._store: Store[ClusterNode] = Store(store.NODES, read_node)
-        self._triggers: list[Trigger] = []
+        self._store: Store[ClusterNode] = Store(store.NODES, read_node, journal=True)
+        self._nodes: dict[str, ClusterNode] = {}
+        self._followers: list[Follower] = []
 
-    def subscribe(self) -> Trigger:
-        """Return a new trigger that is set whenever the Nodes change."""
+    def follow(self, follower: Follower) -> None:
+        """Call ``follower`` for each known Node now, and for each change from now on.
+
+        A kubelet's heartbeat is no change.
+        """
+        self._followers.append(follower)
+        for node in self._nodes.values():
+            follower(None, node)
+
+    def subscribe(self, part: Callable[[ClusterNode], object] = lambda node: node) -> Trigger:
+        """Return a trigger that is set when ``part`` of a Node changes; None without the Node."""
         trigger = Trigger()
-        self._triggers.append(trigger)
+
+        def compare(old: ClusterNode | None, new: ClusterNode | None) -> None:
+            if (old and part(old)) != (new and part(new)):
+                trigger.set()
+
+        self._followers.append(compare)
         return trigger
+
+    def subscribe_own(self) -> Trigger:
+        """Return a trigger that is set when this host's Node changes."""
+        return self.subscribe(lambda node: node if node.name == self.name else None)
 
     @property
     def nodes(self) -> Mapping[str, ClusterNode]:
         """All known nodes by name."""
-        return self._store.items
+        return self._nodes
 
     @property
     def own(self) -> ClusterNode | None:
         """This host's Node; None if it is not listed, as when the list is another cluster's."""
-        return self._store.items.get(self.name)
+        return self._nodes.get(self.name)
 
     @property
     def identities(self) -> frozenset[str]:
         """The UIDs of all known Node objects."""
-        return frozenset(one.uid for one in self._store.items.values())
+        return frozenset(one.uid for one in self._nodes.values())
 
     def problem(self) -> str:
         """Return why the cache may be stale or unusable; "" if it is neither."""
@@ -75,5 +84,10 @@ class NodeCache:
         await reflect(self._api, self._store, self._changed)
 
     def _changed(self) -> None:
-        for trigger in self._triggers:
-            trigger.set()
+        for name, new in self._store.take_changes().items():
+            old = self._nodes.pop(name, None)
+            if new is not None:
+                self._nodes[name] = new
+            if old != new:
+                for follower in self._followers:
+                    follower(old, new)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import zlib
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Final
@@ -16,6 +17,22 @@ PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
 #: The annotation with the public key by which nodes exchange denied connections.
 DENIALS_KEY: Final = "weft/denials-key"
+PEER: Final = "weft/peer"
+MTU: Final = "weft/mtu"
+BRIDGE_ADDRESSES: Final = "weft/bridge-addresses"
+HAS_RING: Final = "weft/has-ring"
+REVISION: Final = "weft/revision"
+#: All annotations that a node writes on its Node.
+ANNOTATIONS: Final = (DENIALS_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, REVISION)
+#: The message of our condition. Weave Net and Weftnet 0.3 write their own at each start, which
+#: shows that a Node was rolled back, and that its annotations are stale.
+MESSAGE: Final = "Weftnet provides the pod network of this node"
+_LEGACY_MESSAGE: Final = "Weftnet serves the pods of this node"
+_LEGACY_REASON: Final = "WeaveIsUp"
+#: The MTUs that a router's bridge can have.
+MTUS: Final = range(576, 1 << 16)
+PEER_NAME: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
+_BRIDGE_ADDRESSES_MAX: Final = 64
 #: Maximum number of peers that a node dials by itself; it finds the others by discovery.
 PEERS_MAX: Final = 64
 #: Number of working peers that a node of a thin mesh dials, in each of its families.
@@ -31,7 +48,11 @@ class ClusterNode(msgspec.Struct, frozen=True):
     Node lacks this condition. ``pod_cidrs`` are the ranges that the cluster has assigned to the
     Node's pods. ``is_down`` is True if its kubelet has stopped reporting. ``addresses`` are all its
     IP addresses, IPv4 before IPv6, and in each family the one that peers dial first.
-    ``denials_key`` is the annotation DENIALS_KEY.
+
+    The fields from ``denials_key`` to ``revision`` are annotations, and empty if those are missing
+    or malformed. ``bridge_addresses`` are the host's in the pod network. ``revision`` is that of
+    the DaemonSet's pod, once the pod has served. ``is_legacy`` if Weave Net or Weftnet up to 0.3
+    was the last to serve the Node; ``peer`` and ``mtu`` may then be stale.
     """
 
     name: str
@@ -42,6 +63,12 @@ class ClusterNode(msgspec.Struct, frozen=True):
     is_down: bool = False
     addresses: tuple[str, ...] = ()
     denials_key: str = ""
+    peer: str = ""
+    mtu: int = 0
+    bridge_addresses: tuple[str, ...] = ()
+    has_ring: bool = False
+    revision: str = ""
+    is_legacy: bool = False
 
     def address_in(self, family: Family) -> str:
         """Return the address that peers dial in a family; "" if the Node has none of it."""
@@ -49,14 +76,10 @@ class ClusterNode(msgspec.Struct, frozen=True):
         return next((each for each in known if Family.of(each) is family), "")
 
 
-class _Annotations(msgspec.Struct, rename={"denials_key": DENIALS_KEY}):
-    denials_key: str = ""
-
-
 class _Meta(msgspec.Struct):
     name: str
     uid: str
-    annotations: _Annotations | None = None
+    annotations: dict[str, str] | None = None
 
 
 class _Address(msgspec.Struct):
@@ -67,6 +90,8 @@ class _Address(msgspec.Struct):
 class _Condition(msgspec.Struct):
     type: str = ""
     status: str = ""
+    reason: str = ""
+    message: str = ""
 
 
 class _State(msgspec.Struct):
@@ -95,19 +120,43 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         msgspec.DecodeError: ``raw`` is not a Node.
     """
     found = _decoder.decode(raw)
-    conditions = {one.type: one.status for one in found.status.conditions or ()}
-    status = conditions.get(UNAVAILABLE)
+    conditions = {one.type: one for one in found.status.conditions or ()}
+    network = conditions.get(UNAVAILABLE, _Condition())
+    is_legacy = network.status == "False" and (
+        network.reason == _LEGACY_REASON or network.message == _LEGACY_MESSAGE
+    )
+    annotations = found.metadata.annotations or {}
+    current = {} if is_legacy else annotations
+    peer = annotations.get(PEER, "")
     addresses = _addresses(found.status.addresses or ())
     return ClusterNode(
         found.metadata.name,
         found.metadata.uid,
         addresses[0] if addresses else "",
-        None if status is None else status == "False",
+        network.status == "False" if network.type else None,
         tuple(_ranges(found.spec.ranges or [found.spec.first])),
-        is_down=conditions.get("Ready") == "Unknown",
+        is_down=conditions.get("Ready", _Condition()).status == "Unknown",
         addresses=addresses,
-        denials_key=(found.metadata.annotations or _Annotations()).denials_key,
+        denials_key=annotations.get(DENIALS_KEY, ""),
+        peer=peer if PEER_NAME.fullmatch(peer) else "",
+        mtu=_mtu(annotations.get(MTU, "")),
+        bridge_addresses=bridge_addresses(current.get(BRIDGE_ADDRESSES, "").split(",")),
+        has_ring=current.get(HAS_RING) == "true",
+        revision=current.get(REVISION, ""),
+        is_legacy=is_legacy,
     )
+
+
+def _mtu(text: str) -> int:
+    with suppress(ValueError):
+        if int(text) in MTUS:
+            return int(text)
+    return 0
+
+
+def bridge_addresses(texts: Sequence[str]) -> tuple[str, ...]:
+    """Return the valid ones of a bridge's first addresses, in one spelling and order."""
+    return tuple(sorted(host_addresses(filter(None, texts[:_BRIDGE_ADDRESSES_MAX]))))
 
 
 def _ranges(given: Iterable[str]) -> Iterator[str]:

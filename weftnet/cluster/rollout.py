@@ -1,11 +1,11 @@
-"""The gate of a rolling update: a new pod stands by only while the updated ones serve pods.
+"""The gate of a rolling update: the first pod of a revision goes alone.
 
-With maxSurge, the DaemonSet controller moves on to the next node as soon as a new pod is ready, and
-does not check that pod again. But a pod is ready while it stands by, and may still fail when it
-takes over. Without this gate one wrong setting would reach every node.
+With maxSurge, the DaemonSet controller stops an old pod as soon as the new one is ready. But a pod
+is ready while it stands by, and may still fail when it takes over. Without this gate one wrong
+setting would reach every node.
 
-A kubelet needs several probes to notice that. So the latest pods also have to confirm that they
-serve, by the heartbeat of their Node's condition (:mod:`weftnet.cluster.service`).
+The first pod that passes all other checks writes its Node into a Lease. The others wait until that
+Node shows the revision, which the pod writes once it serves.
 
 A new pod also checks that its account has the rights that a node needs.
 
@@ -15,21 +15,30 @@ SelfSubjectAccessReview.
 
 from __future__ import annotations
 
-from collections import Counter
+import time
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from weftnet.cluster import leases
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import NOT_FOUND, ApiError
-from weftnet.cluster.nodes import PATH, UNAVAILABLE
+from weftnet.cluster.leases import Lease, Leases
+from weftnet.cluster.nodes import PATH, REVISION, ClusterNode, read_node
 from weftnet.cluster.peer_list import NAME
 
-_QUERY: Final = {"labelSelector": "name=weave-net", "resourceVersion": "0"}
-#: How many of the latest pods have to confirm. For earlier ones the kubelet has had its time.
-_LATEST: Final = 3
+LEASE: Final = "weft-update"
+#: The Lease's annotation with an earlier first Node of the revision, which was given up.
+_GIVEN_UP: Final = "weft/given-up"
+#: How long the others wait for a first Node that is down, or whose pod does not get to take over.
+PATIENCE_S: Final = 120.0
+#: Hundreds of pods may wait for hours, so they check less often the longer they have waited.
+_PAUSE_SHARE: Final = 0.2
+_PAUSE_MAX_S: Final = 60.0
+_UNDO: Final = "correct the change or revert it with 'kubectl rollout undo'"
 
 _REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 #: API group and resource of the objects that network policy needs.
@@ -51,12 +60,7 @@ class Hold(NamedTuple):
 class _Metadata(msgspec.Struct, rename="camel"):
     name: str
     creation_timestamp: datetime
-    deletion_timestamp: datetime | None = None
     labels: dict[str, str] = {}
-
-
-class _Spec(msgspec.Struct, rename="camel"):
-    node_name: str = ""
 
 
 class _Container(msgspec.Struct, rename="camel"):
@@ -65,22 +69,12 @@ class _Container(msgspec.Struct, rename="camel"):
     state: dict[str, Any] = {}
 
 
-class _Condition(msgspec.Struct, rename="camel"):
-    type: str = ""
-    last_heartbeat_time: datetime | None = None
-
-
 class _Status(msgspec.Struct, rename="camel"):
-    """The status of a pod or of a Node."""
-
     container_statuses: list[_Container] = []
-    conditions: list[_Condition] = []
-    start_time: datetime | None = None
 
 
 class _Pod(msgspec.Struct):
     metadata: _Metadata
-    spec: _Spec
     status: _Status
 
     @property
@@ -94,81 +88,111 @@ class _Pod(msgspec.Struct):
         return bool(containers) and all(each.ready for each in containers)
 
     @property
-    def has_crashed(self) -> bool:
+    def has_started(self) -> bool:
         return any(
-            not each.ready and (each.restart_count > 0 or "terminated" in each.state)
+            each.restart_count or each.state.keys() - {"waiting"}
             for each in self.status.container_statuses
         )
-
-    @property
-    def has_started(self) -> bool:
-        return any("running" in each.state for each in self.status.container_statuses)
 
 
 class _Pods(msgspec.Struct):
     items: list[_Pod]
 
 
-class _Node(msgspec.Struct):
-    status: _Status
+class Gate:
+    """The gate for the new pod of ``node``. ``revision`` is what such a pod writes on its Node."""
+
+    def __init__(self, api: Api, node: str, revision: str) -> None:
+        self._api = api
+        self._leases = Leases(api)
+        self._node = node
+        self._revision = revision
+        #: The first Node, and since when this pod has waited for it.
+        self._first, self._since = "", 0.0
+        self._hold: Hold | None = None
+        self._check_at = 0.0
+
+    async def find_hold(self, now: float) -> Hold | None:
+        """Return why the pod has to wait; None if it need not. Call this after all other checks.
+
+        Raises:
+            ApiError: the API server does not say, which is no consent.
+        """
+        if self._hold is None or now >= self._check_at:
+            try:
+                self._hold = await self._check(now)
+            except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
+                raise ApiError(f"the API server's response cannot be parsed: {err}") from err
+            waited_s = now - self._since if self._first else 0.0
+            self._check_at = now + min(_PAUSE_MAX_S, _PAUSE_SHARE * waited_s)
+        return self._hold
+
+    async def _check(self, now: float) -> Hold | None:
+        here = await self._pods(self._node)
+        if not any(pod.is_ready for pod in here[1:]):
+            return None  # this is no update, or there is nothing to lose and it may be the cure
+        own, lease = here[0], await self._leases.get(LEASE) or Lease(LEASE)
+        if lease.holder != self._first:
+            self._first, self._since = lease.holder, now
+        is_ours = lease.annotations.get(REVISION) == own.revision
+        given_up = lease.annotations.get(_GIVEN_UP, "") if is_ours else ""
+        first = None if lease.holder in ("", self._node) else await self._read_node(lease.holder)
+        if first is not None and (there := await self._pods(first.name)):
+            pod = there[0]
+            is_overdue = now - self._since >= PATIENCE_S
+            if pod.revision != own.revision:
+                is_later = pod.metadata.creation_timestamp > own.metadata.creation_timestamp
+                if is_later and not is_overdue:
+                    return Hold(f"a later update has begun on {first.name}", is_fault=False)
+            elif is_ours:
+                has_taken_over = len(there) == 1 and pod.has_started
+                if has_taken_over and pod.is_ready and first.revision == self._revision:
+                    return None
+                if hold := _wait_for(first, pod, given_up, has_taken_over, is_overdue):
+                    return hold
+                given_up = first.name
+        noted = {REVISION: own.revision, _GIVEN_UP: given_up}
+        lease = replace(lease, holder=self._node, renewed=time.time(), annotations=noted)
+        if await self._leases.write(lease) is None:
+            return Hold("another node is updated first", is_fault=False)
+        return None
+
+    async def _pods(self, node: str) -> list[_Pod]:
+        """List the DaemonSet's pods on a Node, the latest first."""
+        path = f"/api/v1/namespaces/{self._api.server.namespace()}/pods"
+        query = {
+            "labelSelector": "name=weave-net",
+            "fieldSelector": f"spec.nodeName={node}",
+            "resourceVersion": "0",
+        }
+        listed = msgspec.json.decode(await self._api.request("GET", path, query=query), type=_Pods)
+        return sorted(listed.items, key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
+
+    async def _read_node(self, name: str) -> ClusterNode | None:
+        try:
+            return read_node(await self._api.request("GET", f"{PATH}/{name}"))
+        except ApiError as err:
+            if err.status != NOT_FOUND:
+                raise
+            return None
 
 
-async def find_hold(api: Api, node: str) -> Hold | None:
-    """Return why the new pod of ``node`` has to wait; None if it need not.
-
-    Raises:
-        ApiError: the API server does not say, which is no consent.
-    """
-    path = f"/api/v1/namespaces/{api.server.namespace()}/pods"
-    try:
-        listed = await api.request("GET", path, query=_QUERY)
-        return await _find_hold(api, msgspec.json.decode(listed, type=_Pods).items, node)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-        raise ApiError(f"the API server's response cannot be parsed: {err}") from err
-
-
-async def _find_hold(api: Api, pods: list[_Pod], node: str) -> Hold | None:
-    pods.sort(key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
-    here = [pod for pod in pods if pod.spec.node_name == node]
-    if not any(pod.is_ready for pod in here[1:]):
-        return None  # this is no update, or there is nothing to lose and it may be the cure
-    counts, now = Counter(pod.spec.node_name for pod in pods), datetime.now(UTC)
-    serving = []
-    for pod in pods:
-        there, ends_at = pod.spec.node_name, pod.metadata.deletion_timestamp
-        if there == node:
-            continue
-        if ends_at is not None and now < ends_at and counts[there] > 1:
-            return Hold(f"the new pod on {there} is taking over", is_fault=False)
-        if ends_at is not None or pod.revision != here[0].revision:
-            continue
-        is_alone = counts[there] == 1  # else it waits, as this one does
-        if pod.has_crashed or (is_alone and pod.has_started and not pod.is_ready):
-            return Hold(
-                f"the updated pod {pod.metadata.name} on {there} is not ready; see 'kubectl "
-                "describe' for it, and correct the change or revert it with 'kubectl rollout undo'"
-            )
-        if is_alone and pod.is_ready:
-            serving.append(pod)
-    for pod in serving[:_LATEST]:
-        if not await _has_confirmed(api, pod):
-            text = f"the updated pod on {pod.spec.node_name} does not serve pods yet"
-            return Hold(text, is_fault=False)
+def _wait_for(
+    first: ClusterNode, pod: _Pod, given_up: str, has_taken_over: bool, is_overdue: bool
+) -> Hold | None:
+    """Return why to wait for a first Node that does not serve; None if another may go first."""
+    is_tried = has_taken_over and not first.is_down
+    if is_tried and not pod.is_ready:
+        text = f"the updated pod {pod.metadata.name} on {first.name} is not ready"
+        return Hold(f"{text}; see 'kubectl describe' for it, and {_UNDO}")
+    if is_tried or not is_overdue:
+        return Hold(f"the updated pod on {first.name} does not serve pods yet", is_fault=is_overdue)
+    if given_up:  # it may be the revision that takes hosts down
+        return Hold(
+            f"the update has not succeeded on {given_up} and {first.name}; {_UNDO}, or try a third "
+            f"node with 'kubectl -n {leases.NAMESPACE} delete lease {LEASE}'"
+        )
     return None
-
-
-async def _has_confirmed(api: Api, pod: _Pod) -> bool:
-    """Return whether the Node's condition was renewed since the pod's start, by the same clock."""
-    try:
-        body = await api.request("GET", f"{PATH}/{pod.spec.node_name}")
-    except ApiError as err:
-        if err.status != NOT_FOUND:
-            raise
-        return True  # the pod is about to be deleted too
-    started = pod.status.start_time or pod.metadata.creation_timestamp
-    conditions = msgspec.json.decode(body, type=_Node).status.conditions
-    renewed = {each.type: each.last_heartbeat_time for each in conditions}.get(UNAVAILABLE)
-    return renewed is not None and renewed >= started
 
 
 class _Right(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -197,6 +221,8 @@ def _needed(namespace: str, *, policy: bool) -> Iterator[_Right]:
     yield _Right("create", "events", namespace="default")
     for verb in ("get", "patch"):
         yield _Right(verb, "configmaps", namespace=namespace, name=NAME)
+    for verb in ("get", "list", "watch", "create", "update", "delete"):
+        yield _Right(verb, "leases", "coordination.k8s.io", namespace=leases.NAMESPACE)
     for group, resource in _POLICY if policy else ():
         yield from (_Right(verb, resource, group) for verb in ("list", "watch"))
 

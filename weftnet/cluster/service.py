@@ -5,9 +5,7 @@ peers, addresses and pods.
 
 - Peers: the addresses of all other nodes, or of a few in a thin mesh; replaced when they change.
 - The ConfigMap: see :mod:`weftnet.cluster.planner`.
-- The condition NetworkUnavailable, set to False once the pod network is ready, and again if a cloud
-  controller sets it to True. Its heartbeat is renewed once, when the pod becomes ready; see
-  :mod:`weftnet.cluster.rollout`.
+- The annotations and the condition of its Node: see :mod:`weftnet.cluster.own_node`.
 - Events with warnings for the operator.
 """
 
@@ -15,20 +13,19 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 import anyio
 
-from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import BACKOFF_S, ApiError
-from weftnet.cluster.events import NodeEvents, timestamp
+from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import PATH, UNAVAILABLE, ClusterNode, contacts_of, peers_of
+from weftnet.cluster.nodes import ClusterNode, contacts_of, peers_of
+from weftnet.cluster.own_node import Facts, OwnNode
 from weftnet.cluster.peer_list import ANNOTATIONS_LEN_MAX, NAME, ListedPeer
 from weftnet.cluster.reconciler import LocalNode, PeerListReconciler
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -39,8 +36,6 @@ log = logging.getLogger(__name__)
 _POLL_S: Final = scaled(30.0)
 #: Polling interval for failures of the contacts in a thin mesh.
 _CONTACTS_POLL_S: Final = 2.0
-#: Time until the watch reports a condition that was set.
-_ECHO_S: Final = 2.0
 #: The share of the ConfigMap's capacity from which on a node warns.
 _NEARLY_FULL: Final = 0.9
 
@@ -58,6 +53,7 @@ class ClusterService:
         namespace: str,
         node: str,
         local: LocalNode,
+        facts: Callable[[], Facts],
         *,
         sync_targets: bool = True,
         may_seed: bool = True,
@@ -70,13 +66,14 @@ class ClusterService:
         self._rng = rng or random.SystemRandom()
         self._node_cache = NodeCache(api, node)
         self._events = NodeEvents(api, node)
+        self._own_node = OwnNode(api, self._node_cache, facts, self._rng)
         self._reconciler = PeerListReconciler(
             api, namespace, self._node_cache, local, self._events, self._rng, may_seed=may_seed
         )
 
     def problem(self) -> str:
         """Return the current problem with the API; "" if there is none."""
-        return self._node_cache.problem() or self._reconciler.problem
+        return self._node_cache.problem() or self._reconciler.problem or self._own_node.problem
 
     def access_problem(self) -> str:
         """Return why the pod has no API access; "" if it has, or had before an outage."""
@@ -125,13 +122,13 @@ class ClusterService:
         """The peer with the smallest MTU; None while no MTU is known."""
         return self._reconciler.lowest_mtu_peer
 
-    async def run(self, serving: anyio.Event) -> None:
-        """Run all parts until cancelled; ``serving`` is set once the node serves pods."""
+    async def run(self) -> None:
+        """Run all parts until cancelled."""
         connected = anyio.Event()
         async with self._api.session(), anyio.create_task_group() as tasks:
             tasks.start_soon(self._node_cache.run)
             tasks.start_soon(self._sync_peers, connected)
-            tasks.start_soon(self._keep_condition, serving)
+            tasks.start_soon(self._own_node.run)
             tasks.start_soon(self._report_warnings)
             await connected.wait()  # one of the peers may already have a ring
             await self._reconciler.run()
@@ -177,54 +174,6 @@ class ClusterService:
                 return False
             log.info("peers updated from the Node list", extra=kv(count=len(peers)))
         return True
-
-    async def _keep_condition(self, serving: anyio.Event) -> None:
-        """Keep the Node's condition NetworkUnavailable at False."""
-        nodes_changed = self._node_cache.subscribe()
-        backoff = Backoff(*BACKOFF_S, self._rng)
-        await serving.wait()
-        while True:
-            own = self._node_cache.own
-            if own is None or own.has_network:
-                backoff.reset()
-                await nodes_changed.wait()
-                continue
-            try:
-                await self._set_condition()
-            except ApiError as err:
-                log.warning("cannot set the Node's condition", extra=kv(node=own.name, reason=err))
-            await anyio.sleep(_ECHO_S + backoff.next_delay())
-
-    async def confirm_ready(self) -> None:
-        """Renew the heartbeat of the Node's condition, however long that takes."""
-        backoff = Backoff(*BACKOFF_S, self._rng)
-        while True:
-            try:
-                await self._set_condition()
-            except ApiError as err:
-                log.warning("cannot renew the Node's condition", extra=kv(reason=err))
-                await anyio.sleep(max(backoff.next_delay(), err.retry_after_s))
-            else:
-                return
-
-    async def _set_condition(self) -> None:
-        name, now = self._node_cache.name, timestamp()
-        condition = {
-            "type": UNAVAILABLE,
-            "status": "False",
-            "reason": "WeftIsUp",
-            "message": "Weftnet serves the pods of this node",
-            "lastHeartbeatTime": now,
-        }
-        if (own := self._node_cache.own) is None or not own.has_network:
-            condition["lastTransitionTime"] = now
-        await self._api.request(
-            "PATCH",
-            f"{PATH}/{name}/status",
-            body={"status": {"conditions": [condition]}},
-            content_type="application/strategic-merge-patch+json",
-        )
-        log.info("condition set", extra=kv(node=name, condition=f"{UNAVAILABLE}=False"))
 
     async def _report_warnings(self) -> None:
         known: set[str] = set()

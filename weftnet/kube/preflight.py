@@ -23,7 +23,7 @@ from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.owner import check_owner
-from weftnet.cluster.rollout import Hold, check_rights, find_hold
+from weftnet.cluster.rollout import Gate, Hold, check_rights
 from weftnet.cni.install import plugin_directory
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.identity import parse_name
@@ -73,6 +73,7 @@ class Preflight:
         self._files = CniFiles(plugins, settings.networks, settings.conflist)
         self._api = Api(settings.server)
         self._events = NodeEvents(self._api, settings.node)
+        self._gate = Gate(self._api, settings.node, settings.revision)
         #: The Node's UID, known once the account has proved to have its rights.
         self._uid = ""
         self._fits_host = False
@@ -83,8 +84,9 @@ class Preflight:
 
     async def _check(self) -> str:
         async with self._api.session():
-            in_cluster = await self._check_cluster()
-            hold = await self._check_host() or in_cluster
+            on_host = await self._check_host()
+            in_cluster = await self._check_cluster(may_go=on_host is None)
+            hold = on_host or in_cluster
             if hold is not None and hold.is_fault:
                 text = f"the new pod does not replace the running one: {hold.reason}"
                 with anyio.move_on_after(_DIAL_S):
@@ -92,14 +94,14 @@ class Preflight:
                     await self._events.record("UpdateHeld", text, uid, warning=True)
         return "" if hold is None else hold.reason
 
-    async def _check_cluster(self) -> Hold | None:
+    async def _check_cluster(self, *, may_go: bool) -> Hold | None:
         node = self._settings.node
         with anyio.move_on_after(_API_S):
             try:
                 if not self._uid:
                     await check_rights(self._api, policy=self._policy)
                     self._uid = (await check_owner(self._api, node, None)).node_uid
-                return await find_hold(self._api, node)
+                return await self._gate.find_hold(anyio.current_time()) if may_go else None
             except ApiError as err:
                 return Hold(str(err) if err.status else f"{err}; {_ENDPOINT}")
         return Hold(f"API server {self._api.server.authority}: no response; {_ENDPOINT}")

@@ -29,6 +29,7 @@ from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
 from weftnet.cluster.nodes import ClusterNode
+from weftnet.cluster.own_node import Facts
 from weftnet.cluster.service import ClusterService
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
@@ -94,6 +95,8 @@ class KubeService:
         self._settings = settings
         self._expects_npc = options.expect_npc
         self._ipam = ipam
+        self._host = host
+        self._peer = str(mesh.node.options.name)
         self._problem = problem
         self._dials_nodes = not options.peers
         #: False if the request for the bridge's address starts an election, or may need no ring.
@@ -115,6 +118,7 @@ class KubeService:
             settings.namespace,
             settings.node,
             ClusterMember(mesh, ipam, observe, mtu),
+            self._facts,
             sync_targets=not options.peers,
             may_seed=not options.ipalloc_init,
         )
@@ -124,9 +128,8 @@ class KubeService:
     async def run(self) -> None:
         """Serve until cancelled. No error of the API server or the host ends the service."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._cluster.run, self._setup.done)
+            tasks.start_soon(self._cluster.run)
             tasks.start_soon(self._readiness.run)
-            tasks.start_soon(self._confirm_ready)
             await self._setup.run()
             while True:
                 await anyio.sleep(_POLL_S)
@@ -137,9 +140,16 @@ class KubeService:
         """Raise CniError unless the node has begun to serve pods, or does so in a moment."""
         await self._setup.admit()
 
-    async def _confirm_ready(self) -> None:
-        await self._readiness.reached.wait()
-        await self._cluster.confirm_ready()
+    def _facts(self) -> Facts:
+        return Facts(
+            self._peer,
+            self._mtu(),
+            tuple(str(each.address.ip) for each in self._host.exposed),
+            has_ring=self._ipam is not None and self._ipam.allocator.has_ring,
+            revision=self._settings.revision,
+            serves=self._setup.done.is_set(),
+            was_ready=self._readiness.reached.is_set(),
+        )
 
     def _local_fault(self) -> str:
         """Return why no pod can start on this node; "" if one can."""

@@ -39,7 +39,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
     of the CNI plugins, None for the default. ``networks`` is the directory of the network list,
     ``conflist`` the list's desired content. ``checks_pod_cidr`` is false if kube-proxy is known to
     have the pods' range, whatever the Node's podCIDR is. ``allowed_peers`` may join besides the
-    Nodes; None if the variable is not set.
+    Nodes; None if the variable is not set. ``revision`` is that of the pod's template.
     """
 
     server: Server
@@ -51,6 +51,7 @@ class KubeSettings(msgspec.Struct, frozen=True):
     conflist: ConflistOptions
     checks_pod_cidr: bool
     allowed_peers: tuple[Network, ...] | None
+    revision: str
 
     @classmethod
     def of(cls, environ: Mapping[str, str], options: ControlOptions) -> Self:
@@ -84,4 +85,5 @@ class KubeSettings(msgspec.Struct, frozen=True):
             ),
             checks_pod_cidr=read_flag(variables.CHECK_POD_CIDR, environ),
             allowed_peers=parse_allowed(read_text(variables.ALLOWED_PEERS, environ)),
+            revision=read_text(variables.REVISION, environ),
         )

@@ -12,8 +12,8 @@ import msgspec
 
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.errors import NOT_FOUND, ApiError
-from weftnet.cluster.node_cache import set_denials_key
-from weftnet.cluster.nodes import PATH, UNAVAILABLE
+from weftnet.cluster.nodes import ANNOTATIONS, PATH, UNAVAILABLE
+from weftnet.cluster.own_node import patch_node
 from weftnet.cluster.peer_list import NAME
 
 #: How the reasons of our condition begin, and of the one that Weave Net has left.
@@ -49,9 +49,9 @@ async def remove_condition(api: Api, node: str) -> bool:
     return False
 
 
-async def remove_annotation(api: Api, node: str) -> None:
-    """Remove the node's key for denials from its Node."""
-    await set_denials_key(api, node, None)
+async def remove_annotations(api: Api, node: str) -> None:
+    """Remove the node's annotations from its Node."""
+    await patch_node(api, node, dict.fromkeys(ANNOTATIONS))
 
 
 async def remove_peer_list(api: Api) -> bool:

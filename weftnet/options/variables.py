@@ -39,6 +39,12 @@ PASSWORD_DIR: Final = _declare(
     "Where the Secret weave-passwd is mounted; WEAVE_PASSWORD overrides its password.",
     show_default="set by the manifest",
 )
+REVISION: Final = _declare(
+    "POD_REVISION",
+    "",
+    "The pod's label controller-revision-hash. An update goes on once its first Node shows it.",
+    show_default="set by the manifest",
+)
 KUBE_PEERS: Final = _declare(
     "KUBE_PEERS", "", "Peers to connect to, separated by spaces.", show_default="the other Nodes"
 )

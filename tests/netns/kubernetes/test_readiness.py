@@ -64,7 +64,7 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
             cluster.api.refuses, cluster.api.denied = 503, {"watch networkpolicies"}
             extra = {"CNI_EXTRA_PLUGINS": '[{"type": "tuning"}]'}
             extra["WEAVE_CNI_PLUGIN_DIR"] = f"/run/{host.name}/bin"
-            pod = NodePod(cluster, host, "second", both, **extra)
+            pod = NodePod(cluster, host, "second", both, POD_REVISION="r2", **extra)
             await pod.unready("the plugin tuning is not in")
             (plugins / "tuning").touch()
             await pod.unready("(503)")
@@ -74,13 +74,11 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
             cluster.api.denied = set()
             await pod.ready()
 
-            (condition,) = cluster.api.nodes[host.name]["status"]["conditions"]
-            condition["lastHeartbeatTime"] = ""
+            assert not cluster.api.annotation(host.name, "weft/revision")
             await running[0].delete()
 
             def has_confirmed() -> bool:
-                (now,) = cluster.api.nodes[host.name]["status"]["conditions"]
-                return bool(now["lastHeartbeatTime"])
+                return cluster.api.annotation(host.name, "weft/revision") == "r2"
 
             await until(has_confirmed, "the new pod confirms that it serves", timeout_s=90.0)
             await other.wait_established(1)

@@ -22,7 +22,7 @@ from tests.ui.browser import browser, missing
 from tests.waiting import until
 from weftnet.api import policy as routes
 from weftnet.cluster.nodes import DENIALS_KEY
-from weftnet.kube.uninstall import remove_annotation
+from weftnet.kube.uninstall import remove_annotations
 from weftnet.lab.host import weft_argv
 from weftnet.policy.watch import service
 from weftnet.policy.watch.collector import Collector
@@ -93,7 +93,7 @@ async def test_the_key_is_restored_and_uninstall_removes_it() -> None:
 
         before = key()
         patches = nodes.api.requests.count(("PATCH", "/api/v1/nodes/n1/status"))
-        await remove_annotation(nodes.first.cluster._api, "n1")
+        await remove_annotations(nodes.first.cluster._api, "n1")
         await until(lambda: key() == before)
         assert nodes.api.requests.count(("PATCH", "/api/v1/nodes/n1/status")) == patches + 2
 

@@ -243,7 +243,7 @@ def kube_uninstall(
         command = firewalld.command(bridge, "remove")
         node.warn(f"firewalld still lists the bridge; on the host, run: {command}")
     anyio.run(uninstall.remove_condition, api, name)
-    anyio.run(uninstall.remove_annotation, api, name)
+    anyio.run(uninstall.remove_annotations, api, name)
     if anyio.run(uninstall.remove_peer_list, api):
         print("the ConfigMap weave-net is deleted")
     print(f"Weftnet is removed from {name}")

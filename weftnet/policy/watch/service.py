@@ -17,7 +17,9 @@ from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
-from weftnet.cluster.node_cache import NodeCache, set_denials_key
+from weftnet.cluster.node_cache import NodeCache
+from weftnet.cluster.nodes import DENIALS_KEY
+from weftnet.cluster.own_node import patch_node
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.watch.collector import KEPT, TICK_S, Collector
@@ -104,7 +106,7 @@ class ClusterWatch(UnicastOnly):
 
     async def _publish(self) -> None:
         """Keep the key on the Node, which may be edited or made anew."""
-        changed, text = self._nodes.subscribe(), str(self._collector.contact)
+        changed, text = self._nodes.subscribe_own(), str(self._collector.contact)
         backoff = Backoff(2.0, 120.0, random.Random())
         while True:
             own = self._nodes.own
@@ -113,7 +115,7 @@ class ClusterWatch(UnicastOnly):
                 await changed.wait()
                 continue
             try:
-                await set_denials_key(self._api, own.name, text)
+                await patch_node(self._api, own.name, {DENIALS_KEY: text})
             except ApiError as err:
                 log.info("key for denials not published", extra=kv(reason=err))
             await anyio.sleep(backoff.next_delay())

@@ -68,6 +68,10 @@ spec:
         # /dev is the one writable directory that every start of a container finds empty
         args: [kube-node, --standby, --ready-file=/dev/weft.ready]
         {{- include "weftnet.environment" . | nindent 8 }}
+        - name: POD_REVISION
+          valueFrom:
+            fieldRef:
+              fieldPath: metadata.labels['controller-revision-hash']
         - name: WEFT_SPARE_SOCKET
           value: /run/pod/spare.sock
         - name: WEAVE_PASSWORD_DIR

@@ -12,7 +12,7 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [get, list, watch]
-- apiGroups: [""] # the condition NetworkUnavailable, the annotation weft/denials-key
+- apiGroups: [""] # the condition NetworkUnavailable, the annotations weft/*
   resources: [nodes/status]
   verbs: [patch]
 - apiGroups: [""]

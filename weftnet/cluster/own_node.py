@@ -1,0 +1,140 @@
+"""What a node writes on its own Node, and writes again if it is changed or the Node is recreated.
+
+These are the annotations of :mod:`weftnet.cluster.nodes`, and the condition NetworkUnavailable. All
+nodes receive each write, so only differences are written, and an update removes nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+import anyio
+import msgspec
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.log import kv
+from weftnet.base.timer_scale import scaled
+from weftnet.cluster import nodes
+from weftnet.cluster.api import Api
+from weftnet.cluster.errors import BACKOFF_S, ApiError
+from weftnet.cluster.events import timestamp
+from weftnet.cluster.node_cache import NodeCache
+
+log = logging.getLogger(__name__)
+
+#: Intervals at which the local facts are compared with the cached Node; this makes no request.
+_STARTING_S: Final = 0.1
+_READY_S: Final = scaled(5.0)
+
+
+class Facts(msgspec.Struct, frozen=True):
+    """This node as it is now; see :class:`weftnet.cluster.nodes.ClusterNode`.
+
+    ``mtu`` is 0 without a router. ``serves`` and ``was_ready`` stay true once the node has served
+    pods, and once its pod has been Ready.
+    """
+
+    peer: str
+    mtu: int = 0
+    bridge_addresses: tuple[str, ...] = ()
+    has_ring: bool = False
+    revision: str = ""
+    serves: bool = False
+    was_ready: bool = False
+
+
+async def patch_node(
+    api: Api,
+    node: str,
+    annotations: Mapping[str, str | None],
+    condition: Mapping[str, str] | None = None,
+) -> None:
+    """Write annotations of a Node, of which None removes one, and a condition. Raises ApiError.
+
+    The subresource ``status`` takes annotations too, so the pod needs no right to change the spec.
+    """
+    body: dict[str, Any] = {"metadata": {"annotations": dict(annotations)}}
+    if condition is not None:
+        body["status"] = {"conditions": [condition]}
+    kind = "application/strategic-merge-patch+json"
+    await api.request("PATCH", f"{nodes.PATH}/{node}/status", body=body, content_type=kind)
+
+
+def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
+    return {
+        nodes.PEER: of.peer or None,
+        nodes.MTU: str(of.mtu) if of.mtu else None,
+        nodes.BRIDGE_ADDRESSES: ",".join(nodes.bridge_addresses(of.bridge_addresses)) or None,
+        nodes.HAS_RING: "true" if of.has_ring else None,
+        nodes.REVISION: of.revision or None,
+    }
+
+
+def _desired(facts: Facts, own: nodes.ClusterNode) -> dict[str, str | None]:
+    has_served = facts.was_ready or own.revision == facts.revision
+    revision = facts.revision if has_served else ""
+    return _annotations(msgspec.structs.replace(facts, mtu=facts.mtu or own.mtu, revision=revision))
+
+
+def _condition(own: nodes.ClusterNode) -> dict[str, str]:
+    now = timestamp()
+    return {
+        "type": nodes.UNAVAILABLE,
+        "status": "False",
+        "reason": "WeftIsUp",
+        "message": nodes.MESSAGE,
+        "lastHeartbeatTime": now,
+        **({} if own.has_network else {"lastTransitionTime": now}),
+    }
+
+
+class OwnNode:
+    """The task that keeps this node's Node up to date."""
+
+    def __init__(
+        self, api: Api, cache: NodeCache, facts: Callable[[], Facts], rng: random.Random
+    ) -> None:
+        self._api = api
+        self._cache = cache
+        self._facts = facts
+        self._backoff = Backoff(*BACKOFF_S, rng)
+        #: The last failure; "" after a success.
+        self.problem = ""
+
+    async def run(self) -> None:
+        """Compare and repair until cancelled."""
+        changed = self._cache.subscribe_own()
+        written: object = None
+        repeat_at = 0.0
+        while True:
+            facts, now = self._facts(), anyio.current_time()
+            wait_s = _READY_S if facts.was_ready else _STARTING_S
+            if (own := self._cache.own) is not None:
+                desired = _desired(facts, own)
+                sets_condition = own.is_legacy or (facts.serves and not own.has_network)
+                if not sets_condition and desired == _annotations(own):
+                    self.problem = ""
+                    if now >= repeat_at:
+                        self._backoff.reset()
+                elif (desired, sets_condition) == written and now < repeat_at:
+                    # the write has failed, the watch lags, or another program reverts the write
+                    wait_s = min(wait_s, repeat_at - now)
+                else:
+                    written = desired, sets_condition
+                    await self._write(desired, _condition(own) if sets_condition else None)
+                    repeat_at = anyio.current_time() + self._backoff.next_delay()
+            await changed.wait(wait_s)
+
+    async def _write(
+        self, annotations: Mapping[str, str | None], condition: Mapping[str, str] | None
+    ) -> None:
+        try:
+            await patch_node(self._api, self._cache.name, annotations, condition)
+        except ApiError as err:
+            if str(err) != self.problem:
+                log.warning("cannot update the Node", extra=kv(node=self._cache.name, reason=err))
+            self.problem = str(err)
+            await anyio.sleep(err.retry_after_s)
