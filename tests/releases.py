@@ -19,7 +19,7 @@ import cffi
 import pytest
 
 from tests.cache import cached
-from tests.tree import GIT, IS_CLONE
+from tests.tree import GIT, IS_CLONE, ROOT
 
 #: Release 0.2.0, the last one without IPv6.
 OLD_ROUTER: Final = "3a27b9a"
@@ -29,12 +29,24 @@ WITHOUT_RENEWAL: Final = "133686b"
 
 async def built(commit: str, *, optimised: bool = False) -> Path:
     """Return the tree of a commit with its C module; skip the test without git or the history."""
-    if not is_in_history(commit):
-        pytest.skip(f"needs git, and a clone that has the commit {commit}")
+    require(commit)
     key = f"{commit} {sys.version} {cffi.__version__}" + " optimised" * optimised
     # no test measures an old router's speed, and optimising takes most of the build's time
     build = partial(_build, commit, {} if optimised else {"CFLAGS": "-O0 -g0"})
     return await anyio.to_thread.run_sync(cached, "release", key, build)
+
+
+async def shipped(commit: str) -> tuple[Path, Path]:
+    """Return the image and the Helm chart of a commit; skip the test as :func:`built` does."""
+    require(commit)
+    entry = await anyio.to_thread.run_sync(cached, "shipped", commit, partial(_ship, commit))
+    return entry / "weftnet.tar", entry / "deploy/helm/weftnet"
+
+
+def require(commit: str) -> None:
+    """Skip the test unless this checkout has a commit."""
+    if not is_in_history(commit):
+        pytest.skip(f"needs git, and a clone that has the commit {commit}")
 
 
 def is_in_history(commit: str) -> bool:
@@ -43,8 +55,17 @@ def is_in_history(commit: str) -> bool:
     return IS_CLONE and subprocess.run(argv, capture_output=True, check=False).returncode == 0
 
 
-def _build(commit: str, flags: dict[str, str], tree: Path) -> None:
+def _unpack(commit: str, tree: Path) -> None:
     archive = subprocess.check_output([*GIT, "archive", commit])
     subprocess.run(["tar", "-xC", tree], input=archive, check=True)
+
+
+def _ship(commit: str, tree: Path) -> None:
+    _unpack(commit, tree)
+    subprocess.run([ROOT / "tools/image.sh", tree], check=True)
+
+
+def _build(commit: str, flags: dict[str, str], tree: Path) -> None:
+    _unpack(commit, tree)
     environment = {**os.environ, **flags, "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
     subprocess.run([sys.executable, "native/build.py"], cwd=tree, env=environment, check=True)

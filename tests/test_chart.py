@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import base64
 import json
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 from tests.helm import CHART, HELM, needs_helm, render, template
-from tests.tree import ROOT
+from tests.releases import WITHOUT_RENEWAL, require
+from tests.tree import GIT, ROOT
 from weftnet.cli.commands.kube import launch_arguments
 from weftnet.cni.install import parse_plugins
 
 pytestmark = needs_helm
+
+RESERVE = {"update": {"reserve": True}}
 
 
 def pod_of(objects: dict[str, Any], name: str = "weave-net") -> dict[str, Any]:
@@ -108,16 +113,84 @@ def test_a_password_is_only_in_the_secret_and_pods_wait_for_it() -> None:
         assert (secret["secretName"], secret["optional"]) == (name, False)
 
 
+def test_a_new_password_replaces_no_pod_and_its_secret_is_kept() -> None:
+    first, second = (render({"encryption": {"password": each}}) for each in ("one", "two"))
+    assert first["DaemonSet/weave-net"] == second["DaemonSet/weave-net"]
+    assert "revision" not in json.dumps(
+        first["DaemonSet/weave-net"]["spec"]["template"]["metadata"]
+    )
+    notes = first["Secret/weave-passwd"]["metadata"]["annotations"]
+    assert notes["helm.sh/resource-policy"] == "keep"
+
+
+def nulls(values: Any, depth: int) -> Any:
+    """Return the values with null for everything at a depth, except where null means none."""
+    if not (depth and isinstance(values, dict)):
+        return None
+    removable = ("nodeSelector", "tolerations", "machineId")
+    return {key: nulls(each, depth - 1) for key, each in values.items() if key not in removable}
+
+
+@pytest.mark.parametrize("depth", [1, 2, 3])
+def test_an_empty_value_has_its_default_also_in_a_dependency(depth: int, tmp_path: Path) -> None:
+    values = nulls(yaml.safe_load((CHART / "values.yaml").read_text()), depth)
+    shutil.copytree(CHART, tmp_path / "charts/weftnet")
+    dependency = {"name": "weftnet", "version": ">=0.0.0-0", "condition": "weftnet.enabled"}
+    parent = {"apiVersion": "v2", "name": "all", "version": "1.0.0", "dependencies": [dependency]}
+    (tmp_path / "Chart.yaml").write_text(json.dumps(parent))
+    nested = {"weftnet": values | {"enabled": True}, "global": {"site": "a"}}
+    assert render(values) == render(nested, chart=tmp_path) == render({})
+
+
+def test_the_values_of_the_last_release_can_be_reused(tmp_path: Path) -> None:
+    """With --reuse-values, Helm puts them in the place of the chart's defaults."""
+    require(WITHOUT_RENEWAL)
+    old = subprocess.check_output(
+        [*GIT, "show", f"{WITHOUT_RENEWAL}:deploy/helm/weftnet/values.yaml"]
+    )
+    (shutil.copytree(CHART, tmp_path / "chart") / "values.yaml").write_bytes(old)
+    assert render({}, chart=tmp_path / "chart") == render(RESERVE)
+
+
+def test_numbers_and_booleans_become_their_text() -> None:
+    given = {"A": 1000000, "B": False, "C": 0, "D": "", "E": None}
+    texts = {"A": "1000000", "B": "false", "C": "0", "D": ""}
+    maps = ("env", "commonLabels", "podAnnotations", "daemonSetAnnotations", "nodeSelector")
+    objects = render(dict.fromkeys(maps, given) | {"image": {"tag": 20260101}} | RESERVE)
+    daemon_set, pod = objects["DaemonSet/weave-net"], pod_of(objects)
+    found = [each["metadata"]["labels"] for each in objects.values()]
+    found += [
+        each["metadata"]["annotations"] for each in (daemon_set, daemon_set["spec"]["template"])
+    ]
+    for each in (*found, pod["nodeSelector"], variables(pod["containers"][0])):
+        assert {key: each[key] for key in given if key in each} == texts
+    assert pod["containers"][0]["image"].endswith(":20260101")
+
+
+@pytest.mark.parametrize(
+    ("update", "expected"),
+    [
+        ({}, ["10%", 0]),
+        ({"maxSurge": 3}, [3, 0]),
+        ({"strategy": "replace", "maxUnavailable": "5%"}, [0, "5%"]),
+    ],
+)
+def test_the_pace_of_an_update(update: dict[str, Any], expected: list[object]) -> None:
+    strategy = render({"update": update})["DaemonSet/weave-net"]["spec"]["updateStrategy"]
+    assert list(strategy["rollingUpdate"].values()) == expected
+
+
 def test_the_placeholder_requests_what_the_pod_does() -> None:
     first, second = ({"requests": {"cpu": cpu}} for cpu in ("100m", "10m"))
     common = {"imagePullSecrets": [{"name": "pull"}], "tolerations": [{"key": "only"}]}
-    objects = render({"resources": first, "spareResources": second, **common})
+    common |= {"affinity": {"nodeAffinity": {}}}
+    objects = render({"resources": first, "spareResources": second, **common, **RESERVE})
     for pod in (pod_of(objects), pod_of(objects, "weave-net-reserve")):
         assert [each["resources"] for each in pod["containers"]] == [first, second]
         assert common.items() <= pod.items()
 
 
-@pytest.mark.parametrize("update", [{"strategy": "replace"}, {"reserve": False}], ids=str)
+@pytest.mark.parametrize("update", [{"strategy": "replace", "reserve": True}, {}], ids=str)
 def test_without_a_placeholder_nothing_waits_for_one(update: dict[str, Any]) -> None:
     objects = render({"update": update})
     assert "DaemonSet/weave-net-reserve" not in objects
@@ -159,6 +232,8 @@ def test_the_node_finds_the_directories_of_a_platform(platform: str) -> None:
         ({"encryption": {"oldPassword": "old"}}, "oldPassword"),
         ({"encryption": {"password": "new", "existingSecret": "own"}}, "existingSecret"),
         ({"update": {"strategy": "fast"}}, "strategy"),
+        ({"update": {"maxSurge": 0}}, "maxSurge"),
+        ({"update": {"maxSurge": "101%"}}, "maxSurge"),
     ],
 )
 def test_a_wrong_value_is_refused_by_its_name(values: dict[str, Any], named: str) -> None:

@@ -85,7 +85,20 @@ def schema(text: str) -> str:
         section, _, key = each.path.rpartition(".")
         parent = root["properties"][section] if section else root
         parent["properties"][key] = _GENERATED | each.schema
+    for each in (*root["properties"].values(), *root["definitions"].values()):
+        _allow_null(each)
     return _json(root) + "\n"
+
+
+def _allow_null(shape: dict[str, Any]) -> None:
+    """Let a value and its members be null, which Helm removes only where it has a default."""
+    for key, null in (("type", "null"), ("enum", None)):
+        if key in shape:
+            listed = shape[key] if isinstance(shape[key], list) else [shape[key]]
+            shape[key] = list(dict.fromkeys([*listed, null]))
+    for member in (*shape.get("properties", {}).values(), shape.get("additionalProperties")):
+        if isinstance(member, dict):
+            _allow_null(member)
 
 
 def _without_generated(members: dict[str, Any]) -> dict[str, Any]:

@@ -4,6 +4,7 @@
 #   tools/image.sh                                        based on a Debian 12 that debootstrap installs
 #   BASE=docker.io/library/debian:12-slim tools/image.sh  based on another image, local or of a registry
 #   ARCH=arm64 tools/image.sh                             for another CPU family: build/weftnet-arm64.tar
+#   tools/image.sh /TREE                                  of an earlier release that is unpacked there: /TREE/weftnet.tar
 #
 # Needs root. Run tools/setup.sh image first. podman keeps its layers in the user's cache, apart from the
 # machine's other images, and its mounts in a namespace that ends with the script.
@@ -19,6 +20,12 @@ if [[ -z ${WEFT_IMAGE_MOUNTS:-} ]]; then
 fi
 release=bookworm # the Containerfile names packages of this release
 image=build/weftnet${cross:+-$arch}.tar
+if [[ -n ${1:-} ]]; then
+    work=$1/build image=$1/weftnet.tar
+    version=$(sed -n 's/^appVersion: //p' "$1/deploy/helm/weftnet/Chart.yaml")
+    commit() { :; }
+fi
+tree=${1:-.}
 use_entry "image-$arch" "$month"
 store=$entry
 mkdir -p "$store" "$work"
@@ -74,7 +81,7 @@ build() {
     podman build --layers --platform "linux/$arch" --build-arg BASE="$base" --build-arg BUILD_BASE="$build_base" \
         --build-arg VERSION="$version" --build-arg COMMIT="$(commit)" ${GOPROXY:+--build-arg "GOPROXY=$GOPROXY"} \
         --network host --isolation oci --ulimit nofile=1024:1024 --ulimit nproc=1000:1000 "${secrets[@]}" \
-        "$@" . >>"$work/image.log" 2>&1 || {
+        "$@" "$tree" >>"$work/image.log" 2>&1 || {
         tail -n 30 "$work/image.log" >&2
         die "the build failed; see $work/image.log"
     }
@@ -85,6 +92,7 @@ say "building $name for $arch"
 rm -f "$work/image.log"
 # A tag on each stage protects its layers when those of earlier builds are pruned.
 mapfile -t stages < <(sed -n 's/^FROM .* AS //p' Containerfile)
+[[ $tree == . ]] || stages=()
 for stage in "${stages[@]}"; do build --target "$stage" --tag "localhost/weftnet-stage:$stage"; done
 build --tag "$name"
 podman image prune --force --filter until=3h >/dev/null

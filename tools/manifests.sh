@@ -12,7 +12,7 @@ render() { # HEADING ARGUMENT...
 }
 
 render "Weftnet as the pod network of a Kubernetes cluster, or in Weave Net's place: docs/operate/kubernetes.md" \
-    >"$out/weave-net.yaml"
+    --set=update.reserve=true >"$out/weave-net.yaml"
 render "PodMonitor, alerts and dashboard for the Prometheus Operator and Grafana: docs/operate/monitoring.md" \
     --show-only templates/monitoring.yaml --set=metrics.{podMonitor,rules,dashboard}.enabled=true \
     >"$out/monitoring.yaml"

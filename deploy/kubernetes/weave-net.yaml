@@ -15,8 +15,8 @@ kind: ServiceAccount
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-system
 ---
 # The nodes list the cluster's routers in its annotations.
@@ -25,8 +25,8 @@ kind: ConfigMap
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-system
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -34,8 +34,8 @@ kind: ClusterRole
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
 rules:
 - apiGroups: [""]
   resources: [nodes]
@@ -71,8 +71,8 @@ kind: ClusterRoleBinding
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -87,8 +87,8 @@ kind: Role
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-system
 rules:
 - apiGroups: [""]
@@ -108,8 +108,8 @@ kind: Role
 metadata:
   name: weave-net-leases
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-public
 rules:
 - apiGroups: [coordination.k8s.io]
@@ -121,8 +121,8 @@ kind: RoleBinding
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-system
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -138,8 +138,8 @@ kind: RoleBinding
 metadata:
   name: weave-net-leases
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-public
 roleRef:
   apiGroup: rbac.authorization.k8s.io
@@ -155,8 +155,8 @@ kind: DaemonSet
 metadata:
   name: weave-net
   labels:
-    name: weave-net
     app.kubernetes.io/name: weftnet
+    name: weave-net
   namespace: kube-system
 spec:
   selector:
@@ -166,21 +166,21 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: # the new pod stands by next to the old one, and takes over when that is stopped
-      maxSurge: 1
+      maxSurge: 10%
       maxUnavailable: 0
   template:
     metadata:
       labels:
-        name: weave-net
-        app.kubernetes.io/name: weftnet
         app.kubernetes.io/component: node
+        app.kubernetes.io/name: weftnet
+        name: weave-net
       annotations:
         kubectl.kubernetes.io/default-container: weave
-        prometheus.io/scrape: "true"
         prometheus.io/port: "6782"
+        prometheus.io/scrape: "true"
     spec:
       serviceAccountName: weave-net
-      priorityClassName: system-node-critical
+      priorityClassName: "system-node-critical"
       terminationGracePeriodSeconds: 60 # needed only while another pod takes over
       hostNetwork: true
       dnsPolicy: Default # the cluster's DNS needs this network first
@@ -207,6 +207,9 @@ spec:
         - configMapRef: # KUBERNETES_SERVICE_HOST and _PORT: reach the API without kube-proxy
             name: kubernetes-services-endpoint
             optional: true
+        # Both again, so that the node can compare them with the volume settings.
+        - {prefix: AT_START_, configMapRef: {name: weave-net-settings, optional: true}}
+        - {prefix: AT_START_, configMapRef: {name: kubernetes-services-endpoint, optional: true}}
         env:
         - name: NODE_NAME
           valueFrom:
@@ -243,6 +246,9 @@ spec:
         - configMapRef: # KUBERNETES_SERVICE_HOST and _PORT: reach the API without kube-proxy
             name: kubernetes-services-endpoint
             optional: true
+        # Both again, so that the node can compare them with the volume settings.
+        - {prefix: AT_START_, configMapRef: {name: weave-net-settings, optional: true}}
+        - {prefix: AT_START_, configMapRef: {name: kubernetes-services-endpoint, optional: true}}
         env:
         - name: NODE_NAME
           valueFrom:
@@ -260,6 +266,8 @@ spec:
           value: /run/pod/spare.sock
         - name: WEAVE_PASSWORD_DIR
           value: /run/secrets/weave-passwd
+        - name: WEFT_SETTINGS_DIR
+          value: /run/settings
         # No ports: with hostNetwork each would be one of the host. No liveness probe: `weft` starts
         # its two processes again by itself, and a restart of the container would stop traffic.
         readinessProbe: # a file of this container; by HTTP the old pod of an update would respond
@@ -279,6 +287,7 @@ spec:
         volumeMounts:
         - {name: pod, mountPath: /run/pod}
         - {name: password, mountPath: /run/secrets/weave-passwd, readOnly: true}
+        - {name: settings, mountPath: /run/settings, readOnly: true}
         - {name: run-weave, mountPath: /run/weave}
         - {name: state, mountPath: /var/lib/weave}
         - {name: cni-bin, mountPath: "/opt/cni/bin"}
@@ -313,6 +322,7 @@ spec:
         volumeMounts:
         - {name: pod, mountPath: /run/pod}
         - {name: password, mountPath: /run/secrets/weave-passwd, readOnly: true}
+        - {name: settings, mountPath: /run/settings, readOnly: true}
         - {name: run-weave, mountPath: /run/weave}
         - {name: state, mountPath: /var/lib/weave}
         - {name: cni-bin, mountPath: "/opt/cni/bin"}
@@ -334,9 +344,15 @@ spec:
         emptyDir: {}
       - name: password
         secret:
-          secretName: weave-passwd
+          secretName: "weave-passwd"
           optional: true
           defaultMode: 256 # 0400
+      - name: settings # what the next pod would get; the node warns if it runs with something else
+        projected:
+          defaultMode: 256
+          sources:
+          - configMap: {name: weave-net-settings, optional: true}
+          - configMap: {name: kubernetes-services-endpoint, optional: true}
       - name: run-weave
         hostPath: {path: /run/weave, type: DirectoryOrCreate}
       - name: state
@@ -382,9 +398,9 @@ spec:
   template:
     metadata:
       labels:
-        name: weave-net-reserve
-        app.kubernetes.io/name: weftnet
         app.kubernetes.io/component: reserve
+        app.kubernetes.io/name: weftnet
+        name: weave-net-reserve
     spec:
       priorityClassName: weave-net-reserve
       automountServiceAccountToken: false

@@ -63,7 +63,7 @@ async def test_a_kustomization_of_ones_own(cluster: Cluster, tmp_path: Path) -> 
     )
     assert "image: registry.example/weftnet:" in made
     assert "image: localhost/" not in made
-    for name, users in (("weave-passwd", 1), ("weave-net-settings", 2)):
+    for name, users in (("weave-passwd", 1), ("weave-net-settings", 5)):
         names = re.findall(rf"[nN]ame: ({name}-\w+)\n", made)
         assert len(names) == 1 + users, "made, and named by the DaemonSet"
         assert len(set(names)) == 1

@@ -56,7 +56,8 @@ async def test_helm_takes_over_and_evicts_nobody_from_a_full_node(fresh: Cluster
     (first.host.run_path / "helm" / "deploy").symlink_to(ROOT / "deploy")
     await first.host.run("sh", "-ec", f"cd /run/helm; {page.commands()[0]}", env=ENVIRONMENT)
     install, wait = page.commands(1)
-    script = f"cd /run/helm; {HELM.parent}/{install} --take-ownership --force-conflicts; {wait}"
+    install += " --take-ownership --force-conflicts --set update.reserve=true"
+    script = f"cd /run/helm; {HELM.parent}/{install}; {wait}"
     await first.host.run("sh", "-ec", script, env=ENVIRONMENT, timeout_s=330)
     await fresh.rolled_out()
 

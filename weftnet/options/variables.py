@@ -61,6 +61,13 @@ EXPOSE_IP: Final = _declare(
 CHECK_POD_CIDR: Final = _declare(
     "CHECK_POD_CIDR", True, "Warn if the Node's podCIDR is outside IPALLOC_RANGE or IPALLOC_RANGE6."
 )
+RAISE_NEIGHBOUR_LIMITS: Final = _declare(
+    "RAISE_NEIGHBOUR_LIMITS",
+    True,
+    "Raise gc_thresh2 and gc_thresh3 of the host's ARP and NDP tables, if they have the kernel's "
+    "defaults.",
+    chart=Chart("host.raiseNeighbourLimits"),
+)
 HAIRPIN_MODE: Final = _declare("HAIRPIN_MODE", True, "Let a pod reach itself through a Service.")
 EXTRA_PLUGINS: Final = _declare("CNI_EXTRA_PLUGINS", "", "Further CNI plugins, as a JSON list.")
 PLUGIN_DIR: Final = _declare(

@@ -1,5 +1,8 @@
 # Values for k3s, RKE2, MicroK8s, Talos and GKE are in platforms/.
 
+# Only for the condition of a chart that depends on this one.
+enabled: true
+
 image:
   repository: localhost/weftnet
   tag: "" # by default the chart's appVersion
@@ -27,6 +30,7 @@ encryption:
   # Without this and password, a Secret weave-passwd is used if there is one.
   existingSecret: ""
   # Or the password itself, of which the chart makes the Secret: --set-file encryption.password=FILE
+  # The Secret stays until you delete it, also without this value and after helm uninstall.
   # Generate the file: openssl rand -base64 32 | tr -d '\n' > FILE
   password: ""
   # While the password changes, the one that is accepted as well.
@@ -71,14 +75,20 @@ host:
   runtimeSocket: ""
   # Further directories, which IPAM plugins of others find at their own paths: [{path: ..., readOnly: true}]
   extraMounts: []
+  # Begin host, generated from weftnet/options by `make reference`.
+  # Raise gc_thresh2 and gc_thresh3 of the host's ARP and NDP tables, if they have the kernel's defaults.
+  raiseNeighbourLimits: true
+  # End of generated part.
 
-# Only for a runtime that denies /dev/net/tun to other containers: runc 1.2.0 to 1.2.3.
+# Only for a runtime that denies /dev/net/tun to other containers, as runc 1.2.0 to 1.2.3 and older crun do.
 privileged: false
 # Of the node. Before Linux 5.11 the fast path needs [SYS_RESOURCE], to lock the memory of its maps.
 extraCapabilities: []
 
 # Further variables of the node, by name: {PORT_SECURITY: "0"}
 env: {}
+# Or as in a pod: [{name: ..., valueFrom: ...}]
+extraEnv: []
 
 metrics:
   enabled: true
@@ -105,12 +115,20 @@ update:
   # surge: the new pod stands by next to the old one. replace: the old pod ends first, and its node's
   # traffic pauses. onDelete: a node changes when you delete its pod.
   strategy: surge
-  # Whether a placeholder on each node keeps the room for the second pod of a surge.
-  reserve: true
+  # How many nodes are updated at a time, as a number or a percentage: with surge, and with replace.
+  maxSurge: 10%
+  maxUnavailable: 1
+  # Whether a placeholder on each node keeps the room for the second pod of a surge, which otherwise evicts a pod
+  # from a full node. On a node that is full already the placeholder is Pending, and helm --wait fails.
+  reserve: false
 
 nodeSelector:
   kubernetes.io/os: linux
 tolerations:
 - operator: Exists
+affinity: {}
+priorityClassName: system-node-critical
+commonLabels: {} # of all objects and pods
+daemonSetAnnotations: {}
 podLabels: {}
 podAnnotations: {}

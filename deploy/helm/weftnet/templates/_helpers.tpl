@@ -1,17 +1,68 @@
-{{- define "weftnet.labels" -}}
-name: weave-net
-app.kubernetes.io/name: weftnet
+{{/*
+Complete .Values; each template begins with this. Helm drops the default of a value that is null, and with
+--reuse-values has only the defaults of the older chart. Templates cannot read values.yaml.
+*/}}
+{{- define "weftnet.complete" }}
+{{- $_ := include "weftnet.dropNulls" .Values }}
+{{- if not .Values.host }}{{ $_ := set .Values "host" (dict "machineId" "/etc/machine-id") }}{{ end }}
+{{- $_ := include "weftnet.fill" (list .Values (include "weftnet.defaults" . | fromYaml)) }}
+{{- end }}
+
+{{- define "weftnet.defaults" -}}
+image: {repository: localhost/weftnet}
+encryption: {}
+apiServer: {port: 6443}
+cni: {binDir: /opt/cni/bin, confDir: /etc/cni/net.d}
+host: {loadModules: true, dropIns: true}
+privileged: false
+extraCapabilities: []
+env: {}
+metrics: {enabled: true, port: 6782, podMonitor: {interval: 30s}, rules: {}, dashboard: {}}
+update: {strategy: surge, maxSurge: 10%, maxUnavailable: 1}
+{{- end }}
+
+{{- define "weftnet.dropNulls" }}
+{{- range $key, $value := omit . "global" }}
+{{- if kindIs "invalid" $value }}{{ $_ := unset $ $key }}
+{{- else if kindIs "map" $value }}{{ include "weftnet.dropNulls" $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* (list VALUES DEFAULTS). Helm's merge would replace false, too. */}}
+{{- define "weftnet.fill" }}
+{{- range $key, $default := last . }}
+{{- if not (hasKey (first $) $key) }}{{ $_ := set (first $) $key $default }}
+{{- else if kindIs "map" $default }}{{ include "weftnet.fill" (list (get (first $) $key) $default) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A scalar as text. toString would turn 1000000 into 1e+06. */}}
+{{- define "weftnet.text" }}{{ kindIs "string" . | ternary . (toJson .) }}{{ end }}
+
+{{/* A list of maps as one map of texts; later ones win. */}}
+{{- define "weftnet.texts" }}
+{{- $all := dict }}
+{{- range . }}{{ range $key, $value := . }}{{ $_ := set $all $key (include "weftnet.text" $value) }}{{ end }}{{ end }}
+{{- toYaml $all }}
+{{- end }}
+
+{{/* An object's labels: (list . FURTHER_LABELS...) */}}
+{{- define "weftnet.labels" }}
+{{- $ours := dict "name" "weave-net" "app.kubernetes.io/name" "weftnet" }}
+{{- include "weftnet.texts" (concat (list (first .).Values.commonLabels $ours) (rest .)) }}
 {{- end }}
 
 {{/* The objects have Weave Net's names, so that they replace its objects. */}}
 {{- define "weftnet.metadata" -}}
 name: weave-net
 labels:
-  {{- include "weftnet.labels" . | nindent 2 }}
+  {{- include "weftnet.labels" (list .) | nindent 2 }}
 {{- end }}
 
 {{- define "weftnet.image" -}}
-image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
+image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "weftnet.text" }}{{ with .Values.image.digest }}@{{ . }}{{ end }}
 {{- with .Values.image.pullPolicy }}
 imagePullPolicy: {{ . }}
 {{- end }}
@@ -23,6 +74,10 @@ hostNetwork: true
 dnsPolicy: Default # the cluster's DNS needs this network first
 {{- with .Values.nodeSelector }}
 nodeSelector:
+  {{- include "weftnet.texts" (list .) | nindent 2 }}
+{{- end }}
+{{- with .Values.affinity }}
+affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- with .Values.tolerations }}
@@ -78,6 +133,7 @@ securityContext:
 {{- if and (not (kindIs "invalid" .Values.mtu)) (ne (int .Values.mtu) 0) }}{{ $_ := set $set "WEAVE_MTU" (int .Values.mtu) }}{{ end }}
 {{- if eq (toString .Values.flowCache) "false" }}{{ $_ := set $set "WEFT_NO_FLOW_CACHE" 1 }}{{ end }}
 {{- if .Values.allowedPeers }}{{ $_ := set $set "ALLOWED_PEERS" (join " " .Values.allowedPeers) }}{{ end }}
+{{- if eq (toString (.Values.host).raiseNeighbourLimits) "false" }}{{ $_ := set $set "RAISE_NEIGHBOUR_LIMITS" 0 }}{{ end }}
 {{- /* End of generated part. */}}
 {{- if and (has .Values.ipFamilies (list "ipv6" "both")) (not .Values.range6) }}
 {{- fail "ipFamilies needs a prefix in range6, as fd00:32::/56" }}
@@ -102,6 +158,9 @@ envFrom:
 - configMapRef: # KUBERNETES_SERVICE_HOST and _PORT: reach the API without kube-proxy
     name: kubernetes-services-endpoint
     optional: true
+# Both again, so that the node can compare them with the volume settings.
+- {prefix: AT_START_, configMapRef: {name: weave-net-settings, optional: true}}
+- {prefix: AT_START_, configMapRef: {name: kubernetes-services-endpoint, optional: true}}
 env:
 - name: NODE_NAME
   valueFrom:
@@ -113,7 +172,10 @@ env:
   value: /host/proc/sys
 {{- range $name, $value := mergeOverwrite $set .Values.env }}
 - name: {{ $name }}
-  value: {{ toString $value | replace "$" "$$" | quote }}{{/* Kubernetes would expand $(NAME) */}}
+  value: {{ include "weftnet.text" $value | replace "$" "$$" | quote }}{{/* Kubernetes would expand $(NAME) */}}
+{{- end }}
+{{- with .Values.extraEnv }}
+{{ toYaml . }}
 {{- end }}
 {{- end }}
 
@@ -122,6 +184,7 @@ env:
 volumeMounts:
 - {name: pod, mountPath: /run/pod}
 - {name: password, mountPath: /run/secrets/weave-passwd, readOnly: true}
+- {name: settings, mountPath: /run/settings, readOnly: true}
 - {name: run-weave, mountPath: /run/weave}
 - {name: state, mountPath: /var/lib/weave}
 - {name: cni-bin, mountPath: {{ quote .Values.cni.binDir }}}

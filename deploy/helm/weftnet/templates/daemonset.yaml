@@ -1,4 +1,11 @@
+{{- include "weftnet.complete" . -}}
 {{- $node := concat (list "NET_ADMIN" "NET_RAW" "NET_BIND_SERVICE" "SYS_ADMIN" "SYS_CHROOT" "DAC_OVERRIDE") .Values.extraCapabilities }}
+{{- $secret := .Values.encryption.existingSecret | default "weave-passwd" | quote }}
+{{- $needsSecret := or .Values.encryption.existingSecret .Values.encryption.password }}
+{{- $annotations := dict "kubectl.kubernetes.io/default-container" "weave" }}
+{{- if .Values.metrics.enabled }}
+{{- $annotations = merge $annotations (dict "prometheus.io/scrape" true "prometheus.io/port" .Values.metrics.port) }}
+{{- end }}
 {{- $init := list "NET_ADMIN" "DAC_OVERRIDE" }}
 {{- if .Values.host.loadModules }}{{ $init = append $init "SYS_MODULE" }}{{ end -}}
 apiVersion: apps/v1
@@ -6,6 +13,10 @@ kind: DaemonSet
 metadata:
   {{- include "weftnet.metadata" . | nindent 2 }}
   namespace: kube-system
+  {{- with .Values.daemonSetAnnotations }}
+  annotations:
+    {{- include "weftnet.texts" (list .) | nindent 4 }}
+  {{- end }}
 spec:
   selector:
     matchLabels:
@@ -16,32 +27,21 @@ spec:
     {{- if eq .Values.update.strategy "replace" }}
     rollingUpdate:
       maxSurge: 0
-      maxUnavailable: 1
+      maxUnavailable: {{ include "weftnet.text" .Values.update.maxUnavailable }}
     {{- else }}
     rollingUpdate: # the new pod stands by next to the old one, and takes over when that is stopped
-      maxSurge: 1
+      maxSurge: {{ include "weftnet.text" .Values.update.maxSurge }}
       maxUnavailable: 0
     {{- end }}
   template:
     metadata:
       labels:
-        {{- include "weftnet.labels" . | nindent 8 }}
-        app.kubernetes.io/component: node
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- include "weftnet.labels" (list . (dict "app.kubernetes.io/component" "node") .Values.podLabels (dict "name" "weave-net")) | nindent 8 }}
       annotations:
-        kubectl.kubernetes.io/default-container: weave
-        {{- if .Values.metrics.enabled }}
-        prometheus.io/scrape: "true"
-        prometheus.io/port: {{ int .Values.metrics.port | quote }}
-        {{- end }}
-        {{- if .Values.encryption.password }}
-        {{- /* The password may have changed. Not its checksum, by which those who may read pods could guess it. */}}
-        helm-revision: {{ quote .Release.Revision }}
-        {{- end }}
-        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- include "weftnet.texts" (list $annotations .Values.podAnnotations) | nindent 8 }}
     spec:
       serviceAccountName: weave-net
-      priorityClassName: system-node-critical
+      priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | quote }}
       terminationGracePeriodSeconds: 60 # needed only while another pod takes over
       {{- include "weftnet.placement" . | nindent 6 }}
       initContainers:
@@ -76,6 +76,12 @@ spec:
           value: /run/pod/spare.sock
         - name: WEAVE_PASSWORD_DIR
           value: /run/secrets/weave-passwd
+        - name: WEFT_SETTINGS_DIR
+          value: /run/settings
+        {{- if $needsSecret }}
+        - name: WEFT_SECRET_PROBE
+          value: /run/settings/.secret
+        {{- end }}
         # No ports: with hostNetwork each would be one of the host. No liveness probe: `weft` starts
         # its two processes again by itself, and a restart of the container would stop traffic.
         readinessProbe: # a file of this container; by HTTP the old pod of an update would respond
@@ -102,9 +108,19 @@ spec:
         emptyDir: {}
       - name: password
         secret:
-          secretName: {{ .Values.encryption.existingSecret | default "weave-passwd" }}
-          optional: {{ not (or .Values.encryption.existingSecret .Values.encryption.password) }}
+          secretName: {{ $secret }}
+          optional: {{ not $needsSecret }}
           defaultMode: 256 # 0400
+      - name: settings # what the next pod would get; the node warns if it runs with something else
+        projected:
+          defaultMode: 256
+          sources:
+          - configMap: {name: weave-net-settings, optional: true}
+          - configMap: {name: kubernetes-services-endpoint, optional: true}
+          {{- if $needsSecret }}
+          # a volume that is not optional keeps the files of a deleted Secret
+          - secret: {name: {{ $secret }}, optional: true, items: [{key: weave-passwd, path: .secret}]}
+          {{- end }}
       - name: run-weave
         hostPath: {path: /run/weave, type: DirectoryOrCreate}
       - name: state

@@ -1,3 +1,4 @@
+{{- include "weftnet.complete" . -}}
 {{- $metrics := .Values.metrics }}
 {{- if and $metrics.enabled $metrics.podMonitor.enabled }}
 ---
@@ -7,7 +8,7 @@ metadata:
   name: weave-net
   namespace: kube-system
   labels:
-    {{- include "weftnet.labels" . | fromYaml | merge (dict) $metrics.podMonitor.labels | toYaml | nindent 4 }}
+    {{- include "weftnet.labels" (list . $metrics.podMonitor.labels) | nindent 4 }}
 spec:
   selector:
     matchLabels:
@@ -47,7 +48,7 @@ metadata:
   name: weave-net
   namespace: kube-system
   labels:
-    {{- include "weftnet.labels" . | fromYaml | merge (dict) $metrics.rules.labels | toYaml | nindent 4 }}
+    {{- include "weftnet.labels" (list . $metrics.rules.labels) | nindent 4 }}
 spec:
   {{- .Files.Get "files/alerts.yaml" | trim | nindent 2 }}
 {{- end }}
@@ -59,7 +60,7 @@ metadata:
   name: weave-net-dashboard
   namespace: {{ $metrics.dashboard.namespace | default "kube-system" | quote }}
   labels:
-    {{- include "weftnet.labels" . | fromYaml | merge (dict) $metrics.dashboard.labels | toYaml | nindent 4 }}
+    {{- include "weftnet.labels" (list . $metrics.dashboard.labels) | nindent 4 }}
 data:
   weftnet.json: |
     {{- .Files.Get "files/dashboard.json" | trim | nindent 4 }}

@@ -1,3 +1,4 @@
+{{- include "weftnet.complete" . -}}
 # The nodes list the cluster's routers in its annotations.
 apiVersion: v1
 kind: ConfigMap

@@ -1,3 +1,4 @@
+{{- include "weftnet.complete" . -}}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -88,7 +89,7 @@ kind: Role
 metadata:
   name: weave-net-leases
   labels:
-    {{- include "weftnet.labels" . | nindent 4 }}
+    {{- include "weftnet.labels" (list .) | nindent 4 }}
   namespace: kube-public
 rules:
 - apiGroups: [coordination.k8s.io]
@@ -100,7 +101,7 @@ kind: RoleBinding
 metadata:
   name: weave-net-leases
   labels:
-    {{- include "weftnet.labels" . | nindent 4 }}
+    {{- include "weftnet.labels" (list .) | nindent 4 }}
   namespace: kube-public
 roleRef:
   apiGroup: rbac.authorization.k8s.io

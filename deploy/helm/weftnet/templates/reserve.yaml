@@ -1,10 +1,12 @@
+{{- include "weftnet.complete" . -}}
+{{- $labels := list .Values.commonLabels (dict "app.kubernetes.io/name" "weftnet") }}
 {{- if include "weftnet.reserves" . -}}
 apiVersion: scheduling.k8s.io/v1
 kind: PriorityClass
 metadata:
   name: weave-net-reserve
   labels:
-    app.kubernetes.io/name: weftnet
+    {{- include "weftnet.texts" $labels | nindent 4 }}
 value: 1000000000
 preemptionPolicy: Never
 description: Keeps room for an update of the pod network, and never takes it from another pod.
@@ -17,7 +19,7 @@ metadata:
   name: weave-net-reserve
   namespace: kube-system
   labels:
-    app.kubernetes.io/name: weftnet
+    {{- include "weftnet.texts" $labels | nindent 4 }}
 spec:
   selector:
     matchLabels:
@@ -27,9 +29,7 @@ spec:
   template:
     metadata:
       labels:
-        name: weave-net-reserve
-        app.kubernetes.io/name: weftnet
-        app.kubernetes.io/component: reserve
+        {{- include "weftnet.labels" (list . (dict "name" "weave-net-reserve" "app.kubernetes.io/component" "reserve")) | nindent 8 }}
     spec:
       priorityClassName: weave-net-reserve
       automountServiceAccountToken: false
