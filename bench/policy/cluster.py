@@ -41,6 +41,7 @@ def fill(cluster: Cluster, pod_count: int) -> None:
 def attach(cluster: Cluster, lab: Lab, host: Host, given: dict[str, Any]) -> Guest:
     """Attach one of the pods of the API to a host. Blocks."""
     meta = given["metadata"]
+    cluster.api.collections[PODS].put(given | {"spec": given["spec"] | {"nodeName": host.name}})
     guest = lab.new_guest(host, meta["name"].replace("-", ""))
     sandbox = SimpleNamespace(container=guest.name, netns=guest.namespace.net_path)
     args = f"K8S_POD_NAMESPACE={meta['namespace']};K8S_POD_NAME={meta['name']}"
@@ -54,7 +55,8 @@ def relabel(cluster: Cluster, number: int) -> None:
     """Change a label of a pod that policies select it by."""
     pods, changed = cluster.api.collections[PODS], pod(number)
     meta = changed["metadata"]
-    labels = pods.objects[f"{meta['namespace']}/{meta['name']}"]["metadata"]["labels"]
+    before = pods.objects[f"{meta['namespace']}/{meta['name']}"]
+    changed["spec"], labels = before["spec"], before["metadata"]["labels"]
     meta["labels"] = {**labels, "tier": "web" if labels["tier"] != "web" else "db"}
     pods.put(changed)
 

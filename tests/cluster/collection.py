@@ -31,6 +31,10 @@ def _has_labels(selector: str, labels: dict[str, str]) -> bool:
     return True
 
 
+def _field(part: Object, key: str) -> str | None:
+    return part["podIPs"][0]["ip"] if key == "podIP" and part.get("podIPs") else part.get(key)
+
+
 def listed(request: Request, meta: Object, items: list[Object]) -> Response:
     """Respond with a list, which is compressed at kube-apiserver's level if it is long."""
     body = msgspec.json.encode({"metadata": meta, "items": items})
@@ -49,6 +53,8 @@ class Collection:
         self.generation = 0
         #: While true, watches hold their changes back.
         self.lags = False
+        #: While true, lists get no response.
+        self.is_slow = False
 
     def put(self, shape: Object) -> None:
         """Add an object, or replace one."""
@@ -82,7 +88,7 @@ class Collection:
             part, _, key = field.partition(".")
             meta = shape["metadata"]
             return (
-                (not field or shape.get(part, {}).get(key) == value)
+                (not field or _field(shape.get(part, {}), key) == value)
                 and (not label or _has_labels(label, meta.get("labels") or {}))
                 and namespace in (None, meta.get("namespace"))
             )

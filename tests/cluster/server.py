@@ -401,7 +401,10 @@ class ApiServer:
             return refusal
         if request.url.path == CLUSTER_POLICIES and "v1alpha2" not in (self.policy_versions or ()):
             return _status(404, "the server could not find the requested resource")
-        return self.collections[PODS if request.path_params else request.url.path].serve(request)
+        collection = self.collections[PODS if request.path_params else request.url.path]
+        while collection.is_slow and "watch" not in request.query_params:  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        return collection.serve(request)
 
     async def _serve_leases(self, request: Request) -> Response:
         if (refusal := await self._check(request)) is not None:
@@ -420,6 +423,9 @@ class ApiServer:
             return _status(404, "no such node") if node is None else JSONResponse(node)
 
     async def _list_daemon_pods(self, request: Request) -> Response:
+        if "labelSelector" not in request.query_params:
+            request.path_params["namespace"] = "kube-system"
+            return await self._serve_collection(request)
         node = request.query_params.get("fieldSelector", "").partition("spec.nodeName=")[2]
         found = [pod for pod in self.daemon_pods if node in ("", pod["spec"]["nodeName"])]
         return await self._check(request) or JSONResponse({"items": found})

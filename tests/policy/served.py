@@ -13,6 +13,7 @@ from typing import Any
 import anyio
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
+from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.names import PeerName
 from weftnet.cluster.api import Api, Server
 from weftnet.mesh.node import MeshNode
@@ -20,6 +21,7 @@ from weftnet.mesh.options import MeshOptions
 from weftnet.policy.knowledge.announcements import encode
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.service import PolicyService, PolicySettings
 
 LOCAL = Attached("vethwepl1", ("10.32.0.1",), "x/a", "uid-a")
@@ -37,7 +39,8 @@ class Node:
         """Add a pod to the API, or replace it."""
         meta = {"name": name, "namespace": "x", "uid": f"uid-{name}", "labels": labels}
         status = {"podIPs": [{"ip": each} for each in addresses]}
-        self.api.collections[PODS].put({"metadata": meta, "status": status})
+        spec = {"nodeName": "own" if name == "a" else "other"}
+        self.api.collections[PODS].put({"metadata": meta, "spec": spec, "status": status})
 
     def policy(self, name: str, **spec: Any) -> None:
         """Apply a NetworkPolicy."""
@@ -55,7 +58,9 @@ class Node:
 async def running(api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"])) -> AsyncIterator[Node]:
     """Run the enforcement for the pod x/a."""
     mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1))
-    settings = PolicySettings(Api(Server.of(api.environ)), "weave", api.account.parent)
+    client = Api(Server.of(api.environ))
+    lookup = PodLookup(client, "10.32.0.0/12", IPV4_ONLY)
+    settings = PolicySettings(client, "own", "weave", api.account.parent, lookup)
     service = PolicyService(
         settings,
         lambda on_update: PodChannel(mesh, on_update),

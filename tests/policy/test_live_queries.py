@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from tests.cluster import server
 from tests.cluster.server import SERVICES, ApiServer, listen
 from tests.policy.shop import CLOSED, cluster_of
 from weftnet.base.errors import ConfigError
@@ -59,3 +61,18 @@ async def test_what_the_node_cannot_know_is_said(tmp_path: Path) -> None:
         assert "policies see the pod behind a Service, and Services cannot" in found.assumed[-1]
         with pytest.raises(ConfigError, match="does not know the policies yet"):
             await queries_of(api, None).explain("shop/app=web", "shop/app=db", "80")
+
+
+async def test_pods_that_are_not_watched_are_requested(tmp_path: Path) -> None:
+    known = replace(KNOWN, rules=replace(KNOWN.rules, namespaces={"shop": {}, "lab": {}}))
+    with ApiServer(tmp_path, listen()) as api:
+        meta = {"name": "scan", "namespace": "lab"}
+        api.collections[server.PODS].put({"metadata": meta, "status": {"podIP": "10.40.0.9"}})
+        queries = queries_of(api, known)
+        for source in ("lab/scan", "10.40.0.9"):
+            found = await queries.explain(source, "shop/db", "80")
+            assert next(found.lines()) == "lab/scan → shop/db, TCP 80: denied"
+        assert b'"scan"' in b"".join([each async for each in await queries.state()])
+        api.refuses = 500
+        with pytest.raises(ConfigError, match=r"does not watch cannot be read: .*\(500\)"):
+            await queries.explain("lab/scan", "shop/db", "80")

@@ -54,6 +54,7 @@ class Enforced:
         self.written = Rules.of(world.read.policies, world.namespaces, modes=Modes(**modes))
         self.local = [LocalPod(each, both(each)) for each in local]
         self.node_addresses = ()
+        self.is_partial = False
         self.lock = threading.Lock()
         self._pods = {one: pod for pod in world.pods.values() for one in both(*pod.addresses)}
 
@@ -84,6 +85,14 @@ def test_a_sweep_ends_nothing_that_a_later_round_has_allowed() -> None:
     assert judge.is_revoked(*flow)
     enforced.written = Enforced("").written
     assert not judge.is_revoked(*flow)
+
+
+def test_a_peer_that_is_not_listed_yet_keeps_its_connection() -> None:
+    enforced = Enforced(ONLY_C_TO_B)
+    assert is_revoked(enforced, "10.32.7.7", B)
+    enforced.is_partial = True
+    assert is_revoked(enforced, "10.32.7.7", B) is None
+    assert is_revoked(enforced, A, B)
 
 
 def test_the_modes_count() -> None:

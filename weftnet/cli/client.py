@@ -58,14 +58,22 @@ class ApiError(WeftError):
         self.exit_code = EXIT_NOT_FOUND if status == HTTPStatus.NOT_FOUND else EXIT_REFUSED
 
 
-def get(http_addr: str, path: str, accept: str = "text/plain", query: Fields = ()) -> Response:
+def get(
+    http_addr: str,
+    path: str,
+    accept: str = "text/plain",
+    query: Fields = (),
+    timeout_s: float | None = None,
+) -> Response:
     """Send a GET request and return the response, whatever its status.
 
     Raises:
         NodeUnreachableError: no address responds; the message has the remedy.
         ConfigError: one of the addresses is invalid.
     """
-    return _request(http_addr, "GET", path, query, {"Accept": accept}, timeout_s=TIMEOUT_S)
+    return _request(
+        http_addr, "GET", path, query, {"Accept": accept}, timeout_s=timeout_s or TIMEOUT_S
+    )
 
 
 def call(

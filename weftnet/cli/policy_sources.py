@@ -20,6 +20,8 @@ from weftnet.policy.queries.explanation import Explanation
 from weftnet.policy.queries.parties import DEFAULT_NAMESPACE, check_namespace
 from weftnet.policy.rules.modes import Modes
 
+#: The node may have to list all pods of a large cluster first.
+_TIMEOUT_S = 300.0
 _NOT_UNDERSTOOD = "the node's response is not understood; use the weft of the node's release"
 
 
@@ -63,7 +65,9 @@ class Sources(msgspec.Struct):
         names = ("source", "destination", "port", "namespace")
         fields = zip(names, (source, destination, port, self.namespace), strict=True)
         query = [(name, word) for name, word in fields if word]
-        response = client.check(client.get(self.http_addr, "/policy/explain", client.JSON, query))
+        response = client.check(
+            client.get(self.http_addr, "/policy/explain", client.JSON, query, _TIMEOUT_S)
+        )
         try:
             return msgspec.json.decode(response.content, type=Explanation)
         except msgspec.DecodeError as err:
@@ -94,7 +98,9 @@ class Sources(msgspec.Struct):
             plan = parse_plan(self.prefix, self.ip_families)
             empty = Cluster(origin, self._range(), modes=modes).with_plan(plan)
             return empty.applied(self._load(self.files))
-        response = client.check(client.get(self.http_addr, "/policy/state", client.JSON))
+        response = client.check(
+            client.get(self.http_addr, "/policy/state", client.JSON, (), _TIMEOUT_S)
+        )
         try:
             return decode_cluster(response.content)
         except msgspec.DecodeError as err:

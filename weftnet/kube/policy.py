@@ -31,6 +31,7 @@ from weftnet.options.node import ControlOptions
 from weftnet.policy.faults import of_old_routers
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.queries.live import LiveQueries
 from weftnet.policy.revocation import Revoker
 from weftnet.policy.rules.addresses import canonical_addresses, families_of, preferred
@@ -64,8 +65,18 @@ class PolicyPart:
         self._preparing = SharedRun(self._prepare_host)
         modes = Modes(audit=options.policy_audit, own_node=options.policy_own_node)
         state, resolvers = Path(options.db_prefix).parent, options.policy_resolvers.split(",")
+        pod_range = options.ipalloc_range or DEFAULT_RANGE
+        lookup = PodLookup(kube.api, pod_range, self._plan)
         self.service = PolicyService(
-            PolicySettings(kube.api, options.bridge, state, modes, canonical_addresses(resolvers)),
+            PolicySettings(
+                kube.api,
+                kube.node,
+                options.bridge,
+                state,
+                lookup,
+                modes,
+                canonical_addresses(resolvers),
+            ),
             lambda on_update: PodChannel(mesh.node, on_update),
             self,
         )
@@ -73,7 +84,6 @@ class PolicyPart:
         self.denials = DenialAccess(
             own, ClusterWatch(mesh.node, kube.api, kube.node_cache, own.recent)
         )
-        pod_range = options.ipalloc_range or DEFAULT_RANGE
         self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:

@@ -3,6 +3,10 @@
 The kernel logs a sample of the packets that it drops, or would drop but for audit mode. Clients
 retransmit, so a connection is reported at most once a minute. Each tenant has a rate of its own, so
 that its flood takes neither the processor nor the others' place in the log.
+
+A denied peer is often a pod that the node does not watch. Its denials wait while the API server is
+asked for its name. That server scans all pods for an address, so requests pause for a multiple of
+their duration.
 """
 
 from __future__ import annotations
@@ -12,15 +16,18 @@ import math
 import socket
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final, Protocol
 
 import anyio
 
 from weftnet.base.log import kv
-from weftnet.base.trigger import Notification
+from weftnet.base.trigger import Notification, Trigger
+from weftnet.cluster.errors import ApiError
 from weftnet.linux.packet_filter.packet_log import LoggedPacket, NflogSocket
 from weftnet.mesh.timers import RateLimits
 from weftnet.policy.kernel.chains import LOG_GROUP
+from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.rules.describe import describe_verdict
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
 from weftnet.policy.rules.model import Direction, Pod
@@ -42,6 +49,12 @@ _RETRY_S: Final = 30.0
 _SEEN_MAX: Final = 10_000
 #: A rule may name thousands of addresses.
 _REASON_LEN_MAX: Final = 500
+#: How long the pod at an address is remembered: less than a freed address rests.
+_NAME_S: Final = 20.0
+#: The pause after a request for a pod, as a multiple of its duration, and the pause that is waived.
+_PAUSE_FACTOR: Final = 20
+_WAIVED_S: Final = 30.0
+_WAITING_MAX: Final = 100
 
 
 class Enforced(Protocol):
@@ -53,7 +66,7 @@ class Enforced(Protocol):
         ...
 
     def pod_at(self, address: str, /) -> Pod | None:
-        """Return the pod that has an address, on any node."""
+        """Return the pod that has an address, if it is watched."""
         ...
 
     def pod_on(self, port_name: str, /) -> Pod | None:
@@ -64,8 +77,14 @@ class Enforced(Protocol):
 class Denials:
     """The last denied connections, in ``recent``."""
 
-    def __init__(self, enforced: Enforced) -> None:
+    def __init__(self, enforced: Enforced, lookup: PodLookup | None = None) -> None:
         self.enforced = enforced
+        self._lookup = lookup
+        #: Address → the pod that was requested for it, with the time; the oldest first.
+        self._named: dict[str, tuple[Pod | None, float]] = {}
+        #: Address → the packets that wait for its pod.
+        self._waiting: dict[str, list[LoggedPacket]] = {}
+        self._wanted = Trigger()
         self.recent = FairLog(KEPT)
         self._rates = RateLimits(BURST, _INTERVAL_S, _TENANTS_MAX)
         #: Connection → time at which it was last reported, the oldest first.
@@ -74,6 +93,29 @@ class Denials:
 
     async def run(self) -> None:
         """Read the kernel's log until cancelled; retry if another program is bound to it."""
+        async with anyio.create_task_group() as tasks:
+            if self._lookup is not None:
+                tasks.start_soon(self._request_pods, self._lookup)
+            await self._read_log()
+
+    async def _request_pods(self, lookup: PodLookup) -> None:
+        paused_until = -math.inf
+        while True:
+            await self._wanted.wait()
+            for address in list(self._waiting):
+                if (begun := time.monotonic()) >= paused_until:
+                    found = None
+                    with suppress(ApiError):
+                        found = await lookup.at(address)
+                    now = time.monotonic()
+                    pause_s = (now - begun) * _PAUSE_FACTOR
+                    paused_until = max(paused_until, now - _WAIVED_S) + pause_s
+                    self._named[address] = None if found is None else found.pod, now
+                for packet in self._waiting.pop(address):
+                    self._add(packet, time.monotonic())
+                self._added.notify_all()
+
+    async def _read_log(self) -> None:
         while True:
             try:
                 with NflogSocket(LOG_GROUP) as packets:
@@ -86,9 +128,30 @@ class Denials:
     def add(self, packets: Iterable[LoggedPacket]) -> None:
         """Add the connections to which these packets belong."""
         now = time.monotonic()
+        while self._named and now - self._named[oldest := next(iter(self._named))][1] > _NAME_S:
+            del self._named[oldest]
         for packet in packets:
-            self._add(packet, now)
+            if not self._defer(packet):
+                self._add(packet, now)
         self._added.notify_all()
+
+    def _defer(self, packet: LoggedPacket) -> bool:
+        """Let a packet wait for the name of one of its ends; return False if it does not."""
+        for address in (packet.source, packet.destination):
+            if self._lookup is None or address in self._named or self.enforced.pod_at(address):
+                continue
+            if address in self._waiting or (
+                len(self._waiting) < _WAITING_MAX
+                and address not in self.enforced.rules.aliases
+                and self._lookup.spellings(address)
+            ):
+                if len(waiting := self._waiting.setdefault(address, [])) < BURST:
+                    waiting.append(packet)
+                else:
+                    self.recent.omit()
+                self._wanted.set()
+                return True
+        return False
 
     async def after(self, number: int, wait_s: float) -> list[Denial]:
         """Return the denials after a number; wait for one if there are none yet.
@@ -109,7 +172,7 @@ class Denials:
         names = ["" if pod is None else pod.key for pod in (source, destination)]
         key = (
             *(packet.source, packet.destination, packet.protocol, packet.source_port, packet.port),
-            *(direction, audited, names[1]),
+            *(direction, audited, "" if direction == Direction.EGRESS else names[1]),
         )
         if now - self._seen.get(key, -math.inf) < _REPEAT_S:
             return
@@ -141,10 +204,13 @@ class Denials:
 
         So it is with the receiver of multicast and broadcast, and a sender without an address.
         """
-        source, destination = map(self.enforced.pod_at, (packet.source, packet.destination))
+        source, destination = map(self._pod_at, (packet.source, packet.destination))
         if direction == Direction.EGRESS:
             return source or self._pod_behind(packet.in_index), destination
         return source, destination or self._pod_behind(packet.out_index)
+
+    def _pod_at(self, address: str) -> Pod | None:
+        return self.enforced.pod_at(address) or self._named.get(address, (None,))[0]
 
     def _pod_behind(self, index: int) -> Pod | None:
         try:

@@ -70,6 +70,10 @@ class Enforced(Protocol):
         """The addresses of this host's Node."""
 
     @property
+    def is_partial(self) -> bool:
+        """True while pods may be missing that the policies select."""
+
+    @property
     def lock(self) -> AbstractContextManager[object]:
         """Held while these change: old policies with new labels may deny what is allowed."""
 
@@ -116,6 +120,8 @@ class FlowJudge:
 
     def _decide(self, client: bytes, server: bytes, protocol: int, port: int) -> bool | None:
         source, destination = self._end(client), self._end(server)
+        if self._enforced.is_partial and not (source.pod and destination.pod):
+            return None
         namespaces = self._enforced.written.namespaces
         if any(end.pod and end.pod.namespace not in namespaces for end in (source, destination)):
             return None

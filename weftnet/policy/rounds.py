@@ -67,6 +67,8 @@ class Rounds:
         self.rules = self.written
         self.tables = Tables()
         self.has_run = False
+        #: True while pods may be missing that the policies select.
+        self.is_partial = False
         #: The addresses whose pods the last round has changed; None if any verdict may differ.
         self.changed: frozenset[str] | None = None
 
@@ -84,7 +86,8 @@ class Rounds:
             are_new = self._update_rules(api, host)
             is_same = not are_new and replace(host, attached=self._host.attached) == self._host
             self._host = host
-            self.changed = addresses if is_same else None
+            self.changed = addresses if is_same and api.is_partial == self.is_partial else None
+            self.is_partial = api.is_partial
             if not is_same or self.local is not local or any(each.key in pods for each in local):
                 self._compile()
             self.compiler.domains.update()

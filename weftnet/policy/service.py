@@ -47,6 +47,7 @@ from weftnet.policy.knowledge.announcements import REPEAT_S
 from weftnet.policy.knowledge.api_cache import ApiCache
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
+from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.knowledge.saver import Saver
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.other_controllers import OtherControllers
@@ -79,13 +80,16 @@ class NotEnforcedError(WeftError):
 class PolicySettings(msgspec.Struct, frozen=True):
     """The settings of policy enforcement.
 
-    ``bridge`` is the bridge of the pods, ``state`` the directory of the saved snapshot.
+    ``node`` is the name of this host's Node. ``bridge`` is the bridge of the pods, ``state`` the
+    directory of the saved snapshot.
     ``resolvers`` are DNS servers besides the cluster's, for rules with domain names.
     """
 
     api: Api
+    node: str
     bridge: str
     state: Path
+    lookup: PodLookup
     modes: Modes = Modes()
     resolvers: tuple[str, ...] = ()
 
@@ -120,7 +124,7 @@ class PolicyService:
         self._api_changed = Notification()
         saved = snapshot.load(settings.state / snapshot.FILE)
         self._saver = Saver(settings.state / snapshot.FILE, self._snapshot)
-        self._cache = ApiCache(settings.api, saved, self._on_api_change)
+        self._cache = ApiCache(settings.api, settings.node, saved, self._on_api_change)
         self._channel = channel(self._on_knowledge)
         self._node_addresses = () if saved is None else saved.node_addresses
         if saved is not None:
@@ -134,7 +138,7 @@ class PolicyService:
         self.rounds = Rounds(settings.modes, self.domains.sets)
         self._refusals = Refusals(self._enforcer, self.rounds.compiler)
         self._other_controllers = OtherControllers()
-        self.denials = Denials(self.rounds)
+        self.denials = Denials(self.rounds, settings.lookup)
         #: The interfaces of this host's containers, None until the node knows them.
         self._attached: tuple[Attached, ...] | None = None
         #: The families whose bridged packets traverse the packet filter.
@@ -142,6 +146,8 @@ class PolicyService:
         #: Numbers of the last round that was requested, and of the last that was applied.
         self._requested = 0
         self._done = 0
+        #: Whether the cache held changes back from the last round that was applied.
+        self._was_held = False
         self._finished = Notification()
         #: Set once the policies from the API are enforced.
         self.established = anyio.Event()
@@ -174,10 +180,16 @@ class PolicyService:
                 while self._cache.has_policies and any(map(self._cache.lacks, pods)):
                     await self._api_changed.wait()
             await self.next_round(urgent=True)
+            while self._was_held:
+                while self._cache.is_loading:
+                    await self._api_changed.wait()
+                await self.next_round(urgent=True)
             return
         reason = self._enforcer.problem or self._cache.problem() or "no response yet"
         if not self._cache.is_known:
             reason = f"the policies of the cluster are not known yet: {reason}"
+        if self._cache.is_loading:
+            reason = "the pods that policies select are still being listed"
         raise NotEnforcedError(f"network policy is not enforced: {reason}")
 
     async def wait_confirmed(self, pods: Iterable[Attached]) -> None:
@@ -279,8 +291,9 @@ class PolicyService:
             if self._attached is None or not self._cache.is_known:
                 continue
             number, synced = self._requested, self._cache.synced
+            is_held = self._cache.is_loading
             if await self._round(self._attached):
-                self._done = number
+                self._done, self._was_held = number, is_held
                 if synced:
                     self.established.set()
                 self._finished.notify_all()

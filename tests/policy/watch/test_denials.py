@@ -5,13 +5,19 @@ from __future__ import annotations
 import logging
 import socket
 
+import anyio
 import pytest
 from msgspec.structs import replace
 
+from tests.cluster.server import PODS
 from tests.host.netns_host import in_netns, sh
+from tests.policy.served import serving
 from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, Shop, denial, packet
+from weftnet.base.address_plan import IPV4_ONLY
+from weftnet.cluster.api import Api, Server
 from weftnet.linux.packet_filter.packet_log import NflogSocket
 from weftnet.policy.denials import BURST, KEPT, Denials
+from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.rules.model import Action, Block, Direction, Rule, Tier
 from weftnet.policy.rules.modes import Modes
 from weftnet.policy.status import audit_warnings
@@ -115,3 +121,25 @@ def test_status_says_what_is_audited(cluster: bool, labels: list[str], scope: st
     namespaces = {f"n{at}": {"weft/policy": mode} if mode else {} for at, mode in enumerate(labels)}
     found = [each.text.partition(":")[0] for each in audit_warnings(Modes(cluster), namespaces)]
     assert found == ([f"audit mode is on for {scope}"] if scope else [])
+
+
+@in_netns
+async def test_a_pod_that_is_not_watched_is_named_by_one_request() -> None:
+    with serving() as api:
+        for name, phase in (("old", "Succeeded"), ("new", "Running")):
+            status = {"podIP": "10.40.0.9", "phase": phase}
+            api.collections[PODS].put(
+                {"metadata": {"name": name, "namespace": "x"}, "status": status}
+            )
+        denials = Denials(Shop(), PodLookup(Api(Server.of(api.environ)), "10.32.0.0/12", IPV4_ONLY))
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(denials.run)
+            denials.add([packet("10.40.0.9"), packet("192.0.2.1")])
+            await denials.after(1, 10)
+            denials.add([packet("10.40.0.9", prefix="audit ingress x")])
+            assert len(api.requests) == 1
+            api.refuses = 500
+            denials.add([packet("10.40.0.10")])
+            await denials.after(3, 10)
+            tasks.cancel_scope.cancel()
+    assert [each.source for each in denials.recent.after(0, KEPT)] == ["", "x/new", "x/new", ""]

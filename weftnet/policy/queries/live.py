@@ -1,6 +1,7 @@
 """Queries on a running node. They run one at a time in a worker thread.
 
-The node does not compute a matrix. It streams its state to the command, which does.
+The node does not compute a matrix. It streams its state to the command, which does. The pods that a
+query concerns are requested for it, since the node watches only some.
 """
 
 from __future__ import annotations
@@ -23,10 +24,11 @@ from weftnet.policy.files.documents import FieldError
 from weftnet.policy.files.metadata import Object
 from weftnet.policy.files.records import Service
 from weftnet.policy.files.workloads import read_service
+from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.queries.cluster import Cluster, Member, encode_cluster
 from weftnet.policy.queries.explain import explain
 from weftnet.policy.queries.explanation import Explanation
-from weftnet.policy.queries.parties import UnknownServicesError
+from weftnet.policy.queries.parties import UnknownServicesError, address_of, namespaces_of
 from weftnet.policy.rules.addresses import canonical_addresses
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Node, Pod, Resolved
@@ -37,6 +39,7 @@ SERVICES: Final = "/api/v1/services"
 _SERVICES_S: Final = 5.0
 #: Less than the command waits for the node.
 _TIMEOUT_S: Final = 5.0
+_WATCHED: Final = "the part of the cluster that this node watches"
 
 
 class Knowledge(msgspec.Struct, frozen=True):
@@ -69,6 +72,7 @@ class LiveQueries:
         plan: AddressPlan = IPV4_ONLY,
     ) -> None:
         self._api = api
+        self._lookup = PodLookup(api, pod_range, plan)
         self._known = known
         self._nodes = nodes
         self._empty = Cluster("the cluster", pod_range, is_live=True).with_plan(plan)
@@ -96,7 +100,7 @@ class LiveQueries:
     async def state(self) -> AsyncIterator[bytes]:
         """Return the cluster in the form of :func:`encode_cluster`, piece by piece."""
         async with self._turn:
-            cluster = await self._cluster(None)
+            cluster = await self._cluster(None, None)
 
         async def pieces() -> AsyncIterator[bytes]:
             for piece in encode_cluster(cluster):
@@ -109,14 +113,49 @@ class LiveQueries:
         self, services: tuple[Service, ...] | None, query: tuple[str, ...]
     ) -> Explanation:
         async with self._turn:
-            cluster = await self._cluster(services)
-            return await anyio.to_thread.run_sync(lambda: explain(cluster, *query))
+            cluster = await self._cluster(services, query)
+            try:
+                return await anyio.to_thread.run_sync(lambda: explain(cluster, *query))
+            except ConfigError as err:
+                if cluster.origin != _WATCHED:
+                    raise
+                raise type(err)(f"{err}; {cluster.notes[-1]}") from err
 
-    async def _cluster(self, services: tuple[Service, ...] | None) -> Cluster:
+    async def _cluster(
+        self, services: tuple[Service, ...] | None, query: tuple[str, ...] | None
+    ) -> Cluster:
+        """Return the cluster with the pods that a query concerns, or with all."""
         if (known := self._known()) is None:
             raise ConfigError("the node does not know the policies yet; see 'weft status'")
         empty = replace(self._empty, services=services)
+        try:
+            if query is None:
+                pods = await self._lookup.within("")
+            else:
+                pods = await self._pods_of(known, services or (), *query)
+        except ApiError as err:
+            note = f"the pods that this node does not watch cannot be read: {err}"
+            empty = replace(empty, origin=_WATCHED)
+            known = replace(known, notes=(*known.notes, note))
+        else:
+            # watched pods first and as they are enforced, since an address may have moved to them
+            known = replace(known, api_pods={**known.api_pods, **pods, **known.api_pods})
         return await anyio.to_thread.run_sync(_filled, empty, known, list(self._nodes()))
+
+    async def _pods_of(
+        self, known: Knowledge, services: tuple[Service, ...], *query: str
+    ) -> dict[str, KnownPod]:
+        found: dict[str, KnownPod] = {}
+        names: set[str] = set()
+        for end in filter(None, query[:2]):
+            names |= namespaces_of(end, "".join(query[3:]), services)
+            address = address_of(end)
+            is_pod = address and address not in known.rules.aliases
+            if is_pod and (each := await self._lookup.at(address)):
+                found[each.pod.key] = each
+        for name in names & known.rules.namespaces.keys():
+            found |= await self._lookup.within(name)
+        return found
 
     async def _list_services(self) -> tuple[tuple[Service, ...], str]:
         async with self._listing:

@@ -66,7 +66,7 @@ def find_party(cluster: Cluster, text: str, namespace: str = "") -> Party:
         ConfigError: the word is not valid, or nothing has this name.
     """
     namespace = check_namespace(namespace or DEFAULT_NAMESPACE)
-    if address := canonical_address(text.removeprefix("[").removesuffix("]")):
+    if address := address_of(text):
         return replace(_at_address(cluster, address), families=(Family.of(address),))
     if named := _SERVICE.fullmatch(text):
         return _named_service(cluster, text, f"{named[1] or namespace}/{named[2]}")
@@ -81,6 +81,22 @@ def find_party(cluster: Cluster, text: str, namespace: str = "") -> Party:
     if "=" in name:
         return _labelled(cluster, f"{namespace}/{name}", namespace, _labels(name))
     return _named(cluster, text, namespace, name)
+
+
+def address_of(text: str) -> str:
+    """Return the address that a user's word is; "" if it is none."""
+    return canonical_address(text.removeprefix("[").removesuffix("]"))
+
+
+def namespaces_of(text: str, namespace: str, services: Iterable[Service]) -> set[str]:
+    """Return the names of all namespaces whose pods a word may stand for, and perhaps more."""
+    if address := address_of(text):
+        return {each.namespace for each in services if address in each.cluster_ips}
+    return {
+        namespace or DEFAULT_NAMESPACE,
+        text.partition("/")[0],
+        *canonical_name(text).split(".")[1:2],
+    }
 
 
 def check_namespace(name: str) -> str:

@@ -1,0 +1,142 @@
+"""Which pods a node watches, and what happens while that changes."""
+
+from __future__ import annotations
+
+import json
+import math
+
+import anyio
+import pytest
+
+from tests.cluster.server import NAMESPACES, PODS, POLICIES
+from tests.host.netns_host import in_netns, ruleset
+from tests.policy.served import LOCAL, running, serving
+from tests.waiting import until
+from weftnet.policy.knowledge import api_cache, watched_pods
+from weftnet.policy.knowledge.scopes import CLUSTER, Scope, Scopes, peers_of
+from weftnet.policy.knowledge.watched_pods import LINGER_S, MOVE_S, WatchedPods
+from weftnet.policy.rules.cluster_policy import read_cluster_policy
+from weftnet.policy.rules.labels import NAME_LABEL
+from weftnet.policy.rules.model import Pod
+from weftnet.policy.rules.network_policy import read_network_policy
+from weftnet.policy.rules.objects import KnownPod
+
+SPACES = {f"s{at}": {NAME_LABEL: f"s{at}", "pair": str(at // 2), "any": "y"} for at in range(200)}
+OTHER = "10.32.9.9"
+
+
+def having(**labels):
+    return {"matchLabels": labels}
+
+
+def scopes(read, **spec) -> set[Scope]:
+    policy = read(json.dumps({"metadata": {"name": "p", "namespace": "s0"}, "spec": spec}).encode())
+    assert not policy.problem
+    return set(Scopes(SPACES).covering(peers_of([Pod("s0", "a")], [policy], SPACES)))
+
+
+@pytest.mark.parametrize(
+    ("peer", "expected"),
+    [
+        ({"ipBlock": {"cidr": "0.0.0.0/0"}}, set()),
+        ({"podSelector": having(app="web")}, {Scope("s0")}),
+        ({"namespaceSelector": having(pair="2")}, {Scope("s4"), Scope("s5")}),
+        ({"namespaceSelector": having(any="y")}, {CLUSTER}),
+        ({"namespaceSelector": {}, "podSelector": having(a="b")}, {Scope(labels="a in (b)")}),
+        (
+            {"namespaceSelector": having(any="y"), "podSelector": having(a="b", c="),!d")},
+            {Scope(labels="a in (b)")},
+        ),
+    ],
+)
+def test_scopes_of_a_network_policy(peer, expected) -> None:
+    ingress = [{"from": [peer]}]
+    assert scopes(read_network_policy, podSelector={}, ingress=ingress) == expected
+    assert not scopes(read_network_policy, podSelector=having(app="other"), ingress=ingress)
+
+
+@pytest.mark.parametrize(
+    ("rules", "expected"),
+    [
+        ([("Deny", {})], set()),
+        ([("Deny", having(pair="0"))], {CLUSTER}),
+        ([("Pass", having(pair="0"))], {CLUSTER}),
+        ([("Pass", having(pair="0")), ("Deny", {})], {Scope("s0"), Scope("s1")}),
+    ],
+)
+def test_scopes_of_a_cluster_policy(rules, expected) -> None:
+    ingress = [{"action": action, "from": [{"namespaces": peer}]} for action, peer in rules]
+    spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": ingress}
+    assert scopes(read_cluster_policy, **spec) == expected
+
+
+def test_a_pod_never_vanishes_between_two_watches() -> None:
+    pod, blue, green = KnownPod(Pod("x", "b"), node="other"), Scope(labels="b"), Scope(labels="g")
+    pods = WatchedPods("own", {"x/b": pod})
+
+    def change(scope: Scope, record: KnownPod | None, now: float = 0):
+        pods.stores[scope].synced = True
+        pods.stores[scope].put("x/b", record)
+        pods.collect(pods.stores[scope], now)
+        pods.expire(now, is_synced=all(each.synced for each in pods.needed))
+        return pods.take_changes(with_own=True)
+
+    pods.require([blue, green], 0)
+    assert change(green, None) == {"x/b": pod}, "the saved pod"
+    assert change(blue, pod) == {"x/b": pod}
+    assert change(blue, None) == {}
+    assert change(green, pod, MOVE_S) == {"x/b": pod}
+    pods.require([Scope("x")], 1)
+    assert change(green, pod, 2 * LINGER_S) == {}, "the new scope has no list yet"
+    assert change(Scope("x"), pod, 2 * LINGER_S) == {"x/b": pod}
+    assert list(pods.stores) == [Scope("x")]
+    assert change(Scope("x"), None) == {"x/b": None}
+    assert pods.expire(0, is_synced=True) == math.inf
+
+
+@in_netns
+async def test_watches_follow_the_policies() -> None:
+    peer = {"namespaceSelector": having(team="a")}
+    with serving() as api, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(watched_pods, "LINGER_S", 0.1)
+        async with running(api) as node:
+            node.pod("b", OTHER)
+            node.pod("a")
+            node.policy("p", podSelector={}, ingress=[{"from": [peer]}])
+            await until(lambda: "to itself" in ruleset(), "it is isolated")
+            known = node.service.rounds.known_pods
+            assert list(known()) == ["x/a"]
+            api.collections[NAMESPACES].put({"metadata": {"name": "x", "labels": {"team": "a"}}})
+            await until(lambda: OTHER in ruleset(), "the namespace is watched")
+            api.collections[POLICIES].remove("x/p")
+            await until(lambda: list(known()) == ["x/a"], "the watch has ended")
+
+
+@in_netns
+async def test_a_policy_waits_for_the_list_of_its_peers() -> None:
+    await _with_a_slow_list(hold_s=60)
+
+
+@in_netns
+async def test_a_slow_list_holds_no_policy_back_for_long() -> None:
+    await _with_a_slow_list(hold_s=0.1)
+
+
+async def _with_a_slow_list(hold_s: float) -> None:
+    with serving() as api, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(api_cache, "HOLD_S", hold_s)
+        async with running(api) as node:
+            node.pod("a")
+            node.pod("b", OTHER)
+            await node.service.wait_enforced([LOCAL])
+            api.collections[PODS].is_slow = True
+            node.policy("p", podSelector={}, ingress=[{"from": [{"podSelector": {}}]}])
+            await until(lambda: ("GET", f"{NAMESPACES}/x/pods") in api.requests, "a list")
+            is_held = hold_s > 1
+            with anyio.move_on_after(0.3 if is_held else 10) as waiting:
+                await node.service.wait_enforced([LOCAL])
+            assert waiting.cancelled_caught is is_held
+            assert ("weave_npc" in ruleset()) is node.service.rounds.is_partial is not is_held
+            api.collections[PODS].is_slow = False
+            await until(lambda: OTHER in ruleset(), "the peer is allowed")
+            assert not node.service.rounds.is_partial
