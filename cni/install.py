@@ -65,6 +65,8 @@ _OTHERS_OF_DEBIAN: Final = frozenset(
 #: Where the image has them.
 OTHERS_SOURCE: Final = Path("/usr/lib/cni")
 MARKER: Final = "weaveManaged"
+#: The key of our plugin that lists the extra ones, to distinguish them from those of others.
+_EXTRA: Final = "weaveExtraPlugins"
 #: Remedy where plugins cannot be installed.
 WRITABLE: Final = (
     "let the runtime use a directory that can be written to, and name it: on Kubernetes as the "
@@ -297,6 +299,8 @@ def conflist(
         ours["routerSocket"] = str(options.router_socket)
     if options.pending not in (None, _PENDING):
         ours["pendingDir"] = str(options.pending)
+    if options.extra:
+        ours[_EXTRA] = [one["type"] for one in options.extra]
     plugins = [ours]
     if portmap:
         plugins.append({"type": "portmap", "capabilities": {"portMappings": True}, "snat": True})
@@ -310,28 +314,60 @@ def conflist(
 
 
 def write_conflist(directory: Path, shape: Mapping[str, Any], into: Installed) -> None:
-    """Write the list of plugins, unless the user has put another one in its place.
+    """Write our entries into the list of plugins, unless the user has replaced that list.
 
     Raises:
         ConfigError: the list cannot be written.
     """
     _make_directory(directory, "--config-dir", into)
     path = directory / CONFLIST
-    content = json.dumps(shape, indent=4).encode() + b"\n"
     found = _read(path)
     if found is not None and not is_managed(found):
         into.warnings.append(
             f"{path} is not managed by weft and stays as it is; remove it to get a new one"
         )
         return
-    if not _is_same(path, content, 0o600):
-        _write(path, content, 0o600, "--config-dir")
+    if found is None or not is_current(found, shape) or path.stat().st_mode & 0o022:
+        merged = shape if found is None else _merge(json.loads(found), shape)
+        _write(path, json.dumps(merged, indent=4).encode() + b"\n", 0o600, "--config-dir")
         into.done.append(f"{path} written")
     old = directory / OLD_CONF
     if old.exists() and not old.is_symlink():
         old.unlink()
         into.done.append(f"{old} removed")
         sync_directory(directory)
+
+
+def is_current(content: bytes, shape: Mapping[str, Any]) -> bool:
+    """Return whether our entries in a managed list are those of ``shape``."""
+    found: dict[str, Any] = json.loads(content)
+    return _merge(found, shape) == found
+
+
+def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``shape`` with the plugins and keys that others, such as service meshes, added."""
+    plugins, wanted = list(shape["plugins"]), [one["type"] for one in shape["plugins"]]
+    extra = next((one.get(_EXTRA) for one in found["plugins"] if one.get(MARKER)), None)
+    # without the key, an earlier release may have written the extra plugins
+    ours = ["weave-net", "portmap"]
+    ours += extra if isinstance(extra, list) else plugins[0].get(_EXTRA, [])
+    merged, place = [], 0
+    for one in found["plugins"]:
+        if (kind := one.get("type")) not in ours:
+            merged.append(one)
+            continue
+        ours.remove(kind)
+        if kind in wanted and plugins:
+            merged.append(plugins.pop(0))
+            place = len(merged)
+    merged[place:place] = plugins
+    result = {**found, **shape, "plugins": merged}
+    if len(merged) > len(wanted) and found.get("cniVersion") in shape["cniVersions"]:
+        # the plugins of others are known to work only with the versions that the list had
+        had = listed if isinstance(listed := found.get("cniVersions"), list) else []
+        result["cniVersion"] = version = found["cniVersion"]
+        result["cniVersions"] = [one for one in shape["cniVersions"] if one in (version, *had)]
+    return result
 
 
 def is_managed(content: bytes) -> bool:
@@ -342,7 +378,7 @@ def is_managed(content: bytes) -> bool:
     try:
         shape = json.loads(content)
         first, *others = shape["plugins"]
-        if first.get(MARKER) is True:
+        if [one for one in (first, *others) if one.get(MARKER) is True]:
             return True
         plain = {key: value for key, value in first.items() if key != "hairpinMode"}
         return (

@@ -259,6 +259,32 @@ def test_written_when_absent_changed_when_ours(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [path]
 
 
+@pytest.mark.parametrize("place", [0, 1, 2, 3])
+def test_what_others_have_added_stays(tmp_path: Path, place: int) -> None:
+    path, mesh = tmp_path / CONFLIST, {"type": "mesh-cni", "log": "info"}
+    first = conflist(ConflistOptions(extra=[{"type": "tuning"}]), ["1.0.0"])
+    plugins = [*first["plugins"][:place], mesh, *first["plugins"][place:]]
+    path.write_text(text := json.dumps(first | {"plugins": plugins, "disableGC": True}))
+    path.chmod(0o644)
+    write_conflist(tmp_path, first, Installed())
+    assert path.read_text() == text
+    for extra in ([{"type": "bandwidth"}, {"type": "tuning"}], []):
+        shape = conflist(ConflistOptions(hairpin=False, extra=extra), ["1.0.0", "1.1.0"])
+        write_conflist(tmp_path, shape, Installed())
+        found = json.loads(path.read_text())
+        assert found["plugins"].pop(place if place < 3 else -1) == mesh
+        assert found == shape | {"disableGC": True, "cniVersions": ["1.0.0"]}
+
+
+def test_the_extra_plugins_of_an_earlier_release_are_not_doubled(tmp_path: Path) -> None:
+    earlier = conflist(ConflistOptions(), None)
+    earlier["plugins"].append({"type": "tuning", "mtu": 1300})
+    (tmp_path / CONFLIST).write_text(json.dumps(earlier))
+    shape = conflist(ConflistOptions(extra=[{"type": "tuning"}]), None)
+    write_conflist(tmp_path, shape, Installed())
+    assert json.loads((tmp_path / CONFLIST).read_text()) == shape
+
+
 @pytest.mark.parametrize("hairpin", [True, False])
 def test_weave_nets_conflist_is_replaced(tmp_path: Path, hairpin: bool) -> None:
     weaves: dict[str, Any] = json.loads(json.dumps(WEAVES))

@@ -1,11 +1,10 @@
 """The node's CNI files on the host: written once, and restored when they are deleted. Blocking.
 
-A changed list stays as it is, since service meshes add their plugins to it.
+Service meshes add their plugins to the list, so a start replaces only our own entries.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 from contextlib import suppress
@@ -60,7 +59,7 @@ class CniFiles:
             return
         with suppress(OSError, ValueError):
             found = self._list.read_bytes()
-            if not install.is_managed(found) or json.loads(found) == self._shape():
+            if not install.is_managed(found) or install.is_current(found, self._shape()):
                 return
         raise ConfigError(
             f"--config-dir: {directory} is read-only; make it writable on the host, or give the "
