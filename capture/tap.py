@@ -149,6 +149,15 @@ def open_tap(interface: str) -> TapPort:
     return TapPort(device, interface, joins)
 
 
+def check_access(interface: str) -> None:
+    """Check that /dev/net/tun can be opened, without touching the TAP. Raises CaptureError."""
+    try:
+        os.close(os.open("/dev/net/tun", os.O_RDWR))
+    except OSError as err:
+        code = err.errno or 0
+        raise CaptureError("open TAP", interface, _explain(code), code) from err
+
+
 def _set_offloads(fd: int) -> int:
     """Set all offloads that the kernel has; return the kinds of super-frames that it accepts."""
     for offloads, joins in _OFFLOADS:
@@ -170,7 +179,7 @@ def _explain(code: int) -> str:
             "permission denied; run as root or with CAP_NET_ADMIN, "
             "and in a container with access to /dev/net/tun"
         )
-    if code == errno.ENOENT:
+    if code in (errno.ENOENT, errno.ENODEV):
         return "/dev/net/tun is missing; load the tun module or use --capture packet"
     if code == errno.EINVAL:
         return "a device of that name has another type or other flags; delete it first"

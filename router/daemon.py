@@ -25,12 +25,13 @@ import anyio.to_thread
 
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv, setup
-from weftnet.base.standby import wait_for_activation
+from weftnet.base.sdnotify import Notifier
+from weftnet.base.standby import is_standby, report_unready, wait_for_activation
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.capture.device import FramePort
 from weftnet.capture.renamed import restore_names
-from weftnet.capture.tap import HandedTap, TapPort
+from weftnet.capture.tap import HandedTap, TapPort, check_access
 from weftnet.contract.ipc import (
     Drain,
     FloodUpdate,
@@ -77,7 +78,7 @@ from weftnet.router.handover import (
 )
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
-from weftnet.router.pipeline.udp import SleeveSocket, path_mtu
+from weftnet.router.pipeline.udp import SleeveSocket, check_bindable, path_mtu
 from weftnet.router.reports import (
     count_all,
     forwarder_reports,
@@ -406,11 +407,20 @@ async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
             tasks.cancel_scope.cancel()
 
 
+def _check_cold_start(settings: RouterOptions) -> None:
+    """Try to open what a handover provides, since the next start has to. Raises WeftError."""
+    check_bindable(settings.host, settings.port)
+    if settings.capture == TapPort.kind:
+        check_access(PORT)
+
+
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the router process and return its exit code."""
     try:
         settings = parse(sys.argv[1:] if argv is None else argv)
         setup(settings.log_level, settings.log_format)
+        if is_standby():
+            _check_cold_start(settings)
         succeeds = wait_for_activation()
         anyio.run(
             partial(_serve, settings, succeeds=succeeds), backend_options={"use_uvloop": True}
@@ -430,4 +440,5 @@ def _refuse(err: BaseException) -> int:
     while isinstance(err, BaseExceptionGroup):
         err = err.exceptions[0]
     print(f"weft: {err}", file=sys.stderr)  # noqa: T201
+    report_unready(Notifier(), str(err))
     return 1

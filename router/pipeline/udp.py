@@ -134,6 +134,17 @@ class SleeveSocket:
                 os.close(fd)
 
 
+def check_bindable(host: str, port: int) -> None:
+    """Check that the port could be bound if no other router had it. Raises as SleeveSocket."""
+    family = Family.of(host) if host else Family.IPV4
+    try:
+        with socket.socket(family.af, socket.SOCK_DGRAM) as sock:
+            sock.bind((host, port))
+    except OSError as err:
+        if err.errno != errno.EADDRINUSE:  # the kernel checks address and privilege first
+            raise _refusal(host, port, err.errno or 0) from err
+
+
 def _refusal(host: str, port: int, code: int) -> WeftError:
     if code == errno.EADDRINUSE:
         return ConfigError(

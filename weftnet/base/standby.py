@@ -19,7 +19,7 @@ from weftnet.base.sdnotify import Notifier
 STANDBY: Final = "WEFT_STANDBY"
 #: The variable that the process sends by sd_notify once its modules are imported.
 PREPARED: Final = "X_WEFT_PREPARED"
-#: The variable by which control in a pod says why the pod is not ready; empty if it is.
+#: The variable by which a child says why the node is not ready; empty if it is.
 UNREADY: Final = "X_WEFT_UNREADY"
 _REASON_LEN_MAX: Final = 1000
 _POLL_S: Final = 2.0

@@ -1,8 +1,12 @@
-"""Errors that keep a pod of ours from starting, also reported as an Event of its Node."""
+"""Errors that keep a pod of ours from starting, also reported as an Event of its Node.
+
+The supervisor runs this module as a program, with the error of a router that has ended.
+"""
 
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -29,7 +33,7 @@ def reporting_failures() -> Iterator[None]:
         yield
     except WeftError as err:
         named = _in_pod(err)
-        _report(named)
+        post_event("PodNetworkFailed", str(named))
         if named is err:
             raise
         raise named from err
@@ -48,16 +52,29 @@ def _in_pod(err: WeftError) -> WeftError:
     return err
 
 
-def _report(err: WeftError) -> None:
+def post_event(reason: str, text: str) -> None:
+    """Send a warning about this host's Node. Starts an event loop."""
     try:
         server = Server.of(os.environ)
     except ConfigError:
         return  # outside of a cluster there is no API server
-    anyio.run(_post_event, server, str(err))
+    anyio.run(_post_event, server, reason, text)
 
 
-async def _post_event(server: Server, text: str) -> None:
+async def _post_event(server: Server, reason: str, text: str) -> None:
     node = node_name(os.environ)
     with anyio.move_on_after(_TIMEOUT_S):
         # like a kubelet, give the Node's name in place of its UID
-        await NodeEvents(Api(server), node).record("PodNetworkFailed", text, node, warning=True)
+        await NodeEvents(Api(server), node).record(reason, text, node, warning=True)
+
+
+def _report_router_error(error: str) -> None:
+    text = f"the router cannot run: {in_pod_terms(error)}"
+    if "access to /dev/net/tun" in error:
+        text += "; if the runtime denies that device, set the chart's value privileged=true"
+    print(f"weft: {text}", file=sys.stderr)  # noqa: T201
+    post_event("PodNetworkFailed", text)
+
+
+if __name__ == "__main__":
+    _report_router_error(sys.argv[1])

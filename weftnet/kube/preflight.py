@@ -37,6 +37,8 @@ from weftnet.kube.checks import RangeCheck
 from weftnet.kube.cni_files import CniFiles
 from weftnet.kube.running_node import Report, read_report
 from weftnet.kube.settings import KubeSettings
+from weftnet.linux import capabilities
+from weftnet.linux.settings.sysctl import NET
 from weftnet.mesh.dialer import parse_peer_text
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.node import ControlOptions
@@ -107,7 +109,7 @@ class Preflight:
         return Hold(f"API server {self._api.server.authority}: no response; {_ENDPOINT}")
 
     async def _check_host(self) -> Hold | None:
-        if not self._fits_host and (reason := await self._host_fault()):
+        if not self._fits_host and (reason := _missing_privilege() or await self._host_fault()):
             return Hold(reason)
         self._fits_host = True
         return None
@@ -159,6 +161,21 @@ class Preflight:
                 await reached.wait()
             tasks.cancel_scope.cancel()
         return reached.is_set()
+
+
+def _missing_privilege() -> str:
+    """Return what the pod lacks to set up a host, which the running pod has done for now."""
+    if missing := capabilities.lacking("NET_ADMIN", "NET_RAW", "SYS_ADMIN"):
+        return (
+            f"the container lacks the capabilities {', '.join(missing)}; add them to its "
+            "securityContext, or set the chart's value privileged=true"
+        )
+    if not os.access(NET / "ipv4/ip_forward", os.W_OK):
+        return (
+            f"the sysctls in {NET} cannot be written; mount the volume sysctl-net as the manifest "
+            "does, or set the chart's value privileged=true"
+        )
+    return ""
 
 
 def _parse_others(options: ControlOptions, range_: str) -> None:

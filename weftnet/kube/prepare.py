@@ -1,8 +1,8 @@
 """Preparation of a host for a node that runs in a container, by ``weft kube-init``.
 
-It loads a kernel module, switches forwarding on, and installs files that keep other programs
-from changing the node's links. For a node outside of containers the operator does the same by hand
-(docs/reference/host.md). Blocking.
+It loads a kernel module, switches forwarding on, enlarges the neighbour tables, and installs files
+that keep other programs from changing the node's links. For a node outside of containers the
+operator does the same by hand (docs/reference/host.md). Blocking.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
+from weftnet.host.firewall.bridge_netfilter import MODULE, BridgeNetfilter, is_loadable
+from weftnet.linux import capabilities
 from weftnet.linux.settings import forwarding
+from weftnet.linux.settings.sysctl import NET, read
 from weftnet.options.common import DEFAULT_BRIDGE
 
 DROP_INS: Final = Path(__file__).resolve().parents[1] / "host" / "dropins"
@@ -30,6 +32,9 @@ _DESTINATIONS: Final = {
 }
 #: An installation by ``make install``, which owns the same file for NetworkManager.
 _INSTALLED: Final = "/usr/local/lib/weftnet"
+#: Limit of a neighbour table → the kernel's default, and ours. All pods are on one link, so a
+#: DNS server needs an entry for each of up to 150,000. Only entries in use take memory.
+_NEIGHBOUR_LIMITS: Final = {"gc_thresh3": ("1024", "262144"), "gc_thresh2": ("512", "131072")}
 
 
 class Report(Protocol):
@@ -61,6 +66,37 @@ def prepare(
             )
     if files.root:
         install_drop_ins(files, into)
+
+
+def raise_neighbour_limits(into: Report, settings: Path = NET) -> None:
+    """Enlarge the neighbour table of each family whose limits the operator has not changed.
+
+    Only the initial network namespace has these settings.
+    """
+    for family in ("ipv4", "ipv6"):
+        directory = settings / family / "neigh/default"
+        if any(read(directory / name) != usual for name, (usual, _) in _NEIGHBOUR_LIMITS.items()):
+            continue
+        for name, (_, value) in _NEIGHBOUR_LIMITS.items():
+            setting = f"net.{family}.neigh.default.{name}"
+            try:
+                (directory / name).write_text(value, encoding="ascii")
+            except OSError as err:
+                into.warnings.append(f"{setting} cannot be set to {value}: {err.strerror}")
+                break
+            into.done.append(f"{setting} set to {value}")
+
+
+def module_risk(modules: Path = Path("/sys/module")) -> str:
+    """Return a warning if the module is loaded now, but this container could not load it."""
+    if not (modules / MODULE / "initstate").exists():  # missing, or built into the kernel
+        return ""
+    if not capabilities.lacking("SYS_MODULE") and is_loadable():
+        return ""
+    return (
+        f"this pod cannot load the kernel module {MODULE} after a reboot; list it in a file in the "
+        "host's /etc/modules-load.d, or check the chart's value host.loadModules"
+    )
 
 
 def install_drop_ins(files: HostFiles, into: Report) -> None:

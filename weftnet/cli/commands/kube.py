@@ -48,7 +48,8 @@ Examples:
 
 _INIT = """
 Prepare a Kubernetes host, from an init container. Installs the CNI plugins, loads br_netfilter and
-enables IP forwarding: that of IPv6 too if IPALLOC_RANGE6 is set.
+enables IP forwarding: that of IPv6 too if IPALLOC_RANGE6 is set. Raises the limits of the
+neighbour tables if they have the kernel's defaults, unless RAISE_NEIGHBOUR_LIMITS is 0.
 
 The standard plugins portmap, loopback and bandwidth are copied unless the host has its own. The CNI
 configuration is written later, by the node, once it can serve pods.
@@ -184,8 +185,8 @@ def kube_init(
     from weftnet.base.version import VERSION
     from weftnet.cni import install
     from weftnet.host.files import HostFiles
-    from weftnet.kube.failures import reporting_failures
-    from weftnet.kube.prepare import prepare
+    from weftnet.kube.failures import post_event, reporting_failures
+    from weftnet.kube.prepare import module_risk, prepare, raise_neighbour_limits
 
     directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
@@ -194,6 +195,11 @@ def kube_init(
         install.install_others(directory, plugins_from, into)
         plan = parse_plan(os.environ.get("IPALLOC_RANGE6", ""), os.environ.get("IP_FAMILIES", ""))
         prepare(HostFiles.of(host_root, PROC), into, plan)
+        if read_flag(variables.RAISE_NEIGHBOUR_LIMITS, os.environ):
+            raise_neighbour_limits(into)
+    if risk := module_risk():
+        into.warnings.append(risk)
+        post_event("ModuleNotLoadable", risk)
     for line in into.done:
         print(line)
     for line in into.warnings:

@@ -24,6 +24,7 @@ from weftnet.docker.engine import Engine
 from weftnet.docker.messages import DRIVERS
 from weftnet.host.files import HostFiles
 from weftnet.kube.prepare import install_drop_ins, remove_drop_ins
+from weftnet.linux import capabilities
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 
 HOST: Final = HostFiles(HOST_ROOT)
@@ -130,9 +131,7 @@ def uninstall(*, for_weave_net: bool) -> None:
 
 def _missing_options() -> str:
     """Return the options of ``docker run`` that the container is known to lack."""
-    status = Path("/proc/self/status").read_text(encoding="utf-8")
-    capabilities = int(status.partition("CapEff:")[2].split()[0], 16)
-    is_privileged = not _CAPABILITIES & ~capabilities and os.access(
+    is_privileged = not _CAPABILITIES & ~capabilities.effective() and os.access(
         "/proc/sys/net/ipv4/ip_forward", os.W_OK
     )
     # Docker mounts the file of the container's host name, which the host's init does not see

@@ -32,6 +32,7 @@ import logging
 import os
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -62,7 +63,12 @@ _FIRST_DELAY_S: Final = 0.1
 _DELAY_MAX_S: Final = 10.0
 _STABLE_AFTER_S: Final = 30.0
 _ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
-_CONTROL_ONLY: Final = ("WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD", "CREDENTIALS_DIRECTORY")
+_CONTROL_ONLY: Final = (
+    "WEAVE_PASSWORD",
+    "WEAVE_PASSWORD_OLD",
+    "WEFT_SECRET_COPY_KEY",
+    "CREDENTIALS_DIRECTORY",
+)
 _MANAGER_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS")
 #: A node that stood by stays ready for this long while it takes over.
 _TAKE_OVER_S: Final = 10.0
@@ -276,6 +282,10 @@ class Supervisor:
         serves_pods: bool = False,
     ) -> None:
         self._lock = lock
+        self._serves_pods = serves_pods
+        #: The router's last error, and the process that sends it to the cluster as an Event.
+        self._router_error = ""
+        self._reporter: Child | None = None
         self._ready = ReadyFile(ready_file, serves_pods=serves_pods)
         self._unprepared = {"control", "router"}
         self._control = _Slot("control", control_argv)
@@ -317,7 +327,10 @@ class Supervisor:
             finally:
                 self._notifier.stopping()
                 with anyio.CancelScope(shield=True):
+                    if self._exit_code:  # a child's exit may be noticed before its last message
+                        self._receive(receiver)
                     await self._stop_children()
+                    await self._await_reporter()
         return self._exit_code
 
     async def _run_children(self, environ: Mapping[str, str]) -> None:
@@ -421,16 +434,40 @@ class Supervisor:
     # Messages from the children ------------------------------------------------------------------
 
     async def _listen(self, receiver: NotifyReceiver) -> None:
-        while True:
-            await anyio.wait_readable(receiver.fileno())
-            while (message := receiver.receive()) is not None:
-                pid, variables = message
-                child = self._control.child
-                if child is not None and child.pid == pid:
-                    self._handle_control(variables)
-                for slot in (self._control, self._router):
-                    if slot.prepared is not None and slot.prepared.pid == pid:
-                        self._prepared(slot, variables)
+        async with anyio.create_task_group() as tasks:
+            while True:
+                await anyio.wait_readable(receiver.fileno())
+                reporter = self._reporter
+                self._receive(receiver)
+                if self._reporter is not reporter:
+                    tasks.start_soon(self._await_reporter)
+
+    def _receive(self, receiver: NotifyReceiver) -> None:
+        while (message := receiver.receive()) is not None:
+            pid, variables = message
+            control, router = self._control.child, self._router.prepared or self._router.child
+            if control is not None and control.pid == pid:
+                self._handle_control(variables)
+            if router is not None and router.pid == pid and UNREADY in variables:
+                self._report_router_error(variables[UNREADY])
+            for slot in (self._control, self._router):
+                if slot.prepared is not None and slot.prepared.pid == pid:
+                    self._prepared(slot, variables)
+
+    def _report_router_error(self, text: str) -> None:
+        """Send an Event from another process, since the API client needs threads and memory."""
+        if self._serves_pods and text != self._router_error and self._reporter is None:
+            self._router_error = text
+            environ = {k: v for k, v in self._environ.items() if k not in _CONTROL_ONLY}
+            environ["PYTHONPATH"] = _with_our_code(environ.get("PYTHONPATH", ""))
+            with suppress(OSError):
+                argv = [sys.executable, "-P", "-m", "weftnet.kube.failures", text]
+                self._reporter = Child.start(argv, environ)
+
+    async def _await_reporter(self) -> None:
+        if self._reporter is not None:
+            await self._reporter.wait()  # it has a time-out of its own
+            self._reporter = None
 
     def _prepared(self, slot: _Slot, variables: Mapping[str, str]) -> None:
         """Handle a message from a child on standby."""
