@@ -93,3 +93,11 @@ def test_an_address_that_may_not_connect_keeps_no_path_of_its_own():
     site.admitted.clear()
     assert site.verdicts(100) == site.without_hub() == NOTHING
     assert site.verdicts(path_keeper.GRACE_S) == ended(path_keeper.NOT_ADMITTED)
+
+
+def test_a_path_ends_when_a_running_node_drops_its_password():
+    site = Site()
+    site.net.hosts[1].mesh.change_passwords(b"new", b"old")
+    assert site.verdicts() == NOTHING
+    site.net.hosts[1].mesh.change_passwords(b"new", None)
+    assert site.verdicts() == ended(path_keeper.PASSWORD_CHANGED)

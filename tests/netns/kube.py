@@ -61,7 +61,9 @@ class Cluster:
         unavailable = {"type": "NetworkUnavailable", "status": "True"}
         self.api.add_node(host.name, host.address, uid, conditions=[unavailable])
 
-    def start(self, host: Host, *options: str, **environ: str) -> None:
+    def start(
+        self, host: Host, *options: str, wrapper: tuple[str, ...] = (), **environ: str
+    ) -> None:
         """Start the node's pod without waiting for it."""
         argv = host.launch_argv(peers=[])
         argv[argv.index("launch")] = "kube-node"
@@ -70,7 +72,10 @@ class Cluster:
             "WEAVE_CNI_CONFIG_DIR": str(Path(host.state_prefix).parent / "net.d"),
         }
         host.weft = host.spawn(
-            *argv, *options, env=weft_environment(host.code) | self.api.environ | pod | environ
+            *wrapper,
+            *argv,
+            *options,
+            env=weft_environment(host.code) | self.api.environ | pod | environ,
         )
 
     async def kill(self, host: Host) -> None:

@@ -84,7 +84,19 @@ class WarningCode(StrEnum):
         "old-password",
         _INFO,
         "A password rotation is not finished: the old password is still accepted.",
-        "When every node has the new password, remove `--old-password-file` and restart.",
+        (
+            "When every node has the new password, remove `--old-password-file` and restart. On "
+            "Kubernetes, remove the Secret's key `weave-passwd-old`."
+        ),
+    )
+    SECRET_NOT_APPLIED = (
+        "secret-not-applied",
+        _WARNING,
+        (
+            "The Secret `weave-passwd` is gone or invalid, or has a first password. The node runs "
+            "as before, but its next pod would not start, or not connect to the others."
+        ),
+        "Restore the Secret. To turn encryption on or off, replace all pods at once.",
     )
     OLD_PROTOCOL = (
         "old-protocol",
@@ -490,6 +502,12 @@ class WarningCode(StrEnum):
         _WARNING,
         "The node cannot watch the API server, and goes on with the Nodes that it last saw.",
         "Check the API server's address and the RBAC rules of the manifest.",
+    )
+    SETTINGS_NOT_APPLIED = (
+        "settings-not-applied",
+        _WARNING,
+        "A ConfigMap with the pods' variables has changed. Only pods that start later get them.",
+        "Run `kubectl -n kube-system rollout restart daemonset/weave-net`, or undo the change.",
     )
     PODS_NOT_SERVED = (
         "pods-not-served",

@@ -219,7 +219,6 @@ class PathOffers(UnicastOnly):
         self._mesh = mesh
         self._ciphers = ciphers
         self._to_router = to_router
-        self._passwords = [each for each in (options.password, options.old_password) if each]
         self._trusted = tuple(map(str, options.trusted_subnets)) if options.password else ()
         self._channel = mesh.channel(CHANNEL, self)
         self.reflexive = ReflexiveAddresses(mesh, self._channel)
@@ -280,7 +279,7 @@ class PathOffers(UnicastOnly):
     def _trusts(self, ip: str) -> bool:
         return bool(self._trusted) and is_trusted(ip, self._trusted)
 
-    def _terms(self, keys: KeyPair, passwords: list[bytes], *, clear: bool) -> Terms:
+    def _terms(self, keys: KeyPair, passwords: tuple[bytes, ...], *, clear: bool) -> Terms:
         own, seen = self.reflexive.addresses()
         return Terms(
             secrets.token_bytes(8),
@@ -296,7 +295,7 @@ class PathOffers(UnicastOnly):
 
     def _offer(self, peer: PeerName, number: int, now: float, *, clear: bool) -> None:
         keys = KeyPair.generate()
-        offer = Offer(**asdict(self._terms(keys, self._passwords, clear=clear)))
+        offer = Offer(**asdict(self._terms(keys, self._mesh.options.passwords, clear=clear)))
         encoded = encode(offer)
         self._sent[peer] = _Sent(offer, encoded, keys, now, number)
         if not self._channel.send(peer, encoded):
@@ -318,7 +317,7 @@ class PathOffers(UnicastOnly):
             password = self._common_password(offer)
             ips = (each.addr for each in _candidates(offer) if each.own)
             clear = offer.clear and any(map(self._trusts, ips))
-            terms = self._terms(keys, [password] if password else [], clear=clear)
+            terms = self._terms(keys, (password,) if password else (), clear=clear)
             answer = Answer(**asdict(terms), offer=offer.uid)
             encoded = encode(answer)
             path = self._agree(peer, keys, (offer, data), (answer, encoded), password)
@@ -356,10 +355,10 @@ class PathOffers(UnicastOnly):
         Raises:
             RemoteProtocolError: the ends have no password in common.
         """
-        for each in self._passwords:
+        for each in self._mesh.options.passwords:
             if _proof(each, theirs.public) in theirs.passwords:
                 return each
-        if self._passwords or theirs.passwords:
+        if self._mesh.options.passwords or theirs.passwords:
             raise RemoteProtocolError(OTHER_PASSWORD)
         return b""
 

@@ -68,6 +68,7 @@ class PathKeeper:
         self._owners = owners
         self._to_router = to_router
         self._paths: dict[PeerName, _Path] = {}
+        self._passwords = mesh.options.passwords
         self._has_kept = False
         self._changed = Trigger()
 
@@ -99,6 +100,10 @@ class PathKeeper:
 
     def check(self) -> None:
         """Judge each path, and send the verdicts unless there is nothing to say."""
+        if self._passwords != self._mesh.options.passwords:
+            self._passwords = self._mesh.options.passwords
+            for path in self._paths.values():
+                path.has_password = self._has_password(path.report.grant)
         kept, ended = [], {}
         owners, now = self._owners(), self._mesh.now()
         for peer, path in self._paths.items():
@@ -122,7 +127,7 @@ class PathKeeper:
         options = self._mesh.options
         if grant is None:  # an earlier release has agreed on the path
             return None if options.password else True
-        passwords = [each for each in (options.password, options.old_password) if each] or [b""]
+        passwords = options.passwords or (b"",)
         return any(
             make_grant(options.name, each, grant.salt).proof == grant.proof for each in passwords
         )

@@ -30,6 +30,7 @@ from weftnet.kube.remedies import PodRemedies
 from weftnet.kube.service import KubeService
 from weftnet.kube.settings import KubeSettings
 from weftnet.kube.state_guard import StateGuard
+from weftnet.kube.stored_settings import StoredSettings
 from weftnet.options.node import ControlOptions
 
 
@@ -42,6 +43,7 @@ class KubeControl(MeshControl):
         settings = KubeSettings.of(os.environ, options)
         self._networks = settings.networks
         self._guard = StateGuard(options, settings)
+        self._stored = StoredSettings(os.environ, Path(f"{options.control_socket}.passwords"))
         super().__init__(options, held)
         mesh, host = self.mesh, self.host
         mesh.node.describe(node=settings.node[:253])
@@ -75,6 +77,7 @@ class KubeControl(MeshControl):
         if self._annotated is not None:
             cluster.append(Part(self._annotated.run))
         cluster += [] if self._gate is None else [Part(self._gate.run)]
+        cluster.append(Part(partial(self._stored.run, self.mesh.change_password)))
         return [*super().parts(api), Part(partial(self._guard.run, self._store)), *cluster]
 
     def services(self) -> Services:
@@ -94,7 +97,7 @@ class KubeControl(MeshControl):
         view = await super().observe(macs_max)
         policy = None if self._policy is None else await self._policy.view()
         warnings = (*view.membership.warnings, *self._guard.warnings(), *self._kube.warnings())
-        membership = replace(view.membership, warnings=warnings)
+        membership = replace(view.membership, warnings=(*warnings, *self._stored.warnings))
         if self._gate is not None:
             membership = self._gate.describe(membership)
         return replace(view, membership=membership, policy=policy)

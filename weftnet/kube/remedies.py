@@ -17,8 +17,8 @@ _REMEDIES: Final = {
     WarningCode.NO_PASSWORD: "create the Secret weave-passwd, and restart the DaemonSet",
     WarningCode.PASSWORD_MISMATCH: "give all nodes the same password, by the Secret weave-passwd",
     WarningCode.OLD_PASSWORD: (
-        "when all pods are replaced, remove the key weave-passwd-old from the Secret weave-passwd, "
-        "and restart the DaemonSet"
+        "when all nodes have the new one, remove the key weave-passwd-old from the Secret "
+        "weave-passwd; without that key, the old one expires three minutes after the change"
     ),
     WarningCode.PEER_UNREACHABLE: (
         "check that its pod of weave-net runs and its port is open; if it is gone, delete its Node"

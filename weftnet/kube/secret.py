@@ -1,8 +1,8 @@
 """The Secret weave-passwd, which a pod has as a directory with a file for each key.
 
-A directory shows what a reference to one key cannot: a Secret that exists but lacks that key. The
-files are read once, when the container starts, since the kubelet changes them under a running pod.
-Their bytes count unchanged, as in the variable by which Weave Net gets the same Secret.
+A directory shows what a reference to one key cannot: a Secret that exists but lacks that key. Its
+bytes count unchanged, as in the variable by which Weave Net gets the same Secret. The container's
+start decides whether the node encrypts; :mod:`weftnet.kube.stored_settings` follows later changes.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from weftnet.control.password import OLD_VARIABLE, VARIABLE
 from weftnet.options.variables import PASSWORD_DIR
 
 DIRECTORY_VARIABLE: Final = PASSWORD_DIR.pod
+#: Set if the node follows the Secret: the key of control's copy, which ends with the container.
+COPY_KEY_VARIABLE: Final = "WEFT_SECRET_COPY_KEY"
 _KEY: Final = "weave-passwd"
 _OLD_KEY: Final = "weave-passwd-old"
 _SECRET: Final = "the Secret weave-passwd"
@@ -32,32 +34,60 @@ def password_variables(environ: Mapping[str, str], *, has_file: bool = False) ->
     Raises:
         ConfigError: the Secret has keys but no usable password, or cannot be read.
     """
-    if not (place := environ.get(DIRECTORY_VARIABLE, "")):
+    # the spare has the variables of the container for which it stands in
+    if not (place := environ.get(DIRECTORY_VARIABLE, "")) or COPY_KEY_VARIABLE in environ:
         return {}
-    directory, found = Path(place), {}
+    if has_file or environ.get(VARIABLE):
+        return read_secret(Path(place), only_old=True)
+    return read_secret(Path(place)) | {COPY_KEY_VARIABLE: os.urandom(32).hex()}
+
+
+def read_secret(directory: Path, *, only_old: bool = False) -> dict[str, str]:
+    """Return the Secret's passwords by their variables; none if there is no Secret.
+
+    Raises:
+        ConfigError: the Secret has keys but no usable password, or cannot be read.
+    """
     try:
-        # the names with two dots are the kubelet's own
-        keys = sorted(path.name for path in directory.iterdir() if not path.name.startswith(".."))
-        if keys and not (has_file or environ.get(VARIABLE)):
-            found[VARIABLE] = _read(directory / _KEY) if _KEY in keys else ""
-        if _OLD_KEY in keys:
-            found[OLD_VARIABLE] = _read(directory / _OLD_KEY)
+        keys = read_volume(directory)
     except OSError as err:
         raise ConfigError(
             f"{DIRECTORY_VARIABLE}: cannot read {err.filename}: {err.strerror}; mount {_SECRET} at "
             f"{directory}"
         ) from err
-    if found.get(VARIABLE) == "":
+    found = {OLD_VARIABLE: _text(keys, _OLD_KEY)} if _OLD_KEY in keys else {}
+    if only_old or not keys:
+        return found
+    if not keys.get(_KEY):
         fault = f"an empty key {_KEY}" if _KEY in keys else f"no key {_KEY}, only {', '.join(keys)}"
         raise ConfigError(
             f"{_SECRET} has {fault}, so traffic would not be encrypted; put the password under the "
             f"key {_KEY}, or delete the Secret and set WEFT_NO_PASSWORD=1 to run unencrypted"
         )
-    return found
+    return found | {VARIABLE: _text(keys, _KEY)}
 
 
-def _read(path: Path) -> str:
-    value = path.read_bytes()
-    if b"\0" in value or len(value) > _LEN_MAX:
-        raise ConfigError(f"the key {path.name} of {_SECRET} is binary or too long; give it a text")
-    return os.fsdecode(value)
+def read_volume(directory: Path) -> dict[str, bytes]:
+    """Read one version of a mounted Secret or ConfigMap. Raises OSError.
+
+    A kubelet points the link ``..data`` to each new version, and then deletes the previous one.
+    """
+    link = directory / "..data"
+    while True:
+        version = link.resolve()
+        try:
+            paths = sorted((version if link.is_symlink() else directory).iterdir())
+            files = (path for path in paths if not (path.name.startswith("..") or path.is_dir()))
+            found = {path.name: path.read_bytes() for path in files}
+        except FileNotFoundError:
+            if link.resolve() == version:
+                raise
+        else:
+            if link.resolve() == version:
+                return found
+
+
+def _text(keys: Mapping[str, bytes], key: str) -> str:
+    if b"\0" in keys[key] or len(keys[key]) > _LEN_MAX:
+        raise ConfigError(f"the key {key} of {_SECRET} is binary or too long; give it a text")
+    return os.fsdecode(keys[key])

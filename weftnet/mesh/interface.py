@@ -12,6 +12,7 @@ Source of truth: docs/protocol/mesh.md#dialling.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -80,6 +81,20 @@ class Mesh:
         """Register the receiver of a channel, before the first connection; return its sender."""
         self._core.register(name, gossiper)
         return GossipChannel(name, self._core, self.now, self._flush)
+
+    def change_passwords(self, password: bytes, old: bytes | None) -> None:
+        """Replace the passwords of an encrypted mesh; abort connections whose peer proved neither.
+
+        Frames continue over an aborted connection while a peer that sends no proofs dials again.
+        """
+        core = self._core
+        assert core.options.password, "encryption begins only with a new run"
+        options = dataclasses.replace(core.options, password=password, old_password=old)
+        self.options = core.options = core.factory.options = options
+        for connection in core.connections():
+            if not connection.change_passwords(options.passwords):
+                core.closed(connection.ident, self.now(), "the password has changed")
+        self._flush()
 
     # --- what peers say about themselves ---------------------------------------------------------
 

@@ -53,6 +53,11 @@ class MeshOptions(MeshSettings):
         return self.discovery and self.full_mesh_limit > 0
 
     @property
+    def passwords(self) -> tuple[bytes, ...]:
+        """The accepted passwords, the new one first."""
+        return tuple(each for each in (self.password, self.old_password) if each)
+
+    @property
     def versions(self) -> tuple[int, int]:
         """The lowest and the highest version to speak."""
         lowest = VERSION_SEALED if self.password else VERSION_MIN

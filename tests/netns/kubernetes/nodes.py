@@ -52,10 +52,16 @@ async def event(cluster: Cluster, host: Host, *words: str) -> None:
 
 
 class NodePod:
-    """A pod of the DaemonSet; ``secret`` has the keys of its Secret."""
+    """A pod of the DaemonSet; ``secret`` has the keys of its Secret, ``wrapper`` confines it."""
 
     def __init__(
-        self, cluster: Cluster, host: Host, name: str, secret: dict[str, str], **environ: str
+        self,
+        cluster: Cluster,
+        host: Host,
+        name: str,
+        secret: dict[str, str],
+        *wrapper: str,
+        **environ: str,
     ) -> None:
         self._path = host.run_path / name / "ready"
         (host.run_path / name / "secret").mkdir(parents=True)
@@ -63,7 +69,7 @@ class NodePod:
             (host.run_path / name / "secret" / key).write_text(value)
         inside = f"/run/{host.name}/{name}"
         environ["WEAVE_PASSWORD_DIR"] = f"{inside}/secret"
-        cluster.start(host, "--standby", f"--ready-file={inside}/ready", **environ)
+        cluster.start(host, "--standby", f"--ready-file={inside}/ready", wrapper=wrapper, **environ)
         assert host.weft is not None
         self.process = host.weft
 

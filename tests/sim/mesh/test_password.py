@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh.net import Net
+from weftnet.crypto.renewal import FEATURE
 
 pytestmark = pytest.mark.sim
 
@@ -32,3 +33,22 @@ def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
     assert not net.hosts[2].neighbours()
     net.add(1, password=NEW)
     assert net.run_until(lambda: net.hosts[2].neighbours() == [1], 60) < 10
+
+
+@pytest.mark.parametrize("proves", [True, False], ids=["today's", "an earlier release"])
+def test_running_nodes_change_the_password_and_evict_the_one_without_it(proves: bool) -> None:
+    net, features = Net(3), ((FEATURE, "true"),)
+    for number in (1, 2, 3):
+        net.add(number, password=OLD, features=features).connect(*range(1, number))
+    net.add(4, password=NEW, old_password=OLD, features=features * proves).connect(1)
+    net.run(60)
+    first, second = (net.hosts[number] for number in (1, 2))
+    before = set(first.core.connections())
+    for old in (OLD, None):
+        for host in (first, second):
+            host.mesh.change_passwords(NEW, old)
+            net.run(20)
+        behind = sum(each.has_old_password for each in first.mesh.connections())
+        assert behind == ((1 if proves else 2) if old else 0)
+    assert (first.neighbours(), second.neighbours()) == ([2, 4], [1, 4])
+    assert len(before.intersection(first.core.connections())) == (2 if proves else 1)

@@ -165,7 +165,8 @@ class MeshService:
         self._settings = settings
         self._store = store
         #: Warnings about what the user has chosen; shown for the whole run.
-        self._fixed_warnings = password.warnings
+        self._fixed_warnings: tuple[NodeWarning, ...] = ()
+        self._password_warnings = password.warnings
         if password.value and (settings.min_protocol_version or VERSION_SEALED) < VERSION_SEALED:
             self._fixed_warnings += (_UNSEALED,)
         budget = open_files.budget()
@@ -248,7 +249,7 @@ class MeshService:
 
     def _warnings(self) -> list[NodeWarning]:
         now = self.node.now()
-        found = [*self._fixed_warnings, *self._recent.current(now)]
+        found = [*self._password_warnings, *self._fixed_warnings, *self._recent.current(now)]
         if (trouble := self._store.stall_reason()) is not None:
             found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, trouble, "check the disk"))
         return [
@@ -270,7 +271,7 @@ class MeshService:
         Raises:
             ConfigError: the user's input is invalid; see the module.
         """
-        for warning in self._fixed_warnings:
+        for warning in (*self._password_warnings, *self._fixed_warnings):
             log.warning(warning.line)
         peers, neighbours = await self._choose_peers(), self._store.neighbours()
         if self._fast_check is not None:
@@ -303,6 +304,12 @@ class MeshService:
         self.node.prefer_overlay(FAST, encrypted_too=not unsealed)
         if unsealed and self.node.options.password is not None:
             log.info("the router encrypts datagrams, not the kernel", extra=kv(reason=unsealed))
+
+    def change_password(self, password: Password) -> None:
+        """Continue an encrypted mesh with other passwords."""
+        assert password.value is not None
+        self._password_warnings = password.warnings
+        self.node.change_passwords(password.value, password.old)
 
     def stopped(self) -> None:
         """Store that the shutdown was clean."""

@@ -48,7 +48,7 @@ async def flowing(cluster: Cluster, web: Web) -> AsyncIterator[Silence]:
         CommandError: the traffic does not begin, or a TCP connection broke.
     """
     addresses = [web.addresses[node.name] for node in cluster.nodes]
-    spaces = {node: await _namespace(node, web.addresses[node.name]) for node in cluster.nodes}
+    spaces = {node: await pod_namespace(node, web.addresses[node.name]) for node in cluster.nodes}
     with ExitStack() as running:
 
         async def start(node: KubeNode, sign: str, *argv: str) -> Process:
@@ -80,7 +80,7 @@ async def flowing(cluster: Cluster, web: Web) -> AsyncIterator[Silence]:
                 raise CommandError(f"a TCP connection broke: {each.describe()}")
 
 
-async def _namespace(node: KubeNode, address: str) -> str:
+async def pod_namespace(node: KubeNode, address: str) -> str:
     """Return the path of the network namespace of the pod with this address."""
     for path in (await node.host.run("find", "/run/netns", "-name", "cni-*")).stdout.split():
         shown = await node.host.run("nsenter", f"--net={path}", "ip", "address", check=False)

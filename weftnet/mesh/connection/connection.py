@@ -15,6 +15,7 @@ docs/protocol/mesh.md#connections.
 from __future__ import annotations
 
 import enum
+import hmac
 import math
 from collections.abc import Iterator
 from contextlib import suppress
@@ -51,6 +52,7 @@ HEARTBEAT_S: Final = 30.0
 TICK_S: Final = 5.0
 #: Limit of the bytes that are kept while the connection is paused; beyond it the connection ends.
 PAUSED_LEN_MAX: Final = 1024 * 1024
+_PROOF_LEN: Final = 32
 
 
 class ConnectionState(enum.Enum):
@@ -131,6 +133,9 @@ class Connection:
         self.is_silent = False
         self._end_at: tuple[float, Closure] | None = None
         self._intro = intro
+        self._passwords = intro.passwords
+        #: The peer's latest proofs. One may be of a password that this node has yet to get.
+        self._proofs: tuple[bytes, ...] = ()
         self._done: IntroDone | None = None
         self._read_deadline = now + HEADER_TIMEOUT_S
         self._heartbeat_at: float | None = None
@@ -153,7 +158,9 @@ class Connection:
     @property
     def has_old_password(self) -> bool:
         """True if the peer has only the old password."""
-        return self._done is not None and self._done.old_password
+        return (
+            self.encrypted and len(self._passwords) > 1 and not self._peer_has(self._passwords[0])
+        )
 
     @property
     def transcript(self) -> bytes:
@@ -213,6 +220,30 @@ class Connection:
         if message:
             self.queue.add_message(Tag.KEY_RENEWAL, message)
 
+    def change_passwords(self, passwords: tuple[bytes, ...]) -> bool:
+        """Prove a new first password to the peer; return whether the connection may stay."""
+        before, self._passwords = self._passwords, passwords
+        if self._done is None:
+            return set(self._intro.passwords) <= set(passwords)
+        if passwords[0] != before[0]:
+            self._send_proof()
+        return any(map(self._peer_has, passwords))
+
+    def _proof(self, password: bytes, *, of_dialer: bool) -> bytes:
+        """Return a proof that is valid only on this connection, and in one direction."""
+        return hmac.digest(
+            password, b"WeftPassword" + bytes((of_dialer,)) + self.transcript, "sha256"
+        )
+
+    def _peer_has(self, password: bytes) -> bool:
+        expected = self._proof(password, of_dialer=not self.outbound)
+        return any(hmac.compare_digest(expected, each) for each in self._proofs)
+
+    def _send_proof(self) -> None:
+        if self.renews_keys:  # other peers do not know the tag
+            proof = self._proof(self._passwords[0], of_dialer=self.outbound)
+            self.queue.add_message(Tag.PASSWORD_PROOF, proof)
+
     # --- overlay control messages ----------------------------------------------------------------
 
     def add_overlay_control(self, overlay: str, kind: int, data: bytes) -> bool:
@@ -255,6 +286,8 @@ class Connection:
             self.features = done.features
             if done.key is not None:
                 self._begin_renewal(done.key, done.features, now)
+                used = self._intro.passwords[done.old_password]
+                self._proofs = (self._proof(used, of_dialer=not self.outbound),)
             self.uid = self.conn_id ^ done.features.conn_id
             yield done
         else:
@@ -272,6 +305,8 @@ class Connection:
                 continue
             if message[0] == Tag.KEY_RENEWAL and self.renewal is not None and self.renewal.agreed:
                 self._follow_renewal(self.renewal, self.renewal.receive(message[1:], now))
+            elif message[0] == Tag.PASSWORD_PROOF and self.renews_keys:
+                self._proofs = (self._proofs[-1], message[1 : 1 + _PROOF_LEN])
             else:
                 yield Message(message[0], message[1:])
 
@@ -304,6 +339,8 @@ class Connection:
         self.alive_at = now
         self._heartbeat_at = last_tick(now + HEARTBEAT_S, TICK_S)
         self._read_deadline = now + READ_TIMEOUT_S
+        if self.has_old_password:
+            self._send_proof()
 
     def postpone_heartbeat(self, now: float) -> None:
         """Note that a message was sent, which keeps the connection alive as a heartbeat does."""

@@ -22,7 +22,7 @@ class ConnectionFactory:
     def __init__(
         self, options: MeshOptions, ourself: Peer, address_cache: AddressCache, rng: random.Random
     ) -> None:
-        self._options = options
+        self.options = options
         self._ourself = ourself
         self._address_cache = address_cache
         self._rng = rng
@@ -33,7 +33,7 @@ class ConnectionFactory:
 
     def make(self, ident: int, addr: str, attempt: Attempt | None, now: float) -> Connection:
         """Make a connection to ``addr`` (``IP:port``); ``attempt`` is None for an inbound one."""
-        options = self._options
+        options = self.options
         conn_id = self._rng.getrandbits(64)
         trusts = self._trusts(addr)
         offered = self._overlays(trusts)
@@ -73,9 +73,9 @@ class ConnectionFactory:
 
     def _overlays(self, trusts: bool) -> tuple[str, ...]:
         """Return the overlays to offer, which depend on the encryption of datagrams."""
-        unencrypted = trusts or self._options.password is None
+        unencrypted = trusts or self.options.password is None
         more = self.unencrypted_overlays if unencrypted else self.sealed_overlays
-        return (*more, *self._options.overlays)
+        return (*more, *self.options.overlays)
 
     def _trusts(self, addr: str) -> bool:
         """Return whether an address lies in a trusted subnet."""
@@ -83,4 +83,4 @@ class ConnectionFactory:
         if split is None:
             return False
         ip = ipaddress.ip_address(split[0])
-        return any(ip in network for network in self._options.trusted_subnets)
+        return any(ip in network for network in self.options.trusted_subnets)

@@ -180,6 +180,11 @@ class Intro:
         """True if :meth:`bytes_to_send` has something to return."""
         return bool(self._out)
 
+    @property
+    def passwords(self) -> tuple[bytes, ...]:
+        """The accepted passwords, the new one first."""
+        return tuple(each for each in (self._password, self._old_password) if each)
+
     def offers(self, feature: str) -> bool:
         """Return whether our own introduction has a feature."""
         return feature in self._features.extra

@@ -37,6 +37,7 @@ class Tag(enum.IntEnum):
     GOSSIP_BROADCAST = 6
     OVERLAY_CONTROL = 7
     KEY_RENEWAL = 64
+    PASSWORD_PROOF = 65
 
 
 OVERLAY_TAGS: Final = frozenset(
