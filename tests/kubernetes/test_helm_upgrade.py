@@ -1,6 +1,6 @@
 """``helm upgrade`` from the last release, with its own image and chart, under traffic.
 
-WEFT_ROLL_BACK=1 adds ``helm rollback``.
+WEFT_ROLL_BACK=1 adds ``helm rollback``. By its name, this runs before the shared cluster starts.
 """
 
 from __future__ import annotations
