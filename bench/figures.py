@@ -373,6 +373,7 @@ def add_policy(figures: Figures, result: PolicyResult) -> None:
     _ratio(figures, "policy_tcp1_over_none", tcp["all"], tcp["none"])
     _ratio(figures, "policy_cps_over_none", new["all"], new["none"])
     figures.put("policy_change_ms", statistics.median(result.change_ms), result.change_ms)
+    figures.put("policy_first_syn_percent", result.first_syn_percent)
     figures.put("policy_full_s", result.full_s)
     figures.put("policy_rss_mb", result.rss_mb)
 

@@ -598,6 +598,12 @@ GOALS = (
         unit="ms",
     ),
     Goal(
+        "policy_first_syn_percent",
+        "new pods whose first SYN passes another node's policies",
+        reach=95,
+        unit="%",
+    ),
+    Goal(
         "policy_full_s",
         "from a node's first start until 1,000 policies are enforced",
         reach=10,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 import random
+import socket
 import statistics
 import tempfile
 from collections.abc import AsyncIterator, Sequence
@@ -24,6 +25,7 @@ from bench.environment import ROOT
 from bench.policy.cluster import (
     LOCAL,
     POLICY_COUNT,
+    SPACES,
     attach,
     enforced,
     fill,
@@ -36,6 +38,7 @@ from bench.system import load, usage
 from tests.cluster.server import POLICIES
 from tests.netns.kube import Cluster
 from tests.waiting import until
+from weftnet.lab.container import Container
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.packet_filter.nft_events import NftEvents
@@ -46,6 +49,9 @@ POD_COUNT: Final = 5000
 ROUNDS: Final = 9
 SECONDS: Final = 4
 CHANGES: Final = 30
+STARTS: Final = 100
+#: Less than TCP waits before it repeats a SYN.
+_SYN_S: Final = 0.9
 _PORT: Final = "5298"
 _TURNS: Final = 10
 _TURN_S: Final = "0.1"
@@ -63,6 +69,7 @@ class PolicyResult(msgspec.Struct):
     change_ms: list[float]
     full_s: float
     rss_mb: float
+    first_syn_percent: float = 0.0
 
 
 async def run() -> PolicyResult:
@@ -120,6 +127,7 @@ class _Bench:
                 result.connections_per_s[variant].append(each)
         receiver = self._lab.hosts[1]
         result.change_ms = await self._changes(receiver)
+        result.first_syn_percent = await self.first_connections(pairs[-1].server)
         result.full_s = await self._start_again(receiver)
         (control,) = receiver.pids("control")
         result.rss_mb = usage.rss_mb(control)
@@ -161,6 +169,19 @@ class _Bench:
                 found.append((anyio.current_time() - begun) * 1e3)
                 await anyio.sleep(0.1)
         return found
+
+    async def first_connections(self, server: Container) -> float:
+        """Return the percentage of new pods whose SYN, sent right after ADD, is answered."""
+        passed, address = 0, (server.ipv4, int(_PORT) + 1)
+        with server.call(lambda: socket.create_server(address, backlog=STARTS)):
+            for number in range(POD_COUNT, POD_COUNT + STARTS * SPACES, SPACES):
+                pending = pod(number) | {"status": {"phase": "Pending"}}
+                client = attach(self._cluster, self._lab, self._lab.hosts[0], pending)
+                with client.call(socket.socket) as connection:
+                    connection.settimeout(_SYN_S)
+                    passed += connection.connect_ex(address) == 0
+                await anyio.sleep(0.1)
+        return 100 * passed / STARTS
 
     async def _start_again(self, host: Host) -> float:
         """Start a node that knows nothing; return the seconds until the policies are applied."""

@@ -12,7 +12,12 @@ from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from weftnet.base.ip import Family, pack
-from weftnet.linux.packet_filter.conntrack import delete_address_flows, delete_flows, dumps_for
+from weftnet.linux.packet_filter.conntrack import (
+    delete_address_flows,
+    delete_flows,
+    dumps_for,
+    flow_addresses,
+)
 from weftnet.linux.packet_filter.revoked_flows import Changes, mark_flows
 
 PORT = 6783
@@ -64,6 +69,7 @@ def test_the_flows_of_an_address_are_forgotten_also_behind_a_service() -> None:
             sender.sendto(b"x", (address, 9))
             sender.connect(("0.0.0.0", 0))  # forget the refusal
     assert len(_ports()) == 3
+    assert flow_addresses() == {bytes([127, 0, 0, each]) for each in (1, 2, 3)}
     assert delete_address_flows([]) == 0
     assert delete_address_flows(["127.0.0.46", "127.0.0.2"]) == 2
     assert len(_ports()) == 1

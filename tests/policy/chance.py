@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field
-from ipaddress import IPv4Network, IPv6Network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.ip import Family
 from weftnet.policy.rules import cluster_policy, network_policy
+from weftnet.policy.rules.addresses import range_of
 from weftnet.policy.rules.labels import NAME_LABEL
 from weftnet.policy.rules.model import PROTOCOLS, TCP, UDP, ContainerPort, Node, Pod, Policy
 from weftnet.policy.rules.modes import AUDIT, ENFORCE, MODE_LABEL
@@ -33,7 +34,9 @@ SPACES: Final = ("x", "y", "z")
 PORTS: Final = (53, 80, 81, 443, 8000, 8005, 9000)
 #: A host's address in the pod network, and the address of its Node.
 ALIASES: Final = {"10.40.0.1": "203.0.113.5", "10.32.255.254": "192.0.2.1"}
-OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", "10.40.0.1")
+UNATTRIBUTED: Final = "10.32.0.11"
+OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", "10.40.0.1", UNATTRIBUTED)
+POD_RANGES: Final = tuple(range_of(ip_network(each)) for each in both("10.32.0.0/12"))
 #: The addresses of the host under test: of its Node, of its bridge, and one that nobody announces.
 OWN: Final = ("192.0.2.1", "10.32.255.254", "198.51.100.200")
 #: The same in both families. The other host's Node has no IPv6 address.

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import anyio
@@ -18,7 +17,7 @@ from weftnet.base.names import PeerName
 from weftnet.cluster.api import Api, Server
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
-from weftnet.policy.knowledge.announcements import encode
+from weftnet.policy.knowledge.announcements import Kind, encode
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.knowledge.pod_lookup import PodLookup
@@ -48,14 +47,20 @@ class Node:
         self.api.collections[POLICIES].put({"metadata": meta, "spec": spec})
 
     def announce(self, pod: Attached, *hosts: str) -> None:
-        """Receive another node's announcement."""
-        for message in encode([pod], ("192.0.2.1",), hosts):
+        """Receive an old node's announcement."""
+        self.receive(encode([pod], ("192.0.2.1",), hosts, kind=Kind.OLD))
+
+    def receive(self, messages: list[bytes]) -> None:
+        """Receive another node's broadcasts."""
+        for message in messages:
             channel = self.service._channel
             channel.on_broadcast(PeerName.from_int(2), message, self.mesh.now())
 
 
 @asynccontextmanager
-async def running(api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"])) -> AsyncIterator[Node]:
+async def running(
+    api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"]), local: Attached = LOCAL
+) -> AsyncIterator[Node]:
     """Run the enforcement for the pod x/a."""
     mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1))
     client = Api(Server.of(api.environ))
@@ -63,12 +68,12 @@ async def running(api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"])) -> AsyncI
     settings = PolicySettings(client, "own", "weave", api.account.parent, lookup)
     service = PolicyService(
         settings,
-        lambda on_update: PodChannel(mesh, on_update),
-        SimpleNamespace(own_addresses=lambda: own, node_addresses=lambda: ()),
+        lambda listener: PodChannel(mesh, frozenset, listener),
+        lambda: own,
     )
     async with anyio.create_task_group() as tasks:
         await tasks.start(service.run)
-        service.set_attached([LOCAL])
+        service.set_attached([local])
         yield Node(api, service, mesh)
         tasks.cancel_scope.cancel()
 

@@ -1,16 +1,21 @@
-"""The wait of a new pod for other nodes, between two nodes of a real mesh."""
+"""Announcements, and the wait for old nodes, between two nodes of a real mesh."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
+from types import SimpleNamespace
 
 import anyio
 import pytest
 
 from tests.mesh.loopback import HOST, running_nodes
 from tests.waiting import until
-from weftnet.policy.knowledge import channel as module
+from weftnet.kube.peer_kinds import PeerKinds
+from weftnet.mesh.interface import Mesh
+from weftnet.policy.knowledge import old_nodes as module
+from weftnet.policy.knowledge.announcements import Kind, encode
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
 
@@ -19,10 +24,15 @@ pytestmark = pytest.mark.anyio
 PODS = [Attached("vethwepl1", ("10.32.0.1",), "x/a", "uid-a")]
 
 
+def _channel(mesh: Mesh) -> PodChannel:
+    unused = dict.fromkeys(("on_knowledge", "on_claim", "holder"), lambda *_, **__: None)
+    return PodChannel(mesh, lambda: PeerKinds(mesh).old, SimpleNamespace(**unused))
+
+
 @asynccontextmanager
 async def _channels() -> AsyncIterator[list[PodChannel]]:
     async with running_nodes(2) as nodes:
-        channels = [PodChannel(each.node, lambda: None) for each in nodes]
+        channels = [_channel(each.node) for each in nodes]
         await nodes[1].node.connect([HOST.format(1)])
         await until(lambda: all(len(each.node.routes.frame_routes()) == 2 for each in nodes))
         yield channels
@@ -31,19 +41,24 @@ async def _channels() -> AsyncIterator[list[PodChannel]]:
 async def _waits(channel: PodChannel) -> bool:
     """Return whether a pod's start waits, and cancel it."""
     with anyio.move_on_after(0.1) as scope:
-        await channel.until_confirmed(PODS)
+        await channel.old_nodes.until_confirmed(PODS)
     return scope.cancelled_caught
 
 
 async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CONFIRM_S", 60)
-    async with _channels() as (one, other):
+    monkeypatch.setattr(module, "encode", partial(encode, kind=Kind.OLD))
+    applied = []
+
+    async def apply(addresses: list[str]) -> None:
+        applied.extend(addresses)
+
+    async with _channels() as (one, other), anyio.create_task_group() as tasks:
+        tasks.start_soon(other.old_nodes.confirm, apply)
         with anyio.fail_after(15):
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(one.until_confirmed, PODS)
-                requests = await other.due(lambda _: False)
-                other.confirm(requests)
-    assert [each.addresses for each in requests] == [PODS[0].addresses]
+            await one.old_nodes.until_confirmed(PODS)
+        tasks.cancel_scope.cancel()
+    assert applied == ["10.32.0.1"]
 
 
 async def test_the_pod_after_a_cancelled_one_waits_too() -> None:
@@ -55,15 +70,19 @@ async def test_a_node_that_does_not_confirm_delays_one_pod(monkeypatch: pytest.M
     async with _channels() as (one, _):
         with monkeypatch.context() as patch:
             patch.setattr(module, "CONFIRM_S", 0.01)
-            await one.until_confirmed(PODS)
+            await one.old_nodes.until_confirmed(PODS)
         assert not await _waits(one)
 
 
-async def test_a_new_neighbour_gets_the_addresses_of_hosts() -> None:
+async def test_a_new_neighbour_gets_pods_and_withdrawals() -> None:
+    gone = Attached("vethwepl2", ("10.32.0.2",), "x/b", "uid-b")
     async with running_nodes(2) as nodes:
-        one, other = (PodChannel(each.node, lambda: None) for each in nodes)
-        one.announce_host(("192.0.2.1",), ["10.32.0.1"])
-        one.restore({}, {"10.32.0.3": "192.0.2.3"})  # a host that is down
+        one, other = (_channel(each.node) for each in nodes)
+        for pods in ([*PODS, gone], [], PODS):
+            one.set_pods(pods, lambda _: False)
         await nodes[1].node.connect([HOST.format(1)])
-        await until(lambda: len(other.received.hosts) == 2)
-        assert other.received.hosts == {"10.32.0.1": "192.0.2.1", "10.32.0.3": "192.0.2.3"}
+        await until(lambda: bool(other.claims.holders("10.32.0.1")))
+        assert other.claims.take_changes({"x/a": PODS, "x/b": gone}) == {
+            "10.32.0.1": {PODS[0].ref: True},
+            "10.32.0.2": {gone.ref: False},
+        }

@@ -13,10 +13,21 @@ import subprocess
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.chance import ALIASES6, OUTSIDE, OWN, PORTS, Chance, both, mapped
+from tests.policy.chance import (
+    ALIASES6,
+    OUTSIDE,
+    OWN,
+    POD_RANGES,
+    PORTS,
+    UNATTRIBUTED,
+    Chance,
+    both,
+    mapped,
+)
 from tests.policy.kernel import (
     CLUSTERS,
     LOCAL,
@@ -62,7 +73,7 @@ def listing(family: str) -> tuple[list[str], dict[str, list[str]]]:
 
 def host(number: int, address: str) -> Station:
     """Return where an address without a pod is."""
-    if address in ALIASES6:
+    if address in (*ALIASES6, *both(UNATTRIBUTED)):
         return Station(address, ROUTER, bytes([0x0A, 0, 0, 0, 2, number]))
     return Station(address, WORLD)
 
@@ -71,7 +82,8 @@ class Round:
     """The probes of one set of policies, and what the evaluator says about them."""
 
     def __init__(self, chance: Chance, rng: random.Random, modes: Modes) -> None:
-        self.rules = Rules.of(chance.policies, chance.namespaces, ALIASES6, chance.nodes, modes)
+        rules = Rules.of(chance.policies, chance.namespaces, ALIASES6, chance.nodes, modes)
+        self.rules = replace(rules, pod_ranges=POD_RANGES)
         self.probes: list[Probe] = []
         self.connections: list[Connection] = []
         for family in families_of(one for pod in chance.pods.values() for one in pod.addresses):

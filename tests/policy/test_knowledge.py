@@ -11,16 +11,16 @@ import pytest
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.knowledge import snapshot
+from weftnet.policy.knowledge.aliases import Aliases
 from weftnet.policy.knowledge.announcements import (
-    KEEP_S,
-    REPEAT_S,
     Announcement,
-    Announcements,
     decode,
+    decode_confirmation,
     encode,
-    encode_others,
+    encode_confirmation,
 )
-from weftnet.policy.knowledge.pod_addresses import Attached, PodAddresses, PodRef
+from weftnet.policy.knowledge.claims import BRIEF_S, ClaimStore
+from weftnet.policy.knowledge.pod_addresses import Attached, Claims, PodAddresses, PodRef
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod, read_pod
@@ -36,7 +36,7 @@ class Assignment(msgspec.Struct):
 
 
 def assign(
-    *pods: KnownPod, announced: dict[str, PodRef] | None = None, attached: tuple[Attached, ...] = ()
+    *pods: KnownPod, announced: dict[str, Claims] | None = None, attached: tuple[Attached, ...] = ()
 ) -> Assignment:
     pod_addresses = PodAddresses()
     found = pod_addresses.change({each.pod.key: each for each in pods}, announced or {}, attached)
@@ -59,15 +59,28 @@ def test_newer_of_two_running_pods_has_the_address() -> None:
         assert addresses(assign(*pods)) == {"x/old": (), "x/new": ("10.32.0.1",)}
 
 
-def test_announcements_override_the_api() -> None:
-    announced = {"10.32.0.1": PodRef("x/new", "2")}
+def test_an_announced_pod_that_the_api_knows_gets_its_address() -> None:
+    announced = {"10.32.0.1": {PodRef("x/new", "2"): True}}
     found = assign(known("old", "10.32.0.1"), known("new", uid="2"), announced=announced)
     assert addresses(found) == {"x/old": (), "x/new": ("10.32.0.1",)}
 
 
+@pytest.mark.parametrize("has", [True, False])
+@pytest.mark.parametrize("stale", [("x/db", "0"), ("x/gone", "1"), ("x/over", "1"), ("x/far", "1")])
+def test_a_stale_claim_displaces_no_running_pod(stale: tuple[str, str], has: bool) -> None:
+    pods = known("db", "10.32.0.1"), known("over", has_network=False), known("far", "10.32.0.2")
+    found = assign(*pods, announced={"10.32.0.1": {PodRef(*stale): has}})
+    assert addresses(found) == {"x/db": ("10.32.0.1",), "x/far": ("10.32.0.2",)}
+
+
+def test_a_stale_claim_displaces_no_announced_pod() -> None:
+    claims = {PodRef("x/db", "1"): True, PodRef("x/db", "0"): True}
+    assert assign(known("db"), announced={"10.32.0.1": claims}).pods["x/db"].addresses
+
+
 def test_own_records_override_all() -> None:
     attached = (Attached("v1", ("10.32.0.1",), "x/mine", "3"),)
-    announced = {"10.32.0.1": PodRef("x/theirs", "2")}
+    announced = {"10.32.0.1": {PodRef("x/theirs", "2"): True}}
     found = assign(
         *(known("api", "10.32.0.1"), known("theirs", uid="2"), known("mine", uid="3")),
         announced=announced,
@@ -119,7 +132,10 @@ def test_changes_add_up_to_the_assignment_of_the_whole_state(seed: int) -> None:
             )
             for name in rng.sample(names, rng.randrange(3))
         }
-        updates = {ip: rng.choice((None, None, ref())) for ip in rng.sample(ips, rng.randrange(2))}
+        updates = {
+            ip: {ref(): rng.random() < 0.6 for _ in range(rng.randrange(3))}
+            for ip in rng.sample(ips, rng.randrange(2))
+        }
         if rng.random() < 0.3:
             owners = (rng.choice((ref(), PodRef("", ""))) for _ in ips)
             every = [
@@ -157,81 +173,97 @@ def arrived(messages: list[bytes]) -> list[Announcement]:
     return [found for found in map(decode, messages) if found is not None]
 
 
-def test_announcements_expire() -> None:
-    received = Announcements()
-    (message,) = arrived(encode([POD], ("192.0.2.1",), ["10.32.0.9"]))
-    assert received.receive(message, 0.0)
-    assert not received.receive(message, 1.0)
-    assert received.pods == {"10.32.0.1": PodRef("x/a", "uid")}
-    assert received.hosts == {"10.32.0.9": "192.0.2.1"}
-    assert received.take_changes() == received.pods
-    assert not received.expire(KEEP_S, is_gone)
-    assert received.expire(KEEP_S + 2 * REPEAT_S, is_gone)
-    assert received.take_changes() == {"10.32.0.1": None}
-    assert not received.pods
-    assert not received.hosts
+def test_a_claim_counts_once_its_pod_is_watched_and_until_it_expires() -> None:
+    claims = ClaimStore()
+    claims.put("10.32.0.1", POD.ref, 10.0, has=True)
+    assert not claims.has_changes
+    assert not list(claims.watched(has=True))
+    assert claims.take_changes({"x/a": known("a")}) == {"10.32.0.1": {POD.ref: True}}
+    claims.put("10.32.0.1", POD.ref, 20.0, has=True)
+    claims.expire(19.0, api_is_down=False)
+    assert not claims.has_changes
+    claims.expire(20.0, api_is_down=False)
+    assert claims.take_changes({}) == {"10.32.0.1": {}}
 
 
-def is_gone(_address: str, _node: str) -> bool:
-    return False
+def test_claims_of_watched_pods_outlast_an_outage_of_the_api() -> None:
+    claims = ClaimStore()
+    claims.take_changes({"x/a": known("a")})
+    for each in (POD.ref, PodRef("x/unwatched", "")):
+        claims.put("10.32.0.1", each, 10.0, has=True)
+    claims.expire(1000.0, api_is_down=True)
+    claims.expire(1001.0, api_is_down=False)
+    assert claims.holders("10.32.0.1") == [POD.ref]
+    claims.expire(1000.0 + BRIEF_S, api_is_down=False)
+    assert not claims.holders("10.32.0.1")
 
 
-def test_a_silent_host_keeps_its_address_while_its_node_exists() -> None:
-    received = Announcements()
-    received.receive(arrived(encode([], ("192.0.2.1",), ["10.32.0.9"]))[0], 0.0)
-    assert not received.expire(1e6, lambda _, node: node == "192.0.2.1")
-    assert received.hosts == {"10.32.0.9": "192.0.2.1"}
+def test_a_repeated_announcement_is_no_new_attachment() -> None:
+    claims = ClaimStore()
+    claims.put("10.32.0.1", POD.ref, 1.0, has=True, is_event=True)
+    for each in (POD.ref, PodRef("x/stale", "")):
+        claims.put("10.32.0.1", each, 2.0, has=True)
+    assert claims.last_attached("10.32.0.1") == POD.pod
+
+
+def test_the_latest_claims_of_a_pod_or_for_an_address_are_kept() -> None:
+    claims = ClaimStore()
+    for at in range(200):
+        claims.put("10.32.1.1", PodRef(f"x/{at}", ""), 1.0, has=True)
+        claims.put(f"10.32.0.{at}", POD.ref, 1.0, has=True)
+    assert claims.holders("10.32.1.1") == [PodRef(f"x/{at}", "") for at in range(136, 200)]
+    assert {*claims.take_changes({"x/a": POD})} == {f"10.32.0.{at}" for at in range(136, 200)}
+
+
+def test_a_host_keeps_its_address_just_while_its_node_exists() -> None:
+    aliases = Aliases()
+    aliases.add_missing([("10.32.0.1", "192.0.2.1"), ("10.32.0.3", "192.0.2.3")])
+    aliases.change_nodes({"old": (("192.0.2.1",), ()), "new": (("192.0.2.2",), ("10.32.0.2",))})
+    assert aliases.current() == {"10.32.0.1": "192.0.2.1", "10.32.0.2": "192.0.2.2"}
+    aliases.change_nodes({"old": None})
+    aliases.set_host(("192.0.2.1",), ["10.32.0.2"])
+    assert aliases.current() == {"10.32.0.2": "192.0.2.2"}
 
 
 def test_a_host_replaces_its_addresses_and_other_nodes_do_not() -> None:
-    received = Announcements()
-    stale = encode_others({"10.32.0.9": "192.0.2.1"})
-    for message in arrived([*stale, *encode([], ("192.0.2.1",), ["10.32.0.8"]), *stale]):
-        received.receive(message, 0.0)
-    assert received.hosts == {"10.32.0.8": "192.0.2.1"}
+    aliases, stale = Aliases(), [("10.32.0.9", "192.0.2.1")]
+    aliases.add_missing(stale)
+    aliases.set_host(("192.0.2.1",), ["10.32.0.8"])
+    aliases.add_missing(stale)
+    assert aliases.current() == {"10.32.0.8": "192.0.2.1"}
 
 
 def test_a_hosts_address_stands_for_its_nodes_of_the_same_family_if_there_is_one() -> None:
-    hosts, received, neighbour = ["10.32.0.9", "fd00::9"], Announcements(), Announcements()
+    hosts, aliases = ("10.32.0.9", "fd00::9"), Aliases()
     for node, wanted in (
         (("2001:db8::1",), ["2001:db8::1"] * 2),
         (("192.0.2.1", "2001:db8::1"), ["192.0.2.1", "2001:db8::1"]),
         (("192.0.2.1",), ["192.0.2.1"] * 2),
     ):
-        assert received.receive(arrived(encode([], node, hosts))[0], 0.0)
-        assert received.hosts == dict(zip(hosts, wanted, strict=True))
-    neighbour.receive(arrived(encode_others(received.hosts))[0], 0.0)
-    assert neighbour.hosts == received.hosts
+        aliases.change_nodes({"one": (node, hosts)})
+        assert aliases.current() == dict(zip(hosts, wanted, strict=True))
 
 
-def test_announcements_do_not_expire_while_the_api_is_down() -> None:
-    received = Announcements()
-    received.receive(arrived(encode([POD]))[0], 0.0)
-    received.refresh_pods(KEEP_S - 1)
-    assert not received.expire(KEEP_S + 1, is_gone)
-    assert received.expire(2 * KEEP_S, is_gone)
-
-
-def test_a_pod_with_a_former_address_of_a_host_is_not_that_host() -> None:
-    received = Announcements()
-    for message in arrived(encode([], ("192.0.2.1",), POD.addresses) + encode([POD])):
-        received.receive(message, 0.0)
-    assert not received.hosts
+@pytest.mark.parametrize("shape", [[], [1], [2, 5], [1, -1], [1, "5"], "text"])
+def test_only_confirmations_count(shape: object) -> None:
+    assert decode_confirmation(msgspec.msgpack.encode(shape)) is None
+    assert decode_confirmation(encode_confirmation(5)[:-1]) is None
+    assert decode_confirmation(encode_confirmation(5)) == 5
 
 
 def test_many_pods_need_several_messages() -> None:
     pods = [Attached("v", (f"10.32.{at >> 8}.{at & 255}",), f"x/p{at}", "") for at in range(5000)]
-    received = Announcements()
     messages = arrived(encode(pods, request=7))
     assert [each.request for each in messages] == [0, 7]
-    for message in messages:
-        received.receive(message, 0.0)
-    assert len(received.pods) == 5000
+    assert len({claim for each in messages for claim in each.claims()}) == 5000
 
 
 def test_later_message_version_is_ignored() -> None:
     assert decode(msgspec.msgpack.encode([2, [], "", [], 0, [], "more"])) is None
-    assert decode(msgspec.msgpack.encode([1, [], "", [], 0, [], "", [], [], "more"])) is not None
+    assert (
+        decode(msgspec.msgpack.encode([1, [], "", [], 0, [], "", [], [], 9, [], "more"]))
+        is not None
+    )
     assert decode(msgspec.msgpack.encode([1, [], "", []])) is not None  # the form before requests
 
 
@@ -249,6 +281,7 @@ def test_later_message_version_is_ignored() -> None:
         *([1, [["x/a", "u", [], [each]]]] for each in ("10.32.0.1", "FD00::1", "fe80::1%a", "")),
         [1, [["x/a", "u", [], ["fd00::1"] * 9000]]],
         [1, [], "", [], 0, [], "host"],
+        [1, [], "", [], 0, [], "", [], [], 2, [["x/a", "u", ["10.32.0"]]]],
         [1, [], "", [], 0, [], "", [], [["fd00::1", "\0"]]],
     ],
 )
@@ -269,7 +302,7 @@ def test_any_bytes() -> None:
         except RemoteProtocolError:
             continue
         if found is not None:
-            Announcements().receive(found, 0.0)
+            Aliases().set_host(found.node, found.hosts)
 
 
 # ---- memory ----

@@ -53,7 +53,7 @@ async def test_it_confirms_pods_with_ipv6_and_takes_their_ipv4() -> None:
         *announcements.encode([Attached("", POD, "x/a", "a")], NODE, HOST, request=7),
         *announcements.encode([Attached("", (mapped("10.32.0.2"),), "x/b", "b")], request=8),
         *announcements.encode([], (mapped("192.0.2.2"),), both("10.32.0.8")),
-        *announcements.encode_others({HOST[1]: NODE[0]}),
+        *announcements.encode([], withdrawn=[Attached("", both("10.32.0.3"), "x/c", "c")]),
     ]
     pods, hosts, confirmations = await old(RECEIVE, *(each.hex() for each in messages))
     assert (pods, hosts) == ({POD[0]: "x/a"}, {HOST[0]: NODE[0]})
@@ -79,6 +79,8 @@ async def test_each_opens_the_others_saved_policies(tmp_path: Path) -> None:
         announced=dict.fromkeys(POD, PodRef("x/a", "a")),
         hosts=dict(zip(HOST, NODE, strict=True)),
         node_addresses=NODE,
+        withdrawn=((POD[1], PodRef("x/b", "b")),),
+        outside_peers=frozenset([7]),
     )
     snapshot.save(file := tmp_path / snapshot.FILE, state)
     assert snapshot.load(file) == state

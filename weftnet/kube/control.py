@@ -32,6 +32,7 @@ from weftnet.kube.settings import KubeSettings
 from weftnet.kube.state_guard import StateGuard
 from weftnet.kube.stored_settings import StoredSettings
 from weftnet.options.node import ControlOptions
+from weftnet.policy.knowledge import old_nodes
 
 
 class KubeControl(MeshControl):
@@ -46,7 +47,8 @@ class KubeControl(MeshControl):
         self._stored = StoredSettings(os.environ, Path(f"{options.control_socket}.passwords"))
         super().__init__(options, held)
         mesh, host = self.mesh, self.host
-        mesh.node.describe(node=settings.node[:253])
+        features = own.features if (own := mesh.node.own_info()) else ()
+        mesh.node.describe(node=settings.node[:253], features=(*features, old_nodes.FEATURE))
         self._kube = KubeService(
             options,
             mesh,
@@ -63,7 +65,9 @@ class KubeControl(MeshControl):
             mesh.node.restrict(self._gate)
         self._policy: PolicyPart | None = None
         if filters(options) and not options.expect_npc:
-            self._policy = PolicyPart(options, self._kube, mesh, self.containers.attachments, host)
+            self._policy = PolicyPart(
+                options, self._kube, mesh, self.containers.attachments, host, self.ipam
+            )
         self._annotated: AnnotatedPods | None = None
         if self.ipam is not None:
             kube, state = self._kube, Path(options.db_prefix).parent

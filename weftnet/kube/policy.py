@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import time
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
@@ -15,6 +16,8 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer
 from weftnet.base.shared_run import SharedRun
+from weftnet.base.trigger import Trigger
+from weftnet.cluster.nodes import ClusterNode
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import Code
 from weftnet.cni.request import Request
@@ -23,12 +26,15 @@ from weftnet.containers.records import Attachment
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import policy_controller
 from weftnet.host.service import HostService
+from weftnet.ipam.ring.ring import Ring
+from weftnet.ipam.service import IpamService
+from weftnet.kube.peer_kinds import PeerKinds, addresses_of, pod_ranges
 from weftnet.kube.service import KubeService
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.node import ControlOptions
 from weftnet.policy.faults import of_old_routers
+from weftnet.policy.knowledge.aliases import Host
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.knowledge.pod_lookup import PodLookup
@@ -41,6 +47,8 @@ from weftnet.policy.status import PolicyView, audit_warnings
 from weftnet.policy.watch.service import ClusterWatch
 
 _RETRY_S: Final = 60.0
+#: The pause after peers and ring were examined, in multiples of the time for that.
+_PAUSE_FACTOR: Final = 200
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
 _MARK: Final = "K8S_POD_UID="
 
@@ -55,7 +63,12 @@ class PolicyPart:
         mesh: MeshService,
         attachments: Attachments,
         host: HostService,
+        ipam: IpamService | None,
     ) -> None:
+        self._ipam = ipam
+        self._peers = PeerKinds(mesh.node)
+        self._outside = frozenset[int]()
+        self._ranges_changed = Trigger()
         self._attachments = attachments
         self._host = host
         self._kube = kube
@@ -77,18 +90,28 @@ class PolicyPart:
                 modes,
                 canonical_addresses(resolvers),
             ),
-            lambda on_update: PodChannel(mesh.node, on_update),
-            self,
+            lambda listener: PodChannel(mesh.node, lambda: self._peers.old, listener),
+            self._own_host,
         )
         own = self.service.denials
         self.denials = DenialAccess(
             own, ClusterWatch(mesh.node, kube.api, kube.node_cache, own.recent)
         )
         self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
+        self._range = IPv4Network(pod_range, strict=False)
+        mesh.signals.directory_changed.connect(self._on_peers)
+        mesh.signals.topology_changed.connect(lambda _: self._on_peers())
+        if ipam is not None:
+            clean = self.service.clean
+            ipam.ranges_changed.connect(lambda own: clean.set_owned(addresses_of(own, self._plan)))
+            ipam.committed.connect(lambda _: self._on_ring())
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Enforce the policies until cancelled."""
         async with anyio.create_task_group() as tasks:
+            self._update_ranges()
+            tasks.start_soon(self._follow_ranges)
+            tasks.start_soon(self._follow_nodes)
             await tasks.start(self.service.run)
             self._attachments.registry.watch(lambda _: self._update_pods())
             tasks.start_soon(self.denials.cluster.run)
@@ -107,7 +130,7 @@ class PolicyPart:
         return replace(view, warnings=(*view.warnings, *audit, *of_old_routers(names)))
 
     async def admit(self, request: Request) -> None:
-        """Let a new pod start once its rules are enforced; wait briefly for other nodes.
+        """Let a new pod start once its rules are enforced; wait briefly for old nodes.
 
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.
@@ -130,7 +153,7 @@ class PolicyPart:
     async def _prepare_host(self, pods: list[list[Attached]]) -> None:
         """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""
         addresses = [address for pod in pods for each in pod for address in each.addresses]
-        await anyio.to_thread.run_sync(delete_address_flows, addresses)
+        await self.service.delete_stale_flows(addresses)
         # last, since the attachment has already started to apply these rules
         await self._host.apply_ports(self._attachments.registry.ports())
 
@@ -154,23 +177,67 @@ class PolicyPart:
     def _update_pods(self) -> None:
         self.service.set_attached(map(_attached, self._attachments.registry.records))
 
-    def own_addresses(self) -> tuple[tuple[str, ...], list[str]]:
-        """Return this Node's address in each family, and the host's in the pod network."""
-        first = self._kube.node_address
-        own = (each for each in self._kube.nodes() if first and each.address == first)
-        listed = canonical_addresses([first, *(one for each in own for one in each.addresses)])
-        node = tuple(preferred(listed, each) for each in families_of(listed))
-        return node, [str(each.address.ip) for each in self._host.exposed]
+    def _own_host(self) -> Host:
+        own = self._kube.node_cache.own
+        exposed = tuple(str(each.address.ip) for each in self._host.exposed)
+        return () if own is None else _host_of(own)[0], exposed
 
-    def node_addresses(self) -> set[str]:
-        """Return the addresses of all Nodes; none while they are not known."""
-        return {one for each in self._kube.nodes() for one in (each.address, *each.addresses)}
+    async def _follow_nodes(self) -> None:
+        """Pass on the addresses of changed Nodes, those of a whole list at once."""
+        changes: dict[str, Host | None] = {}
+        changed = Trigger()
+
+        def note(old: ClusterNode | None, new: ClusterNode | None) -> None:
+            if node := new or old:
+                changes[node.name] = None if new is None else _host_of(new)
+                changed.set()
+
+        self._kube.node_cache.follow(note)
+        await changed.wait()
+        self._ranges_changed.set()  # old routers are told from Nodes by their names
+        while True:
+            self.service.change_nodes(changes)
+            changes.clear()
+            await changed.wait()
+
+    def _on_peers(self) -> None:
+        self._peers = PeerKinds(self._mesh)
+        self._ranges_changed.set()
+
+    def _on_ring(self) -> None:
+        if self._outside:
+            self._ranges_changed.set()
+
+    async def _follow_ranges(self) -> None:
+        while True:
+            await self._ranges_changed.wait()
+            begun_s = time.thread_time()
+            self._update_ranges()
+            await anyio.sleep((time.thread_time() - begun_s) * _PAUSE_FACTOR)
+
+    def _update_ranges(self) -> None:
+        """Leave the addresses of outside peers out of those that unknown pods may have."""
+        self._outside = self._peers.outside(self.service.outside_peers, self._kube.node_cache.nodes)
+        owners: dict[tuple[int, int], int] = {}
+        if (ipam := self._ipam) is not None and self._outside:
+            pieces = Ring(ipam.universe.range, 0, ipam.allocator.durable_ring).all_pieces()
+            owners = {piece: entry.peer for entry, piece in pieces if entry.peer in self._outside}
+        ranges = pod_ranges(self._range, self._plan, owners)
+        self.service.set_pod_ranges(
+            ranges, frozenset(owners.values()), has_all=ipam is not None and not owners
+        )
 
     async def has_taken_over(self) -> None:
         """Wait until our policies are enforced, and no controller of Weave Net runs any more."""
         await self.service.established.wait()
         while policy_controller() is not None:  # noqa: ASYNC110  it would put its rules back
             await anyio.sleep(_RETRY_S)
+
+
+def _host_of(node: ClusterNode) -> Host:
+    listed = canonical_addresses([node.address, *node.addresses])
+    first = tuple(preferred(listed, each) for each in families_of(listed))
+    return first, canonical_addresses(node.bridge_addresses)
 
 
 def _attached(record: Attachment) -> Attached:

@@ -22,7 +22,8 @@ from weftnet.policy.kernel.layout import Tables
 from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.knowledge.api_cache import ApiChanges
-from weftnet.policy.knowledge.pod_addresses import Attached, PodAddresses, PodRef
+from weftnet.policy.knowledge.pod_addresses import Attached, Claims, Move, PodAddresses, PodRef
+from weftnet.policy.rules.addresses import Range
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Node, Pod, Policy
 from weftnet.policy.rules.modes import Modes
@@ -36,7 +37,7 @@ class HostState(msgspec.Struct, frozen=True):
 
     ``aliases`` has the Node's address for each address of a host in the pod network. ``filtered``
     are the families whose bridged packets traverse the packet filter. ``refused`` has the policies
-    that the kernel does not take, with its reasons.
+    that the kernel does not take, with its reasons. ``pod_ranges`` is as in :class:`Rules`.
     """
 
     attached: tuple[Attached, ...] = ()
@@ -44,6 +45,7 @@ class HostState(msgspec.Struct, frozen=True):
     node_addresses: tuple[str, ...] = ()
     filtered: tuple[Family, ...] = tuple(Family)
     refused: Mapping[str, str] = {}
+    pod_ranges: tuple[Range, ...] = ()
 
 
 class Rounds:
@@ -72,9 +74,7 @@ class Rounds:
         #: The addresses whose pods the last round has changed; None if any verdict may differ.
         self.changed: frozenset[str] | None = None
 
-    def run(
-        self, api: ApiChanges, announced: Mapping[str, PodRef | None], host: HostState
-    ) -> Tables:
+    def run(self, api: ApiChanges, announced: Mapping[str, Claims], host: HostState) -> Tables:
         """Apply what has changed; return the same tables if only elements differ."""
         with self.lock:
             local, known = self.local, self._index.pods
@@ -105,6 +105,8 @@ class Rounds:
             self.written = replace(
                 self.written, namespaces=self._index.namespaces, aliases=host.aliases
             )
+        if host.pod_ranges != before.pod_ranges:
+            self.written = replace(self.written, pod_ranges=host.pod_ranges)
         return self.written is not before
 
     def _compile(self) -> None:
@@ -148,6 +150,15 @@ class Rounds:
     def pod_at(self, address: str) -> Pod | None:
         """Return the pod that has an address."""
         return self._index.pods.get(self._addresses.owner(address))
+
+    def holder(self, address: str) -> PodRef | None:
+        """Return name and UID of the pod that has an address."""
+        return self._addresses.holder(address)
+
+    def take_moves(self) -> list[Move]:
+        """Return the addresses that have got or lost a pod since the last call."""
+        moves, self._addresses.moves = self._addresses.moves, []
+        return moves
 
     def pod_on(self, port_name: str) -> Pod | None:
         """Return the pod of this host behind a port of the bridge."""

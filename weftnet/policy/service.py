@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from itertools import compress
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import anyio
 import anyio.to_thread
@@ -34,7 +34,6 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
 from weftnet.contract.warnings import NodeWarning
 from weftnet.host import bridge as bridges
-from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.policy import faults
 from weftnet.policy.conditions import Conditions
 from weftnet.policy.denials import Denials
@@ -43,9 +42,9 @@ from weftnet.policy.kernel.chains import ACCEPTED, AUDITED, DENIED, counter_name
 from weftnet.policy.kernel.enforcer import Enforcer
 from weftnet.policy.kernel.refusals import Refusals
 from weftnet.policy.knowledge import snapshot
-from weftnet.policy.knowledge.announcements import REPEAT_S
+from weftnet.policy.knowledge.aliases import Host
 from weftnet.policy.knowledge.api_cache import ApiCache
-from weftnet.policy.knowledge.channel import PodChannel
+from weftnet.policy.knowledge.channel import Listener, PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.knowledge.saver import Saver
@@ -53,7 +52,9 @@ from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.other_controllers import OtherControllers
 from weftnet.policy.queries.live import Knowledge
 from weftnet.policy.rounds import HostState, Rounds
+from weftnet.policy.rules.addresses import Range
 from weftnet.policy.rules.modes import Modes
+from weftnet.policy.stale_flows import CleanAddresses, StaleFlows
 from weftnet.policy.status import PolicyCount, PolicyView
 
 log = logging.getLogger(__name__)
@@ -94,30 +95,20 @@ class PolicySettings(msgspec.Struct, frozen=True):
     resolvers: tuple[str, ...] = ()
 
 
-class HostAddresses(Protocol):
-    """The addresses of hosts that the rest of the node knows."""
-
-    def own_addresses(self) -> tuple[tuple[str, ...], list[str]]:
-        """Return its Node's address in each family, and the host's in the pod network."""
-
-    def node_addresses(self) -> Collection[str]:
-        """Return the addresses of all Nodes; none while they are not known."""
-
-
 class PolicyService:
     """The enforcement of network policy on this node. The construction blocks for a moment.
 
-    ``channel`` creates the gossip channel, given a function to call on updates.
+    ``channel`` creates the gossip channel, and ``own_host`` returns this host's addresses.
     """
 
     def __init__(
         self,
         settings: PolicySettings,
-        channel: Callable[[Callable[[], None]], PodChannel],
-        hosts: HostAddresses,
+        channel: Callable[[Listener], PodChannel],
+        own_host: Callable[[], Host],
     ) -> None:
         self._settings = settings
-        self._hosts = hosts
+        self._own_host = own_host
         self._changed = Trigger()
         #: Set when somebody waits for the next round.
         self._urgent = Trigger()
@@ -125,10 +116,17 @@ class PolicyService:
         saved = snapshot.load(settings.state / snapshot.FILE)
         self._saver = Saver(settings.state / snapshot.FILE, self._snapshot)
         self._cache = ApiCache(settings.api, settings.node, saved, self._on_api_change)
-        self._channel = channel(self._on_knowledge)
+        self._channel = channel(self)
+        self._stale_flows = StaleFlows()
+        self.clean = CleanAddresses()
+        self._pod_ranges: tuple[Range, ...] = ()
+        #: The peers that own addresses and are no Nodes.
+        self.outside_peers = frozenset[int]() if saved is None else saved.outside_peers
         self._node_addresses = () if saved is None else saved.node_addresses
         if saved is not None:
-            self._channel.restore(saved.announced, saved.hosts)
+            self._channel.restore(saved)
+            for address, pod in saved.holders().items():
+                self._stale_flows.lost(address, pod)
         self._conditions = Conditions(settings.api, lambda: self._cache.cluster_policies)
         self._enforcer = Enforcer()
         enforcement = Enforcement(
@@ -141,6 +139,7 @@ class PolicyService:
         self.denials = Denials(self.rounds, settings.lookup)
         #: The interfaces of this host's containers, None until the node knows them.
         self._attached: tuple[Attached, ...] | None = None
+        self._here: dict[str, PodRef] = {}
         #: The families whose bridged packets traverse the packet filter.
         self._filtered = tuple(Family)
         #: Numbers of the last round that was requested, and of the last that was applied.
@@ -161,9 +160,33 @@ class PolicyService:
 
     def set_attached(self, attached: Iterable[Attached]) -> None:
         """Set the interfaces of this host's containers, and announce new pods to other nodes."""
-        self._attached = tuple(attached)
-        self._channel.set_pods(each for each in self._attached if each.pod)
+        is_first, self._attached = self._attached is None, tuple(attached)
+        here = {one: each.ref for each in self._attached for one in each.addresses}
+        for address in self._here.keys() - here.keys():
+            self.clean.left(address)
+            self._stale_flows.ended(address, self._here[address], soon=False)
+        for address in () if is_first else here.keys() - self._here.keys():
+            self._stale_flows.taken(address, here[address])
+        self._here = here
+        self._channel.set_pods((each for each in self._attached if each.pod), self._cache.lacks)
         self._changed.set()
+
+    def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
+        """Apply the addresses of changed Nodes by name, None for a deleted one; at first of all."""
+        self._channel.aliases.change_nodes(nodes)
+        self._update_own_host()
+
+    def set_pod_ranges(
+        self, ranges: tuple[Range, ...], outside_peers: frozenset[int], *, has_all: bool
+    ) -> None:
+        """Set the addresses that unknown pods may have, without those of ``outside_peers``.
+
+        Unless it ``has_all`` pods, a rule that denies all of them needs a watch of all.
+        """
+        self._cache.set_denies_unwatched(has_all)
+        if (ranges, outside_peers) != (self._pod_ranges, self.outside_peers):
+            self._pod_ranges, self.outside_peers = ranges, outside_peers
+            self.on_knowledge()
 
     async def wait_enforced(self, new: Iterable[Attached] = ()) -> None:
         """Wait until the rules for all attached pods are enforced.
@@ -193,9 +216,15 @@ class PolicyService:
         raise NotEnforcedError(f"network policy is not enforced: {reason}")
 
     async def wait_confirmed(self, pods: Iterable[Attached]) -> None:
-        """Wait, with a timeout, until other nodes have confirmed these new pods."""
+        """Wait, with a timeout, until old nodes have confirmed these new pods."""
         if self._cache.has_policies:
-            await self._channel.until_confirmed(each for each in pods if each.pod)
+            await self._channel.old_nodes.until_confirmed(each for each in pods if each.pod)
+
+    async def delete_stale_flows(self, addresses: Iterable[str]) -> None:
+        """Delete the connections of new pods' addresses, unless these are known to have none."""
+        is_pending = self._stale_flows.is_pending
+        if used := [each for each in addresses if each not in self.clean or is_pending(each)]:
+            await self._stale_flows.delete(used)
 
     async def next_round(self, *, urgent: bool = False) -> None:
         """Wait until the kernel has all that is known now; an ``urgent`` round begins at once."""
@@ -217,11 +246,13 @@ class PolicyService:
                 self.domains.run,
                 self._conditions.run,
                 self._poll_bridge,
-                self._announce_addresses,
+                self._refresh,
                 self._saver.run,
                 self._other_controllers.run,
                 self._reconcile,
-                self._confirm,
+                self.clean.run,
+                partial(self._stale_flows.run, self.next_round),
+                partial(self._channel.old_nodes.confirm, self._apply_request),
             ):
                 tasks.start_soon(task)
             task_status.started()
@@ -267,17 +298,35 @@ class PolicyService:
         """Return the families of selected pods whose bridged packets bypass the packet filter."""
         return [each for each in self.rounds.tables.families if each not in self._filtered]
 
+    # --- for the channel -------------------------------------------------------------------------
+
+    def on_knowledge(self) -> None:
+        """Request a round, and a new snapshot."""
+        self._changed.set()
+        self._saver.request()
+
+    def on_claim(self, address: str, pod: PodRef, *, has: bool) -> None:
+        """Handle that any pod has just got an address, or has left it."""
+        if address in self._here:
+            return
+        if has:
+            self.clean.lent(address)
+            self._stale_flows.taken(address, pod)
+            return
+        self.clean.left(address)
+        if self._may_filter:
+            self._stale_flows.ended(address, pod, soon=self.holder(address) is not None)
+
+    def holder(self, address: str) -> PodRef | None:
+        """Return the watched pod that has an address."""
+        return self.rounds.holder(address)
+
     # --- the rounds ------------------------------------------------------------------------------
 
     def _on_api_change(self) -> None:
-        self._on_knowledge()
+        self.on_knowledge()
         self._conditions.request_check()
-        self._channel.recheck()
         self._api_changed.notify_all()
-
-    def _on_knowledge(self) -> None:
-        self._changed.set()
-        self._saver.request()
 
     async def _reconcile(self) -> None:
         if await self._enforcer.has_tables():
@@ -303,19 +352,28 @@ class PolicyService:
 
     async def _round(self, attached: tuple[Attached, ...]) -> bool:
         """Apply what has changed; return whether the kernel has taken it."""
-        api, received = self._cache.take_changes(), self._channel.received
+        api = self._cache.take_changes()
+        claims, aliases = self._channel.claims.take_changes(api.pods), self._channel.aliases
         if api.policies or api.namespaces:
             self._saver.request(urgent=True)
         refused = self._refusals.current(api.policies)
-        host = HostState(attached, received.hosts, self._node_addresses, self._filtered, refused)
+        host = HostState(
+            attached,
+            aliases.current(),
+            self._node_addresses,
+            self._filtered,
+            refused,
+            self._pod_ranges,
+        )
         closed = self.rounds.compiler.closed
         try:
-            await self._enforcer.apply(partial(self.rounds.run, api, received.take_changes(), host))
+            await self._enforcer.apply(partial(self.rounds.run, api, claims, host))
         except NftError:  # the enforcer has logged the reason
             self._has_failed = True
             if not await self._refusals.search():
                 await anyio.sleep(_RETRY_S)
             return False
+        self._follow_moves()
         self.applied.emit(None if self._has_failed else self.rounds.changed)
         self._has_failed = False
         await self.domains.intercept()
@@ -324,36 +382,46 @@ class PolicyService:
                 log.warning("policy not installed", extra=kv(policy=name, reason=policy.problem))
         return True
 
+    @property
+    def _may_filter(self) -> bool:
+        """False if no policy selects a pod of this host, so that a connection bypasses nothing."""
+        return self.rounds.tables.pods > 0 or not self.rounds.has_run
+
+    def _follow_moves(self) -> None:
+        """Find the reused addresses of other hosts' pods, also if their gossip was lost."""
+        for address, old, new in self.rounds.take_moves():
+            if address in self._here:
+                continue
+            if old is not None and self._may_filter:
+                self._stale_flows.lost(address, old)
+            if new is not None:
+                self._stale_flows.found(address, new)
+
     def _namespace_at(self, address: str) -> str:
         pod = self.rounds.pod_at(address)
-        return "" if pod is None else pod.namespace
+        key = self._channel.claims.last_attached(address) if pod is None else pod.key
+        return key.partition("/")[0]
 
     def _snapshot(self) -> ClusterSnapshot | None:
         if not self._cache.is_known:
             return None
-        received = self._channel.received
+        claims = self._channel.claims
         return msgspec.structs.replace(
             self._cache.snapshot(),
-            announced=received.pods,
-            hosts=received.hosts,
+            announced=dict(claims.watched(has=True)),
+            withdrawn=tuple(claims.watched(has=False)),
+            outside_peers=self.outside_peers,
+            hosts=self._channel.aliases.current(),
             node_addresses=self._node_addresses,
         )
 
     # --- other tasks -----------------------------------------------------------------------------
 
-    async def _confirm(self) -> None:
-        """Confirm other nodes' new pods, after flushing conntrack entries for their addresses."""
-
-        def lacks(pod: PodRef) -> bool:
-            return self.rounds.tables.pods > 0 and self._cache.lacks(pod)
-
-        while True:
-            requests = await self._channel.due(lacks)
+    async def _apply_request(self, addresses: list[str]) -> None:
+        """Prepare for an old node's new pods; it withdraws no address, and lets none rest."""
+        if self._may_filter:
             await self.next_round()
-            if self.rounds.tables.pods:
-                addresses = [address for each in requests for address in each.addresses]
-                await anyio.to_thread.run_sync(delete_address_flows, addresses)
-            self._channel.confirm(requests)
+            await self._stale_flows.delete(addresses)
 
     async def _poll_bridge(self) -> None:
         """Poll whether bridged packets traverse the packet filter."""
@@ -372,27 +440,16 @@ class PolicyService:
                 _POLL_S if Family.IPV4 in filtered and not self._bypassing() else _QUICK_POLL_S
             )
 
-    async def _announce_addresses(self) -> None:
-        """Announce this host's pod-network addresses; expire stale announcements."""
-        announced_at = -math.inf
-        announced: tuple[tuple[str, ...], list[str]] | None = None
-        begun = anyio.current_time()
+    async def _refresh(self) -> None:
+        """Expire claims, and follow this host's addresses even while its Node cannot be written."""
         while True:
-            now, present = anyio.current_time(), self._hosts.own_addresses()
-            if present[0] and present[0] != self._node_addresses:
-                self._node_addresses = present[0]
-                self._on_knowledge()
-            if all(present) and (present != announced or now - announced_at >= REPEAT_S):
-                self._channel.announce_host(*present)
-                announced_at, announced = now, present
-            is_valid = partial(self._is_host, self._hosts.node_addresses())
-            self._channel.expire(is_valid, api_is_down=bool(self._cache.problem()))
-            # other nodes deny a new host until they have its addresses
-            is_new = not all(present) and now - begun < REPEAT_S
-            await anyio.sleep(_QUICK_POLL_S if is_new else _POLL_S)
+            self._update_own_host()
+            self._channel.expire(api_is_down=bool(self._cache.problem()) or not self._cache.synced)
+            await anyio.sleep(_POLL_S)
 
-    def _is_host(self, nodes: Collection[str], address: str, node: str) -> bool:
-        """Return whether an address may still belong to a host that no longer announces it."""
-        if not (nodes and self.established.is_set()):
-            return True
-        return node in nodes and self.rounds.pod_at(address) is None
+    def _update_own_host(self) -> None:
+        host = node, _ = self._own_host()
+        if node and node != self._node_addresses:
+            self._node_addresses = node
+            self.on_knowledge()
+        self._channel.set_host(host)

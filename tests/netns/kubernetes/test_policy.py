@@ -8,22 +8,26 @@ import re
 import signal
 import sys
 import threading
-import time
+from functools import partial
 from pathlib import Path
 
 import anyio
 import pytest
 
 from tests.cached_stream import CLIENT, SERVER, cached_packets
-from tests.cluster.server import NAMESPACES, PODS, SERVICES
+from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns import firewalld
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Shop, open_shop, reaches
 from tests.netns.support import http_get, netns
+from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
+from weftnet.base.ip import pack
+from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
-from weftnet.policy.knowledge.channel import CONFIRM_S
+from weftnet.linux.packet_filter.conntrack import flow_addresses
+from weftnet.policy.knowledge.old_nodes import CONFIRM_S
 from weftnet.policy.knowledge.snapshot import FILE
 from weftnet.policy.queries.cluster import decode_cluster
 from weftnet.policy.queries.matrix import Cell, find_matrix
@@ -56,32 +60,77 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
         shop.report("job")  # and the API goes on showing it
         await until(lambda: is_answered(job), "the server runs")
         cluster.call(first, "DEL", job)
+        freed = pack(shop.addresses["job"])
+        await until(lambda: freed not in second.call(flow_addresses), "it is withdrawn")
 
-        # the other node is slow to hear of the heir
+        # the other node hangs, which delays no pod
         (control,) = second.pids("control")
         os.kill(control, signal.SIGSTOP)
-        late = threading.Timer(CONFIRM_S / 3, os.kill, (control, signal.SIGCONT))
-        late.start()
-        heir = shop.start(first, "heir", "other", shop.addresses["job"])
-        assert shop.addresses["heir"] == shop.addresses["job"]
-        assert not reaches(heir, address)
-        assert not is_answered(heir)
-        late.join()
-
-        # a node that hangs delays one pod
-        os.kill(control, signal.SIGSTOP)
         try:
-            begun = time.monotonic()
+            heir = shop.start(first, "heir", "other", shop.addresses["job"])
+            assert shop.addresses["heir"] == shop.addresses["job"]
+            assert freed not in first.call(flow_addresses)
+            assert not reaches(heir, address)
+            assert not is_answered(heir)
             client = shop.start(first, "web-0", "web")
-            assert time.monotonic() - begun >= CONFIRM_S
-            shop.start(first, "web-1", "web")
             assert first.weft is not None
-            assert first.weft.stderr().count("new pod not confirmed") == 1
+            assert "not confirmed" not in first.weft.stderr()
         finally:
             os.kill(control, signal.SIGKILL)
         # its successor has missed the announcement, and the API never tells the address
         await until(lambda: reaches(client, address), "the neighbour tells its pods")
         assert not reaches(heir, address)
+
+
+@pytest.mark.timeout(300)
+async def test_a_deny_rule_holds_on_slow_nodes_of_any_release_and_spares_other_hosts(
+    tmp_path: Path,
+) -> None:
+    async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0") as opened:
+        cluster, shop, first, second = opened
+        old, outside = cluster.lab.hosts[2:]
+        old.code = await built(WITHOUT_RENEWAL)
+        cluster.join(old)
+        cluster.start(old, ALLOWED_PEERS="0.0.0.0/0")
+        await cluster.serving(old)
+        await old.wait_established(2)
+        rule = {"action": "Deny", "from": [{"namespaces": {}}]}
+        spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": [rule]}
+        cluster.api.collections[CLUSTER_POLICIES].put({"metadata": {"name": "c"}, "spec": spec})
+        blocks = (f"{first.address}/32", f"{old.address}/32")
+        peers = [{"ipBlock": {"cidr": each}} for each in blocks]
+        shop.policy("open", podSelector={}, ingress=[{"from": peers}])
+
+        async def answers(sender: Host | Guest, name: str) -> bool:
+            argv = ("ping", "-c", "1", "-W", "1", shop.addresses[name])
+            return (await sender.run(*argv, check=False)).returncode == 0
+
+        for host in (second, old):
+            shop.start(host, host.name, "db")
+        for sender, host in ((first, second), (first, old), (old, second)):
+            await until(partial(answers, sender, host.name), "a host counts as its Node")
+
+        shop.policy("open", podSelector={}, ingress=[{}])
+        await until(partial(answers, second, old.name), "all but pods are allowed")
+        slow = [pid for host in (second, old) for pid in host.pids("control")]
+        for pid in slow:
+            os.kill(pid, signal.SIGSTOP)
+        late = threading.Timer(CONFIRM_S / 3, os.kill, (slow[1], signal.SIGCONT))
+        late.start()
+        try:
+            client = shop.start(first, "client", "web")
+            assert not any(reaches(client, shop.addresses[each.name]) for each in (old, second))
+        finally:
+            late.join()
+            os.kill(slow[0], signal.SIGCONT)
+        assert not any("not confirmed" in each.weft.stderr() for each in (first, second, old))
+
+        await outside.start_weft("--ipalloc-init", "observer", attach=False, peers=[first.address])
+        container = cluster.lab.new_guest(outside, "guest")
+        await container.attach()
+        await until(partial(answers, container, second.name), "an outside container is no pod")
+        assert "watching all pods" in second.weft.stderr()
+        assert not reaches(client, shop.addresses[second.name])
 
 
 @pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")

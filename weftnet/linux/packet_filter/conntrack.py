@@ -16,6 +16,7 @@ Source of truth: docs/protocol/node.md#start-and-stop; linux/netfilter/nfnetlink
 from __future__ import annotations
 
 import logging
+import re
 import socket
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
@@ -43,9 +44,14 @@ _FAMILY_AT, _ATTRIBUTES_AT = 16, 20
 _ORIGINAL, _REPLY, _ZONE, _FILTER = 1, 2, 18, 25
 _ADDRESSES, _TRANSPORT = 1, 2
 _PROTOCOL, _TO_PORT = 1, 3
-_IPV4_SOURCE: Final = 1
+_IPV4_SOURCE, _IPV6_SOURCE = 1, 3
 #: The fields of a tuple that a filter compares.
 _BY_SOURCE, _BY_PROTOCOL, _BY_TO_PORT = 0x1, 0x8, 0x20
+#: The source address in a tuple of each family, after the headers of its part and its attribute.
+_SOURCES: Final = [
+    re.compile(re.escape(nested(_ADDRESSES, each * 2)[:8]) + b"(.{%d})" % len(each[4:]), re.DOTALL)
+    for each in (attribute(_IPV4_SOURCE, bytes(4)), attribute(_IPV6_SOURCE, bytes(16)))
+]
 
 _Attributes = dict[int, bytes]
 
@@ -92,6 +98,20 @@ def delete_address_flows(addresses: Iterable[str]) -> int:
     """
     packed = set(map(pack, addresses))
     return _delete(packed, dumps_for(packed))
+
+
+def flow_addresses() -> set[bytes]:
+    """Return the packed addresses of all flows' clients and servers. Blocks; raises OSError."""
+    found: set[bytes] = set()
+    only_end = search_for(())
+
+    def select(datagram: bytes) -> Iterable[bytes]:
+        found.update(*(each.findall(datagram) for each in _SOURCES))
+        return only_end.select(datagram)
+
+    with NetlinkSocket(NETFILTER) as reader:
+        list(reader.stream(GETFLOW, _head(), select))
+    return found
 
 
 def dumps_for(addresses: Collection[bytes]) -> list[bytes]:

@@ -28,6 +28,7 @@ from weftnet.policy.kernel.hosts import Hosts
 from weftnet.policy.kernel.matches import DADDR, SADDR, Matcher
 from weftnet.policy.kernel.parts import Parts, Path, Traffic
 from weftnet.policy.kernel.tables import SENDERS, name_for, name_in
+from weftnet.policy.rules.evaluator import denies_unattributed
 from weftnet.policy.rules.model import Action, Direction, Policy, Port, Rule, Tier
 
 #: The NFLOG group that receives a sample of the denied packets.
@@ -93,6 +94,10 @@ def translate(
             comment = f"{policy}, {rule.name}"[:_COMMENT_LEN_MAX]
             for each in matcher.matches(rule):
                 yield {"expr": [*each, *verdict], "comment": comment}
+            if denial := denies_unattributed(rule, policy.tier, traffic.path.direction):
+                for each in matcher.matches_unattributed(denial):
+                    verdict = _verdict(policy, denial, traffic, parts, audited=audited)
+                    yield {"expr": [*each, *verdict], "comment": comment}
 
     steps: list[Command] = []
     count = 0

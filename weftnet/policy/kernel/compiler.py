@@ -130,9 +130,10 @@ class Compiler:
         if rules.modes != self._rules.modes:
             self._known = {}
         self._rules = rules
-        if (rules.aliases, node_addresses) == (self._hosts.aliases, self._hosts.own):
+        hosts = Hosts(rules.aliases, node_addresses, rules.pod_ranges)
+        if hosts == self._hosts:
             return
-        self._hosts = Hosts(rules.aliases, node_addresses)
+        self._hosts = hosts
         for known in self._known.values():
             kept = known.translations.items()
             known.translations = {use: each for use, each in kept if not each.uses_hosts}

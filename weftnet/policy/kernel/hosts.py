@@ -4,23 +4,38 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
 
 from weftnet.base.ip import Family
-from weftnet.policy.rules.addresses import Range, number_of, ranges_in
+from weftnet.policy.rules.addresses import Range, address_of, number_of, ranges_in
 from weftnet.policy.rules.fields import merged, subtract
 from weftnet.policy.rules.model import Block
 
 
+@dataclass(frozen=True)
 class Hosts:
     """The Node's address for each address of a host in the pod network, and those of our own Node.
 
-    ``own`` is empty while they are not known.
+    ``own`` is empty while they are not known. ``pod_ranges`` are the addresses that pods may have.
     """
 
-    def __init__(self, aliases: Mapping[str, str], own: tuple[str, ...]) -> None:
-        self.aliases = aliases
-        self.own = own
-        self._pairs = sorted((number_of(node), number_of(alias)) for alias, node in aliases.items())
+    aliases: Mapping[str, str]
+    own: tuple[str, ...] = ()
+    pod_ranges: tuple[Range, ...] = ()
+
+    @cached_property
+    def _pairs(self) -> list[tuple[int, int]]:
+        return sorted((number_of(node), number_of(alias)) for alias, node in self.aliases.items())
+
+    @cached_property
+    def left_to_pods(self) -> Mapping[Family, list[tuple[str, str]]]:
+        """The first and last addresses of ``pod_ranges`` without the hosts'."""
+        left = list(subtract(self.pod_ranges, merged((each, each) for _, each in self._pairs)))
+        return {
+            each: [(address_of(first), address_of(last)) for first, last in ranges_in(left, each)]
+            for each in Family
+        }
 
     def ranges(self, blocks: Iterable[Block], family: Family) -> tuple[Range, ...]:
         """Return the addresses of a family that any of the blocks matches."""

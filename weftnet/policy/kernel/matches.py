@@ -11,6 +11,7 @@ pooled: their networks and ports become elements of one hash set for each prefix
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -32,6 +33,7 @@ from weftnet.policy.kernel.tables import (
 )
 from weftnet.policy.rules.addresses import Range, address_of, preferred, range_of
 from weftnet.policy.rules.fields import merged
+from weftnet.policy.rules.labels import EXISTS, NAME_LABEL, Requirement, Selector
 from weftnet.policy.rules.model import (
     Action,
     Block,
@@ -57,6 +59,8 @@ _COMPARED_MAX: Final = 4
 #: Fewest rules that are pooled, and most elements that one of them may become.
 POOLED_MIN: Final = 32
 _POOLED_ELEMENTS_MAX: Final = 16
+#: The pods whose labels are known, and those of their namespaces.
+_ATTRIBUTED: Final = (PodSelector(namespaces=Selector((Requirement(NAME_LABEL, EXISTS),))),)
 
 
 class Matcher:
@@ -79,6 +83,20 @@ class Matcher:
         if peers := list(self._peers(rule)):
             for ports in self._ports(rule):
                 yield from ([*ports, *each] for each in peers)
+
+    def matches_unattributed(self, rule: Rule) -> Iterator[Match]:
+        """Yield the same conditions, but only for a peer whose address is unattributed."""
+        if self._path is not Path.TO_NODE and self._unattributed:
+            yield from ([*each, *self._unattributed] for each in self.matches(rule))
+
+    @cached_property
+    def _unattributed(self) -> Match:
+        self.uses_hosts = True
+        if not (ranges := self._hosts.left_to_pods[self._family]):
+            return []
+        known = self._follow(self._parts.followed, "p", _ATTRIBUTED)
+        self._parts.sets[name := name_for("b", ranges)] = BLOCKS[self._family], frozenset(ranges)
+        return [match(self._peer, f"@{known}", "!="), match(self._peer, f"@{name}")]
 
     def pool(self, rules: Sequence[Rule]) -> tuple[list[Match], Sequence[Rule]]:
         """Return conditions for the blocks of rules with single ports, and all that is left."""

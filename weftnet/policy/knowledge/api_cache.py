@@ -79,6 +79,7 @@ class ApiCache:
         self._scopes = Scopes(self._namespaces.items)
         #: False if the scopes may not fit the policies any more.
         self._is_planned = False
+        self._denies_unwatched = True
         self._wake = Trigger()
         self._held_until: float | None = None
         self._was_known = saved is not None
@@ -127,6 +128,12 @@ class ApiCache:
                 was_loading = is_loading
                 await self._wake.wait(min(due - now, HOLD_S / 10 if is_loading else math.inf))
 
+    def set_denies_unwatched(self, denies: bool) -> None:
+        """Set whether Deny rules match the address of each pod that is not watched."""
+        if denies != self._denies_unwatched:
+            self._denies_unwatched = denies
+            self._replan()
+
     def _notify(self) -> None:
         self._wake.set()
         self._on_change()
@@ -157,7 +164,10 @@ class ApiCache:
             self._is_planned = True
             own = (each.pod for each in self._pods.own.items.values() if each.has_network)
             policies = (*self._policies.items.values(), *self.cluster_policies)
-            scopes = self._scopes.covering(peers_of(own, policies, self._namespaces.items))
+            peers = peers_of(
+                own, policies, self._namespaces.items, denies_unwatched=self._denies_unwatched
+            )
+            scopes = self._scopes.covering(peers)
             if CLUSTER in scopes and CLUSTER not in self._pods.stores:
                 log.info("watching all pods of the cluster", extra=kv(policy=scopes[CLUSTER]))
             self._pods.require(scopes, anyio.current_time())

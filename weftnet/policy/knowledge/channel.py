@@ -1,118 +1,109 @@
-"""The mesh's channel for announcements of pods, and for their confirmations."""
+"""The mesh's channel on which nodes announce and withdraw their pods' addresses."""
 
 from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Iterable, Mapping
-from typing import Final
-
-import anyio
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, Protocol
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.base.trigger import Trigger
 from weftnet.mesh.gossip.gossip import Blobs, GossipData
 from weftnet.mesh.interface import Mesh
-from weftnet.policy.knowledge import announcements
-from weftnet.policy.knowledge.announcements import CHANNEL, Announcements, decode, encode
-from weftnet.policy.knowledge.confirmations import (
-    AwaitedConfirmations,
-    ConfirmationRequest,
-    OwedConfirmations,
+from weftnet.policy.knowledge.aliases import Aliases, Host
+from weftnet.policy.knowledge.announcements import (
+    CHANNEL,
+    Kind,
+    decode,
+    decode_confirmation,
+    encode,
 )
+from weftnet.policy.knowledge.claims import BRIEF_S, KEEP_S, ClaimStore
+from weftnet.policy.knowledge.old_nodes import OldNodes
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
+from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 
 log = logging.getLogger(__name__)
 
-#: How long a pod's start waits for other nodes.
-CONFIRM_S: Final = 3.0
-_NAMED_MAX: Final = 5
-#: Most addresses that are kept of one request; a pod has one or a few.
-_ADDRESSES_MAX: Final = 64
+#: Most withdrawals that are repeated to a new neighbour.
+_WITHDRAWN_MAX: Final = 256
+
+
+class Listener(Protocol):
+    """The user of a channel."""
+
+    def on_knowledge(self) -> None:
+        """Handle changed aliases, or changed claims of watched pods."""
+
+    def on_claim(self, address: str, pod: PodRef, *, has: bool) -> None:
+        """Handle that any pod has just got an address, or has left it."""
+
+    def holder(self, address: str) -> PodRef | None:
+        """Return the watched pod that has an address."""
 
 
 class PodChannel:
-    """The connection between the mesh and the announcements.
+    """The connection between the mesh and what this node knows of pods and hosts."""
 
-    ``on_update`` is called when other nodes have announced something new.
-    """
-
-    def __init__(self, mesh: Mesh, on_update: Callable[[], None]) -> None:
+    def __init__(
+        self, mesh: Mesh, old_peers: Callable[[], frozenset[PeerName]], listener: Listener
+    ) -> None:
         self._mesh = mesh
-        self._on_update = on_update
-        self.received = Announcements()
-        self._own: tuple[Attached, ...] = ()
-        #: The addresses of this host's Node, and those of the host in the pod network.
-        self._host: tuple[tuple[str, ...], list[str]] = ((), [])
-        self._awaited = AwaitedConfirmations()
-        self._complete: dict[int, anyio.Event] = {}
-        self._owed = OwedConfirmations()
-        self._may_be_due = Trigger()
+        self._listener = listener
+        self.claims = ClaimStore()
+        self.aliases = Aliases()
+        self._own: tuple[Attached, ...] | None = None
+        self._withdrawn: deque[tuple[float, Attached]] = deque(maxlen=_WITHDRAWN_MAX)
+        self._host: Host = ((), ())
         self._gossip = mesh.channel(CHANNEL, self)
+        self.old_nodes = OldNodes(self._gossip, old_peers)
 
-    def set_pods(self, pods: Iterable[Attached]) -> None:
-        """Set the pods of this host, and announce the new ones to all nodes."""
-        known, self._own = set(self._own), tuple(pods)
-        if new := [each for each in self._own if each not in known]:
-            self._broadcast(encode(new))
+    def set_pods(self, pods: Iterable[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
+        """Set the pods of this host, and tell all nodes which have come and gone.
 
-    def announce_host(self, node: tuple[str, ...], hosts: Iterable[str]) -> None:
-        """Announce the addresses of this host's Node, and its own in the pod network."""
-        self._host = node, list(hosts)
-        if self.received.set_host(*self._host, self._mesh.now(), self._mesh.peers.ourself.name):
-            self._on_update()
-        self._broadcast(encode((), *self._host))
+        A pod that ``is_deleted`` from the API may have lost its address to another long ago.
+        """
+        kind = Kind.STATE if self._own is None else Kind.EVENT
+        before, self._own = self._own or (), tuple(pods)
+        now = self._mesh.now()
+        messages = []
+        for each in _without(before, self._own):
+            self._withdrawn.append((now + KEEP_S, each))
+            messages += encode(
+                (), withdrawn=[each], kind=Kind.STATE if is_deleted(each.ref) else kind
+            )
+        if new := _without(self._own, before):
+            messages += encode(new, kind=kind)
+        if messages:
+            self._gossip.broadcast(Blobs(tuple(messages)))
+        for message in messages:
+            self._receive(message, now)
 
-    async def until_confirmed(self, pods: Iterable[Attached]) -> None:
-        """Wait until the other nodes have their rules for these pods, but at most CONFIRM_S."""
-        peers = self._mesh.peers
-        number = self._awaited.begin(peers.reachable() - {peers.ourself.name})
-        complete = self._complete[number] = anyio.Event()
-        try:
-            self._broadcast(encode(pods, request=number))
-            if not self._awaited.is_complete(number):
-                with anyio.move_on_after(CONFIRM_S):
-                    await complete.wait()
-        except BaseException:  # cancelled, or the request was not sent: no peer is to blame
-            self._awaited.cancel(number)
-            raise
-        finally:
-            del self._complete[number]
-        if missing := self._awaited.end(number):
-            named = ", ".join(map(str, sorted(missing)[:_NAMED_MAX]))
-            log.warning("new pod not confirmed by peers", extra=kv(count=len(missing), peers=named))
+    def restore(self, saved: ClusterSnapshot) -> None:
+        """Take over what an earlier process knew, until the API has had time to replace it."""
+        for claims, has in ((saved.withdrawn, False), (saved.announced.items(), True)):
+            for address, pod in claims:
+                self.claims.put(address, pod, self._mesh.now() + BRIEF_S, has=has)
+        self.aliases.add_missing(saved.hosts.items())
 
-    def recheck(self) -> None:
-        """Examine the waiting requests again, since more pods may be known."""
-        self._may_be_due.set()
+    def set_host(self, host: Host) -> None:
+        """Set this host's addresses; call it every few seconds."""
+        self._host = host
+        self.aliases.set_host(*host)
+        self.old_nodes.repeat_host(host, self._mesh.now())
+        self._notify()
 
-    async def due(self, lacks: Callable[[PodRef], bool]) -> list[ConfirmationRequest]:
-        """Wait for requests of other nodes; ``lacks`` says whether a pod is worth waiting for."""
-        while not (found := self._owed.take_due(self._mesh.now(), lacks)):
-            await self._may_be_due.wait(self._owed.wait_s(self._mesh.now()))
-        return found
+    def expire(self, *, api_is_down: bool) -> None:
+        """Drop expired claims."""
+        self.claims.expire(self._mesh.now(), api_is_down=api_is_down)
+        self._notify()
 
-    def confirm(self, requests: Iterable[ConfirmationRequest]) -> None:
-        """Send the confirmations."""
-        for each in requests:
-            data = announcements.encode_confirmation(each.number)
-            self._gossip.send(each.peer, data)
-
-    def restore(self, pods: Mapping[str, PodRef], hosts: Mapping[str, str]) -> None:
-        """Take over the announcements that an earlier process has received."""
-        self.received.restore(pods, hosts, self._mesh.now())
-
-    def expire(self, is_valid: Callable[[str, str], bool], *, api_is_down: bool) -> None:
-        """Expire stale announcements; ``is_valid`` takes the addresses of a host and its Node."""
-        if api_is_down:
-            self.received.refresh_pods(self._mesh.now())
-        if self.received.expire(self._mesh.now(), is_valid):
-            self._on_update()
-
-    def _broadcast(self, messages: list[bytes]) -> None:
-        self._gossip.broadcast(Blobs(tuple(messages)))
+    def _notify(self) -> None:
+        if self.claims.has_changes or self.aliases.has_changes:
+            self._listener.on_knowledge()
 
     def _receive(self, data: bytes, now: float, source: PeerName | None = None) -> None:
         try:
@@ -122,25 +113,43 @@ class PodChannel:
             return
         if found is None:
             return
-        if self.received.receive(found, now, source):
-            self._on_update()
-        if found.request and source is not None:
-            addresses = tuple(address for pod in found.pods for address in pod.addresses)
-            pods = tuple(PodRef(pod.key, pod.uid) for pod in found.pods[:_ADDRESSES_MAX])
-            self._owed.add(
-                ConfirmationRequest(
-                    source, found.request, addresses[:_ADDRESSES_MAX], pods, now + CONFIRM_S
-                )
-            )
-            self._may_be_due.set()
+        is_event = found.kind == Kind.EVENT
+        if found.kind == Kind.OLD:
+            is_event = found.request > 0
+            self.aliases.set_host(found.node, found.hosts)
+            self.aliases.add_missing(found.others4 + found.others6)
+            self.old_nodes.receive(found, source, now)
+            self.old_nodes.repeat_host(self._host, now)
+        for address, pod, has in found.claims():
+            self._claim(address, pod, now, has=has, is_event=is_event)
+        self._notify()
+
+    def _claim(self, address: str, pod: PodRef, now: float, *, has: bool, is_event: bool) -> None:
+        holder = self._listener.holder(address)
+        rivals = [
+            each
+            for each in (holder, *self.claims.holders(address))
+            if each and not each.is_same(pod)
+        ]
+        if has and is_event:
+            # the address was free a moment ago, so a withdrawal was lost or never sent
+            self.aliases.discard(address)
+            for each in rivals:
+                # when a pod moves with its address, the two nodes' messages may overtake each other
+                lifetime_s = BRIEF_S if each.pod == pod.pod else KEEP_S
+                self.claims.put(address, each, now + lifetime_s, has=False)
+                self._listener.on_claim(address, each, has=False)
+            self._listener.on_claim(address, pod, has=True)
+        elif not (has or rivals) and (is_event or holder):
+            self._listener.on_claim(address, pod, has=False)
+        self.claims.put(address, pod, now + KEEP_S, has=has, is_event=is_event)
 
     # --- from the mesh (Gossiper and PartGossiper) -----------------------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
         """Handle a confirmation."""
-        number = announcements.decode_confirmation(data)
-        if number is not None and self._awaited.confirmed(source, number):
-            self._complete[number].set()
+        if (number := decode_confirmation(data)) is not None:
+            self.old_nodes.on_confirmation(source, number)
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
         """Merge an announcement, and forward it even if it cannot be read."""
@@ -153,17 +162,21 @@ class PodChannel:
         return None
 
     def complete(self) -> GossipData | None:
-        """Return this host's pods and addresses, for a new neighbour that may have missed some.
-
-        It also gets the addresses of the hosts that are not our neighbours, since these are down or
-        may not become its own.
-        """
-        ourself = self._mesh.peers.ourself
-        others = self.received.hosts_except({ourself.name, *ourself.connections})
-        own = encode(self._own, *self._host) if self._own or self._host[0] else []
-        messages = (*own, *announcements.encode_others(others))
-        return Blobs(messages) if messages else None
+        """Return this host's pods and addresses, for a new neighbour that may have missed some."""
+        own, now = self._own or (), self._mesh.now()
+        gone = _without((each for until, each in self._withdrawn if now < until), own)
+        return Blobs(tuple(encode(own, *self._host, withdrawn=gone)))
 
     def next_part(self, _rng: random.Random) -> GossipData | None:
         """Return None: the API repairs what gets lost, so there is no periodic gossip."""
         return None
+
+
+def _without(pods: Iterable[Attached], others: Iterable[Attached]) -> list[Attached]:
+    """Return pods with those of their addresses that they do not have among ``others``."""
+    known = {(each.ref, address) for each in others for address in each.addresses}
+    return [
+        Attached(each.port, left, each.pod, each.uid)
+        for each in pods
+        if (left := tuple(one for one in each.addresses if (each.ref, one) not in known))
+    ]

@@ -1,11 +1,13 @@
 """The mapping of addresses to pods. Without I/O.
 
 The API reports pods' addresses seconds late, and keeps showing those of pods that have ended. So
-three sources are combined, in rising order of precedence:
+three sources are combined, in this order:
 
-1. the API: of several running pods with one address, the newest has it
-2. other nodes, which announce by gossip the addresses that they have just allocated to pods
-3. this node's own records of attached pods
+1. this node's own records of attached pods
+2. a pod that its node has announced, and that the API knows by its UID but shows without addresses
+3. the API: of several running pods with one address, the newest has it, unless its node has
+   withdrawn the address
+4. any other announced pod that the API knows by its UID, as one with a new sandbox
 
 Labels always come from the API. If the API knows an older pod of the same name, the new one's
 labels are not known yet.
@@ -14,6 +16,7 @@ labels are not known yet.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import TypeVar
 
 import msgspec
 
@@ -22,12 +25,24 @@ from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod
 
+_T = TypeVar("_T")
 
-class PodRef(msgspec.Struct, frozen=True):
+
+class PodRef(msgspec.Struct, frozen=True, gc=False):
     """A pod's key and UID."""
 
     pod: str
     uid: str
+
+    def is_same(self, other: PodRef) -> bool:
+        """Return whether both may be one pod; some runtimes pass no UID."""
+        return self.pod == other.pod and (self.uid == other.uid or not (self.uid and other.uid))
+
+
+#: What nodes have said about one address, the latest last: whether a pod has it, or has left it.
+Claims = Mapping[PodRef, bool]
+#: An address, and its pods before and after a change.
+Move = tuple[str, PodRef | None, PodRef | None]
 
 
 class Attached(msgspec.Struct, frozen=True):
@@ -56,7 +71,7 @@ class PodAddresses:
         self.known: dict[str, KnownPod] = {}
         #: Address → the pods for which the API shows it.
         self._shown: dict[str, tuple[str, ...]] = {}
-        self._announced: dict[str, PodRef] = {}
+        self._announced: dict[str, Claims] = {}
         self._own: dict[str, PodRef] = {}
         #: Pod → the addresses that were announced or attached under its name.
         self._claimed: dict[str, set[str]] = {}
@@ -65,11 +80,13 @@ class PodAddresses:
         self._here: frozenset[str] = frozenset()
         #: The pods of this host; the same object as long as they are the same.
         self.local: tuple[LocalPod, ...] = ()
+        #: Collected until the caller takes them.
+        self.moves: list[Move] = []
 
     def change(
         self,
         known: Mapping[str, KnownPod | None],
-        announced: Mapping[str, PodRef | None],
+        announced: Mapping[str, Claims],
         attached: tuple[Attached, ...],
     ) -> dict[str, Pod | None]:
         """Apply changes; return the pods that may have changed, with their current addresses.
@@ -83,10 +100,13 @@ class PodAddresses:
         for key, each in known.items():
             addresses.update(self._candidates(key), () if each is None else each.pod.addresses)
         keys = {*known, *map(self.owner, addresses)}
+        holders = {each: self.holder(each) for each in addresses}
         for key, each in known.items():
             self._show(key, each)
         self._claim(self._announced, announced)
         self._claim(self._own, own)
+        moves = ((each, old, self.holder(each)) for each, old in holders.items())
+        self.moves += ((each, old, new) for each, old, new in moves if old != new)
         keys.update(map(self.owner, addresses))
         if is_attached:
             self._attached = attached
@@ -101,12 +121,30 @@ class PodAddresses:
 
         If the API knows only an older pod of that name, the key is one that no pod has.
         """
-        if claim := self._own.get(address) or self._announced.get(address):
+        if claim := self._own.get(address):
             pod = self.known.get(claim.pod)
             is_same = pod is None or claim.uid in ("", pod.uid)
             return claim.pod if is_same else f"{claim.pod}@{claim.uid}"
-        shown = self._shown.get(address)
+        shown = self._shown.get(address, ())
+        if claims := self._announced.get(address):
+            valid = [(pod, has) for ref, has in claims.items() if (pod := self._running(ref))]
+            announced = [each.pod for each, has in valid if has]
+            left = {each.pod.key for each, has in valid if not has}
+            shown = (
+                *(each.key for each in announced),
+                *(each for each in shown if each not in left),
+                *(each.key for each in announced if not each.addresses),
+            )
         return shown[-1] if shown else ""
+
+    def holder(self, address: str) -> PodRef | None:
+        """Return name and UID of the pod that has an address, if the API knows it; thread-safe."""
+        known = self.known.get(key := self.owner(address))
+        return None if known is None else PodRef(key, known.uid)
+
+    def _running(self, ref: PodRef) -> KnownPod | None:
+        pod = self.known.get(ref.pod)
+        return pod if pod is not None and pod.has_network and ref.uid in ("", pod.uid) else None
 
     def _candidates(self, key: str) -> Iterator[str]:
         """Yield the addresses that any source gives to a pod."""
@@ -141,19 +179,22 @@ class PodAddresses:
     def _age(self, key: str) -> tuple[str, str]:
         return self.known[key].made_at, key
 
-    def _claim(self, claims: dict[str, PodRef], changes: Mapping[str, PodRef | None]) -> None:
+    def _claim(self, claims: dict[str, _T], changes: Mapping[str, _T | None]) -> None:
         for address, new in changes.items():
-            old = claims.get(address)
-            if new is None:
-                claims.pop(address, None)
-            else:
+            for key in self._claimants(address):
+                self._claimed[key].remove(address)
+                if not self._claimed[key]:
+                    del self._claimed[key]
+            if new:
                 claims[address] = new
-                self._claimed.setdefault(new.pod, set()).add(address)
-            left = (self._own.get(address), self._announced.get(address))
-            if old is not None and all(each is None or each.pod != old.pod for each in left):
-                self._claimed[old.pod].discard(address)
-                if not self._claimed[old.pod]:
-                    del self._claimed[old.pod]
+            else:
+                claims.pop(address, None)
+            for key in self._claimants(address):
+                self._claimed.setdefault(key, set()).add(address)
+
+    def _claimants(self, address: str) -> set[str]:
+        refs = (self._own.get(address), *self._announced.get(address, ()))
+        return {each.pod for each in refs if each is not None}
 
     def _local(self) -> tuple[LocalPod, ...]:
         found: dict[str, list[Attached]] = {}

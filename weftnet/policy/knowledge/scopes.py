@@ -52,7 +52,11 @@ CLUSTER: Final = Scope()
 
 
 def peers_of(
-    own: Iterable[Pod], policies: Iterable[Policy], namespaces: Namespaces
+    own: Iterable[Pod],
+    policies: Iterable[Policy],
+    namespaces: Namespaces,
+    *,
+    denies_unwatched: bool = True,
 ) -> dict[PodSelector, str]:
     """Return selectors for all pods that the verdicts of ``own`` depend on, each with a policy."""
     own = list(own)
@@ -72,6 +76,8 @@ def peers_of(
             for rule in reversed(policy.rules.get(direction, ())):
                 found |= dict.fromkeys(_needs(rule, direction, denies_others=denies_others), name)
                 if rule.action is Action.DENY:
+                    if not denies_unwatched and _ALL_PODS in (rule.peers or ()):
+                        found[_ALL_PODS] = name
                     denies_others |= rule.ports is None and _ALL_PODS in (rule.peers or ())
                 elif _has_addresses(rule):
                     denies_others = False

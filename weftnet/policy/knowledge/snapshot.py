@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from weftnet.base.files import replace_file
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
-from weftnet.policy.knowledge.pod_addresses import PodRef
+from weftnet.policy.knowledge.pod_addresses import PodAddresses, PodRef
 from weftnet.policy.rules.addresses import of_family, ranges_in
 from weftnet.policy.rules.fields import parse_block
 from weftnet.policy.rules.labels import Labels
@@ -39,8 +39,8 @@ _Snapshot = TypeVar("_Snapshot", bound="ClusterSnapshot")
 class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The state of the cluster, with the objects by the names that the API gives them.
 
-    The API lacks the rest: the ``announced`` pod and the Node of ``hosts`` by address, and the
-    addresses of this host's Node.
+    The API lacks the rest: the ``announced`` pod and the Node of ``hosts`` by address, the
+    addresses of this host's Node, those that pods have left, and the peers that are no Nodes.
     """
 
     pods: Mapping[str, KnownPod]
@@ -52,6 +52,17 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     announced: Mapping[str, PodRef] = msgspec.field(default_factory=dict)
     hosts: Mapping[str, str] = msgspec.field(default_factory=dict)
     node_addresses: tuple[str, ...] = ()
+    withdrawn: tuple[tuple[str, PodRef], ...] = ()
+    outside_peers: frozenset[int] = frozenset()
+
+    def holders(self) -> dict[str, PodRef]:
+        """Return the pod that had each address."""
+        assignment = PodAddresses()
+        claims = {address: {pod: True} for address, pod in self.announced.items()}
+        for address, pod in self.withdrawn:
+            claims.setdefault(address, {})[pod] = False
+        assignment.change(self.pods, claims, ())
+        return {address: pod for address, _, pod in assignment.moves if pod is not None}
 
 
 class _Ipv6(msgspec.Struct, frozen=True):

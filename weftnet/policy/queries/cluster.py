@@ -83,6 +83,8 @@ class Cluster(msgspec.Struct, frozen=True):
     resolved: Resolved = {}
     prefix: str = ""
     ip_families: str = "ipv4"
+    #: The addresses that a node takes for those of unknown pods.
+    pod_ranges: tuple[Range, ...] = ()
 
     @property
     def families(self) -> tuple[Family, ...]:
@@ -113,7 +115,8 @@ class Cluster(msgspec.Struct, frozen=True):
         """Return the rules for these pods, whose namespaces have at least their names as labels."""
         names = {pod.namespace for pod in pods}
         namespaces = {**{name: {NAME_LABEL: name} for name in names}, **self.namespaces}
-        return Rules.of(self.policies, namespaces, self.aliases, self.nodes.values(), self.modes)
+        rules = Rules.of(self.policies, namespaces, self.aliases, self.nodes.values(), self.modes)
+        return replace(rules, pod_ranges=self.pod_ranges)
 
     def applied(self, files: Manifests, *, prune: bool = False) -> Cluster:
         """Return the cluster after files were applied. ``prune`` deletes all other policies."""

@@ -197,6 +197,7 @@ def _filled(cluster: Cluster, known: Knowledge, nodes: Iterable[ClusterNode]) ->
             for each in nodes
         },
         aliases=known.rules.aliases,
+        pod_ranges=known.rules.pod_ranges,
         modes=known.rules.modes,
         notes=known.notes,
         resolved=known.resolved,

@@ -21,7 +21,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.policy.files.records import Service
 from weftnet.policy.queries.cluster import Cluster, Member
-from weftnet.policy.rules.addresses import canonical_address, families_of, number_of
+from weftnet.policy.rules.addresses import canonical_address, families_of, is_within, number_of
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import ContainerPort, Pod, canonical_name
 
@@ -173,7 +173,9 @@ def _at_address(cluster: Cluster, address: str) -> Party:
         if address in service.cluster_ips:
             return _behind(cluster, service)
     first, last = cluster.pod_addresses(Family.of(address))
-    if first <= number_of(address) <= last:
+    if is_within(number_of(address), cluster.pod_ranges):
+        assumed = f"{address} may be a new pod; none in {cluster.origin} has it yet"
+    elif first <= number_of(address) <= last:
         assumed = f"{address} is no pod, though in their range; none in {cluster.origin} has it"
     elif cluster.is_live:
         assumed = f"{address} is neither an unlisted address of a Node nor a load balancer"

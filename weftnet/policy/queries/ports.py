@@ -115,6 +115,8 @@ def open_ports(rules: Rules, direction: Direction, own: End, other: End) -> tupl
     matching = (rule for policy in rules.policies for rule in policy.rules[direction])
     allowed = passing = 0
     parts = _split(matching, destination.pod, own.pod)
+    if rules.is_unattributed(destination):  # a named port may be any
+        parts = _cut(parts, ports_of(tuple(map(PortRange, PROTOCOLS)), None))
     for ports in _cut(parts, _DNS) if other.is_node else parts:
         protocol, last = divmod(ports.bit_length() - 1, PORT_MAX)
         decision = decide(rules, Connection(source, destination, _NAMES[protocol], last + 1))

@@ -6,7 +6,9 @@ range of one touches the other: ``0.0.0.0/0`` has no IPv6 address, and ``::/0`` 
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import Final
 
 from weftnet.base.ip import Family, Network, pack, unpack
@@ -62,6 +64,12 @@ def range_of(network: Network) -> Range:
     """Return the numbers of a network."""
     first = _start(Family.of(network)) + int(network.network_address)
     return first, first + network.num_addresses - 1
+
+
+def is_within(number: int, ranges: Sequence[Range]) -> bool:
+    """Return whether a number is in one of some ranges, which are disjoint and in order."""
+    after = bisect_right(ranges, number, key=itemgetter(0))
+    return after > 0 and number <= ranges[after - 1][1]
 
 
 def ranges_in(ranges: Iterable[Range], family: Family) -> tuple[Range, ...]:

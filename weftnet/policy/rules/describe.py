@@ -93,9 +93,11 @@ def describe_verdict(verdict: Verdict) -> str:
             one = len(verdict.policies) == 1
             verb, rules = ("isolates", "its rules") if one else ("isolate", "their rules")
             return f"{_join(verdict.policies)} {verb} it, and none of {rules} matches"
-        case Reason.RULE if verdict.policy is not None and verdict.rule is not None:
+        case Reason.RULE | Reason.UNATTRIBUTED if verdict.policy and verdict.rule:
             name = f' "{verdict.rule.name}"' if verdict.rule.name else ""
             text = describe_rule(verdict.rule, verdict.direction)
+            if verdict.reason is Reason.UNATTRIBUTED:
+                text += "; the other end may be such a pod, so it is denied"
             return f"rule {verdict.rule.number}{name} of {verdict.policy}: {text}"
         case _:
             return "no rule matches" if verdict.policies else "no policy selects it"

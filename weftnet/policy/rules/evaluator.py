@@ -12,6 +12,9 @@ ICMP errors of an allowed connection always pass. For each end the tiers are eva
    else it is denied.
 4. Baseline: as Admin. Where no rule matches, the connection is allowed.
 
+An *unattributed* address is one that a pod may have, though no known pod or host has it. It gets no
+more rights than any pod would: see :func:`denies_unattributed`.
+
 The rules in the kernel (:mod:`weftnet.policy.kernel.compiler`) must give the same result.
 
 Source of truth: Kubernetes, "Network Policies"; kubernetes-sigs/network-policy-api, API overview.
@@ -25,16 +28,19 @@ from enum import Enum, auto
 import msgspec
 
 from weftnet.base.ip import Family
-from weftnet.policy.rules.addresses import number_of
+from weftnet.policy.rules.addresses import Range, is_within, number_of
 from weftnet.policy.rules.model import (
+    PROTOCOLS,
     Action,
     Block,
     Direction,
     Domains,
+    NamedPort,
     Namespaces,
     Node,
     Peer,
     Pod,
+    PodSelector,
     Policy,
     PortRange,
     Rule,
@@ -90,6 +96,8 @@ class Reason(Enum):
     RULE = auto()
     #: Policies isolate the pod, and none of their rules matches.
     NO_RULE = auto()
+    #: The other end is unattributed, and a rule may be meant for it.
+    UNATTRIBUTED = auto()
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -129,13 +137,14 @@ class Rules(msgspec.Struct, frozen=True):
     """All policies of a cluster, in order, with what their selectors need.
 
     ``aliases`` maps the address of a host in the pod network to that of its Node, by which
-    policies know the host.
+    policies know the host. ``pod_ranges`` are the addresses that unknown pods may have.
     """
 
     policies: tuple[Policy, ...]
     namespaces: Namespaces
     aliases: Mapping[str, str] = msgspec.field(default_factory=dict)
     modes: Modes = Modes()
+    pod_ranges: tuple[Range, ...] = ()
 
     @classmethod
     def of(
@@ -163,6 +172,31 @@ class Rules(msgspec.Struct, frozen=True):
             if direction in policy.rules and policy.subject.matches(pod, self.namespaces)
         )
 
+    def is_unattributed(self, end: End) -> bool:
+        """Return whether an end may be a pod whose labels, or whose namespace's, are not known."""
+        if end.is_node or not end.address or end.address in self.aliases:
+            return False
+        is_known = end.pod is not None and end.pod.namespace in self.namespaces
+        return not is_known and is_within(number_of(end.address), self.pod_ranges)
+
+
+def denies_unattributed(rule: Rule, tier: Tier, direction: Direction) -> Rule | None:
+    """Return what a rule denies to unattributed addresses, as a rule; None for nothing.
+
+    A Deny rule holds if it would for some pod. Skipping a Pass rule is safe unless a later rule of
+    the Admin tier accepts the address itself, which only egress rules can. So there it denies, too.
+    """
+    is_egress = direction is Direction.EGRESS
+    is_unsafe_pass = rule.action is Action.PASS and tier is Tier.ADMIN and is_egress
+    if rule.action is not Action.DENY and not is_unsafe_pass:
+        return None
+    has_pods = any(isinstance(each, PodSelector) for each in rule.peers or ())
+    has_names = is_egress and any(isinstance(each, NamedPort) for each in rule.ports or ())
+    if not (has_pods or has_names):
+        return None
+    ports = tuple(map(PortRange, PROTOCOLS)) if has_names else rule.ports
+    return Rule(rule.number, Action.DENY, None if has_pods else rule.peers, ports, rule.name)
+
 
 def decide(rules: Rules, connection: Connection) -> Decision:
     """Decide whether a connection is allowed."""
@@ -174,12 +208,14 @@ def decide(rules: Rules, connection: Connection) -> Decision:
 
 def narrowed(rules: Rules, pod: Pod, direction: Direction, other: End) -> Rules:
     """Return only the policies of a pod for this direction, and their rules about ``other``."""
-    policies = []
+    policies, is_unattributed = [], rules.is_unattributed(other)
     for policy in rules.selecting(pod, direction):
         found = tuple(
             each
             for each in policy.rules[direction]
-            if _has_peer(each, rules, other, 0) or _has_peer(each, rules, other, DNS_PORT)
+            if _has_peer(each, rules, other, 0)
+            or _has_peer(each, rules, other, DNS_PORT)
+            or (is_unattributed and denies_unattributed(each, policy.tier, direction))
         )
         policies.append(msgspec.structs.replace(policy, rules={direction: found}))
     return msgspec.structs.replace(rules, policies=tuple(policies))
@@ -211,11 +247,11 @@ def _verdict(rules: Rules, connection: Connection, direction: Direction) -> Verd
                     direction, False, Reason.NO_RULE, policies=tuple(found), audited=tier in audited
                 )
             continue
-        policy, rule = matched
-        if rule.action is not Action.PASS:
+        policy, rule, reason = matched
+        if rule.action is not Action.PASS or reason is Reason.UNATTRIBUTED:
             allowed = rule.action is Action.ACCEPT
             is_audited = not allowed and tier in audited
-            return Verdict(direction, allowed, Reason.RULE, policy, rule, policies, is_audited)
+            return Verdict(direction, allowed, reason, policy, rule, policies, is_audited)
     return Verdict(direction, allowed=True, reason=Reason.NO_POLICY, policies=policies)
 
 
@@ -225,11 +261,18 @@ def _first_match(
     connection: Connection,
     direction: Direction,
     other: End,
-) -> tuple[Policy, Rule] | None:
+) -> tuple[Policy, Rule, Reason] | None:
+    def matches(rule: Rule) -> bool:
+        return _has_peer(rule, rules, other, connection.port) and _has_port(rule, connection)
+
+    is_unattributed = rules.is_unattributed(other)
     for policy in policies:
         for rule in policy.rules[direction]:
-            if _has_peer(rule, rules, other, connection.port) and _has_port(rule, connection):
-                return policy, rule
+            if matches(rule):
+                return policy, rule, Reason.RULE
+            denial = is_unattributed and denies_unattributed(rule, policy.tier, direction)
+            if denial and matches(denial):
+                return policy, rule, Reason.UNATTRIBUTED
     return None
 
 

@@ -7,16 +7,14 @@ policy are records that can be compared, so an unchanged policy needs no work.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterable, Mapping
 from enum import IntEnum, StrEnum
-from operator import itemgetter
 from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Family
-from weftnet.policy.rules.addresses import number_of
+from weftnet.policy.rules.addresses import is_within, number_of
 from weftnet.policy.rules.labels import ALL, Labels, Selector
 
 #: Namespaces' labels by name.
@@ -123,7 +121,7 @@ class Block(msgspec.Struct, frozen=True, tag=True):
 
     def has(self, address: int) -> bool:
         """Return whether the address is in the set."""
-        return _is_within(address, self.ranges)
+        return is_within(address, self.ranges)
 
     def judge_host(self, node_address: str, family: Family) -> bool | None:
         """Return whether the set has all addresses of a Node's host in a family, or none of them.
@@ -135,12 +133,7 @@ class Block(msgspec.Struct, frozen=True, tag=True):
             return None
         if self.has(number := number_of(node_address)):
             return True
-        return False if _is_within(number, self.without) else None
-
-
-def _is_within(address: int, ranges: tuple[tuple[int, int], ...]) -> bool:
-    after = bisect_right(ranges, address, key=itemgetter(0))
-    return after > 0 and address <= ranges[after - 1][1]
+        return False if is_within(number, self.without) else None
 
 
 class Domains(msgspec.Struct, frozen=True, tag=True):

@@ -1,0 +1,59 @@
+"""An address without a known pod gets no more rights than any pod would."""
+
+from __future__ import annotations
+
+import operator
+import random
+from itertools import product
+
+import pytest
+from msgspec.structs import replace
+
+from tests.policy.chance import ALIASES, POD_RANGES, PORTS, UNATTRIBUTED, Chance
+from tests.policy.world import World, cluster_policy
+from weftnet.policy.knowledge.scopes import peers_of
+from weftnet.policy.rules.describe import describe_verdict
+from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
+from weftnet.policy.rules.model import TCP
+
+
+@pytest.mark.parametrize("ranges", [POD_RANGES, ()])
+def test_what_passes_would_for_any_pod_and_watching_more_changes_nothing(ranges: tuple) -> None:
+    def passes(own: End, other: End, port: int) -> list[bool]:
+        egress = decide(rules, Connection(own, other, TCP, port)).egress
+        ingress = decide(rules, Connection(other, own, TCP, port)).ingress
+        return [each.allowed or each.audited for each in (egress, ingress)]
+
+    for number in range(200):
+        chance = Chance(random.Random(number))
+        chance.start(5)
+        rules = replace(Rules.of(chance.policies, chance.namespaces), pod_ranges=ranges)
+        pod, *others = chance.pods.values()
+        own = End(pod.addresses[0], pod)
+        watched = peers_of([pod], rules.policies, rules.namespaces, denies_unwatched=bool(ranges))
+        for other, port in product(others, PORTS):
+            unknown, known = (passes(own, End(UNATTRIBUTED, each), port) for each in (None, other))
+            if ranges:
+                assert all(map(operator.le, unknown, known)), number
+            if not any(each.matches(other, rules.namespaces) for each in watched):
+                assert unknown == known, number
+
+
+@pytest.mark.parametrize("action", ["Deny", "Pass"])
+def test_hosts_and_known_pods_are_not_concerned(action: str) -> None:
+    world = World(
+        cluster_policy(f"""
+        subject: {{namespaces: {{}}}}
+        egress:
+        - {{action: {action}, to: [{{namespaces: {{matchLabels: {{ns: z}}}}}}]}}
+        - {{action: Accept, to: [{{networks: [0.0.0.0/0]}}]}}
+        """)
+    )
+    rules = replace(Rules.of(world.read.policies, world.namespaces, ALIASES), pod_ranges=POD_RANGES)
+    unknown, *others = (
+        decide(rules, Connection(world.end("x/a"), world.end(each), TCP, 80)).egress
+        for each in ("10.33.0.1", "x/b", "192.0.2.9", *ALIASES)
+    )
+    assert not unknown.allowed
+    assert "the other end may be such a pod" in describe_verdict(unknown)
+    assert all(each.allowed for each in others)

@@ -1,0 +1,186 @@
+"""The deletion of the conntrack entries that an address's next pod must not inherit.
+
+Established connections bypass the rules. To find those of one address, the kernel walks its whole
+table, so that is done in batches while freed addresses rest, and not when a pod starts. The flow
+cache follows conntrack by itself.
+
+Source of truth: docs/reference/policy.md#reused-addresses.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Collection
+from functools import partial
+from typing import Final, TypeVar
+
+import anyio
+import anyio.to_thread
+
+from weftnet.base.ip import unpack
+from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
+from weftnet.linux.packet_filter.conntrack import delete_address_flows, flow_addresses
+from weftnet.policy.knowledge.pod_addresses import PodRef
+from weftnet.policy.rules.addresses import Range, is_within, number_of
+from weftnet.policy.rules.fields import subtract
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+#: The longest delay of a deletion; a freed address rests longer.
+BATCH_S: Final = 20.0
+#: The pause after a walk, in multiples of its CPU time: usually, and if an address is in use again.
+_PAUSE_FACTOR, _URGENT_PAUSE_FACTOR = 200, 4
+_KEPT_MAX: Final = 1 << 14
+
+
+class StaleFlows:
+    """The addresses whose pods have ended, until their connections are deleted."""
+
+    def __init__(self) -> None:
+        #: The last pod of each address that may still have connections of it.
+        self._former = OrderedDict[str, PodRef]()
+        self._pending: set[str] = set()
+        self._due_at = math.inf
+        self._walked_at = self._cost_s = 0.0
+        self._changed = Trigger()
+        self._walking = anyio.Lock()
+
+    def lost(self, address: str, pod: PodRef) -> None:
+        """Note that a pod is no longer known at an address; it may still run, and be unwatched."""
+        self._former[address] = pod
+        if len(self._former) > _KEPT_MAX:
+            self._former.popitem(last=False)
+
+    def ended(self, address: str, pod: PodRef, *, soon: bool) -> None:
+        """Delete the connections of a pod that has left an address, within BATCH_S or ``soon``."""
+        self.lost(address, pod)
+        self._schedule(address, anyio.current_time() + BATCH_S)
+        if soon or len(self._pending) > _KEPT_MAX:
+            self._schedule(address, self._walked_at + self._cost_s * _PAUSE_FACTOR)
+
+    def taken(self, address: str, pod: PodRef) -> None:
+        """Note that a pod has an address; delete at once what is left of another pod."""
+        if (former := self._former.pop(address, None)) is None:
+            return
+        if former.is_same(pod):
+            self._pending.discard(address)
+        else:
+            self._schedule(address, self._walked_at + self._cost_s * _URGENT_PAUSE_FACTOR)
+
+    def found(self, address: str, pod: PodRef) -> None:
+        """Note that a pod is known at an address; that it has ended may be the later knowledge."""
+        if not (address in self._pending and pod.is_same(self._former.get(address, pod))):
+            self.taken(address, pod)
+
+    def is_pending(self, address: str) -> bool:
+        """Return whether the connections of an address are about to be deleted."""
+        return address in self._pending
+
+    async def delete(self, addresses: Collection[str]) -> None:
+        """Delete the connections of these addresses now."""
+        async with self._walking:
+            await self._walk(addresses)
+
+    async def run(self, wait_applied: Callable[[], Awaitable[None]]) -> None:
+        """Delete in batches until cancelled, each once the rules no longer allow the old pods."""
+        try:
+            while True:
+                while (wait_s := self._due_at - anyio.current_time()) > 0:
+                    await self._changed.wait(wait_s)
+                self._due_at, batch = math.inf, set(self._pending)
+                await wait_applied()
+                async with self._walking:
+                    await self._walk(batch & self._pending)
+        finally:
+            if self._pending:  # the next process does not know of them
+                delete_address_flows(self._pending)
+
+    async def _walk(self, addresses: Collection[str]) -> None:
+        for each in addresses:
+            self._pending.discard(each)
+            self._former.pop(each, None)
+        if addresses:
+            _, self._cost_s = await _timed(partial(delete_address_flows, addresses))
+            self._walked_at = anyio.current_time()
+
+    def _schedule(self, address: str, at: float) -> None:
+        self._pending.add(address)
+        if at < self._due_at:
+            self._due_at = at
+            self._changed.set()
+
+
+class CleanAddresses:
+    """This node's addresses that had no connections at the last scan, and no container since."""
+
+    def __init__(self) -> None:
+        self._owned: tuple[Range, ...] = ()
+        self._scanned: tuple[Range, ...] = ()
+        self._seen: set[str] = set()
+        #: Address → when a container has left it.
+        self._left: dict[str, float] = {}
+        self._changed = Trigger()
+
+    def __contains__(self, address: str) -> bool:
+        is_used = address in self._seen or address in self._left
+        return not is_used and is_within(number_of(address), self._scanned)
+
+    def set_owned(self, ranges: tuple[Range, ...]) -> None:
+        """Set the ranges from which this node allocates."""
+        self._scanned = tuple(subtract(self._scanned, list(subtract(self._scanned, ranges))))
+        self._owned = ranges
+        if self._scanned != ranges:
+            self._changed.set()
+
+    def lent(self, address: str) -> None:
+        """Note that a pod of another host has an address, as by an annotation."""
+        if is_within(number_of(address), self._owned):
+            self._left[address] = math.inf
+
+    def left(self, address: str) -> None:
+        """Note that a container of any host has left an address."""
+        if is_within(number_of(address), self._owned):
+            self._left[address] = anyio.current_time()
+            self._changed.set()
+
+    async def run(self) -> None:
+        """Scan the table after changes, until cancelled."""
+        while True:
+            await self._changed.wait()
+            if self._scanned == self._owned:
+                # the entries of freed addresses are deleted by then, unless peers keep sending
+                await anyio.sleep(BATCH_S + 1)
+            self._changed.clear()
+            owned, settled = self._owned, anyio.current_time() - BATCH_S
+            try:
+                self._seen, cost_s = await _timed(partial(_with_flows, owned))
+            except OSError as err:
+                log.debug("connection tracking entries not listed", extra=kv(err=str(err)))
+                continue
+            self._left = {each: at for each, at in self._left.items() if at > settled}
+            self._scanned = owned
+            self.set_owned(self._owned)
+            if any(map(math.isfinite, self._left.values())):
+                self._changed.set()
+            await anyio.sleep(cost_s * _PAUSE_FACTOR)
+
+
+def _with_flows(ranges: tuple[Range, ...]) -> set[str]:
+    """Return the addresses in these ranges that have conntrack entries. Blocks."""
+    return {each for each in map(unpack, flow_addresses()) if is_within(number_of(each), ranges)}
+
+
+async def _timed(work: Callable[[], _T]) -> tuple[_T, float]:
+    """Run a function in a worker thread; return its result and its CPU time."""
+
+    def run() -> tuple[_T, float]:
+        begun_s = time.thread_time()
+        return work(), time.thread_time() - begun_s
+
+    return await anyio.to_thread.run_sync(run)
