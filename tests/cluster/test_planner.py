@@ -1,224 +1,207 @@
-"""Seeding the ring and taking over addresses, decided from the ConfigMap and the Nodes."""
+"""Who seeds the ring, whose addresses are taken over, and what the ConfigMap holds."""
 
 from __future__ import annotations
 
 import json
-import random
-from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
-from tests.cluster.config_map import Map, nodes
-from weftnet.cluster.nodes import ClusterNode
-from weftnet.cluster.peer_list import ListedPeer
-from weftnet.cluster.planner import (
-    GONE_S,
-    RETRY_TAKE_OVER_S,
-    UNKNOWN_S,
-    Planner,
-    SeedRing,
-    TakeOver,
-    Write,
-)
+from tests.cluster.model import Model, Peer, peer_name
+from weftnet.cluster.nodes import MESSAGE, read_node
+from weftnet.cluster.peer_list import Member
+from weftnet.cluster.planner import GONE_S, UNKNOWN_S, Planner
 
+A, B, C, D = map(peer_name, (1, 2, 3, 4))
 PEERS = "kube-peers.weave.works/peers"
-A, B, C = "ce:01:00:00:00:01", "ce:02:00:00:00:02", "ce:03:00:00:00:03"
+LONG_S = 1e5
 
 
-def step(
-    one: Planner, shared: Map, here: dict[str, ClusterNode], now: float = 0, **at: bool
-) -> Any:
-    return one.next_step(shared.peer_list, here, now, has_ring=at.get("knows", False))
+@pytest.fixture(params=["small", "large"])
+def model(request: pytest.FixtureRequest) -> Model:
+    return Model(large=request.param == "large")
 
 
-def test_first_writer_seeds() -> None:
-    here, shared = nodes("n1", "n2"), Map()
-    one, other = Planner(A, "n1"), Planner(B, "n2")
-    shared.write(step(one, shared, here))
-    assert isinstance(step(one, shared, here), SeedRing)
-    assert isinstance(step(Planner(A, "n1"), shared, here), SeedRing), (
-        "also after a crash in between"
-    )
-    shared.write(step(other, shared, here))
-    assert step(other, shared, here) is None, "it waits for the ring"
-    again = Planner(A, "n1")
-    assert step(again, shared, here) is None, "the other may know what it has lost"
-    assert again.wait_s(0, 60) == GONE_S
-    assert isinstance(step(again, shared, here, GONE_S), SeedRing)
-    assert step(one, shared, here, knows=True) is None
-    assert json.loads(shared.changes[PEERS]) == {
-        "Peers": [{"PeerName": A, "NodeName": "n1"}, {"PeerName": B, "NodeName": "n2"}]
-    }
-
-
-@pytest.mark.parametrize("seed", range(30))
-def test_one_of_many_simultaneous_nodes_seeds(seed: int) -> None:
-    """Every write is based on what was read; the server refuses those that come second."""
-    rng = random.Random(seed)
-    names = [f"n{number}" for number in range(6)]
-    here, shared = nodes(*names), Map()
-    peers = [Planner(f"ce:00:00:00:00:{number:02x}", name) for number, name in enumerate(names)]
-    read = {one: (shared.version, step(one, shared, here)) for one in peers}
-    seeders = set()
-    for _ in range(400):
-        one = rng.choice(peers)
-        version, wanted = read[one]
-        if isinstance(wanted, SeedRing):
-            seeders.add(one)
-        elif wanted is not None and version == shared.version:
-            shared.write(wanted)
-        read[one] = (shared.version, step(one, shared, here, knows=one in seeders))
-    assert len(seeders) == 1
-    assert len(shared.peer_list.entries) == 6
-
-
-def test_seed_annotation_passes_to_a_peer_with_the_ring() -> None:
-    shared, before = Map(), nodes("n1", "n2")
-    one, other, new = Planner(A, "n1"), Planner(B, "n2"), Planner(C, "n3")
-    shared.write(step(one, shared, before))
-    shared.write(step(other, shared, before))
-    after = nodes("n2", "n3")
-    shared.write(step(new, shared, after))
-    assert shared.peer_list.seed == A, "the new one knows nothing, the second may"
-    assert step(new, shared, after, 60) is None
-    shared.write(step(other, shared, after, 60, knows=True))
-    assert shared.peer_list.seed == B
-    assert step(new, shared, after, 60 + UNKNOWN_S) != SeedRing()
-
-
-def test_a_peer_seeds_if_none_has_a_ring() -> None:
-    shared = Map()
-    shared.write(step(Planner(A, "n1"), shared, nodes("n1", "n2", "n3")))
-    left = nodes("n2", "n3")
-    two, three = Planner(B, "n2"), Planner(C, "n3")
-    shared.write(step(two, shared, left))
-    shared.write(step(three, shared, left))
-    later = GONE_S + 1
-    assert shared.peer_list.seed == A
-    step(two, shared, left, later)
-    assert two.wait_s(later, 1000) <= UNKNOWN_S
-    shared.write(step(two, shared, left, later + UNKNOWN_S))
-    assert isinstance(step(two, shared, left, later + UNKNOWN_S), SeedRing)
-
-
-def test_nobody_seeds_beside_weave_net() -> None:
-    listed = json.dumps({"Peers": [{"PeerName": A, "NodeName": "n1"}]})
-    shared, here, new = Map(**{PEERS: listed}), nodes("n1", "n2"), Planner(B, "n2")
-    shared.write(step(new, shared, here))
-    for now in (0, GONE_S, UNKNOWN_S, 10 * UNKNOWN_S):
-        assert step(new, shared, here, now) is None
-
-
-def test_no_seeding_if_ipalloc_init_is_set() -> None:
-    shared, here = Map(), nodes("n1")
-    one = Planner(A, "n1", may_seed=False)
-    shared.write(step(one, shared, here))
-    assert step(one, shared, here) is None
-    assert shared.peer_list.seed == ""
-    shared.write(step(one, shared, here, knows=True))
-    assert shared.peer_list.seed == A
-
-
-@pytest.fixture
-def shared() -> Map:
-    """Two nodes that have the ring, and a third."""
-    made, here = Map(), nodes("n1", "n2", "n3")
-    for peer, name in ((A, "n1"), (B, "n2"), (C, "n3")):
-        made.write(step(Planner(peer, name), made, here, knows=True))
+def three(model: Model) -> list[Peer]:
+    """Start three peers that have the ring; the first is the seed."""
+    made = [Peer(model, f"n{at}", peer_name(at), ring=True) for at in (1, 2, 3)]
+    for each in made:
+        each.settle(0)
     return made
 
 
-def test_a_removed_node_is_taken_over_by_one(shared: Map) -> None:
-    left = nodes("n1", "n2")
-    one, other = Planner(A, "n1"), Planner(B, "n2")
-    for each in (one, other):
-        assert step(each, shared, left, knows=True) is None, "it may come back"
-        assert each.wait_s(0, 60) == GONE_S
-    shared.write(step(one, shared, left, GONE_S, knows=True))
-    assert step(other, shared, left, GONE_S, knows=True) is None, "it is locked"
-    assert shared.changes[f"kube-peers.weave.works/{C.replace(':', '_')}"] == A
-    found = step(one, shared, left, GONE_S, knows=True)
-    assert isinstance(found, TakeOver)
-    assert found.entry.node == "n3"
-    shared.write(one.taken(C, shared.peer_list))
-    assert set(shared.peer_list.entries) == {A, B}
-    assert not shared.peer_list.locks
+def remove(model: Model, node: str) -> None:
+    model.running.pop(node, None)
+    model.delete_node(node)
 
 
-def test_lock_of_a_removed_peer_is_taken_over(shared: Map) -> None:
-    left = nodes("n1")
-    one = Planner(A, "n1")
-    shared.write(Write(shared.peer_list.lock(C, B)))
-    assert step(one, shared, left, knows=True) is None
-    for _ in range(4):
-        found = step(one, shared, left, GONE_S, knows=True)
-        if isinstance(found, TakeOver):
-            found = one.taken(found.entry.peer, shared.peer_list)
-        shared.write(found)
-    assert set(shared.peer_list.entries) == {A}
-    assert not shared.peer_list.locks
+def test_first_writer_seeds_although_a_node_is_down(model: Model) -> None:
+    model.set_node("down", peer=C, is_down=True)
+    one, other = Peer(model, "n1", A, ring=False), Peer(model, "n2", B, ring=False)
+    late = other.decide(0)
+    one.execute(one.decide(0))
+    other.execute(late)
+    other.settle(0, LONG_S)
+    one.settle(0)
+    assert (one.ring, other.ring) == (True, False)
+    assert json.loads(model.annotations[PEERS]) == {"Peers": [{"PeerName": A, "NodeName": "n1"}]}
 
 
-def test_recreated_node_is_distinguished_by_uid(shared: Map) -> None:
-    here = nodes("n1", "n2", n3="u-new")
-    one = Planner(A, "n1")
-    step(one, shared, here, knows=True)
-    shared.write(step(one, shared, here, GONE_S, knows=True))
-    assert isinstance(step(one, shared, here, GONE_S, knows=True), TakeOver)
-    # the same host with the same peer, whose Node was deleted and came back
-    shared.write(step(Planner(C, "n3"), shared, here, GONE_S, knows=True))
-    assert step(one, shared, here, GONE_S, knows=True) is None
+@pytest.mark.parametrize("name", [A, D])
+def test_a_seed_that_lost_its_state_waits_while_a_node_has_the_ring(
+    model: Model, name: str
+) -> None:
+    three(model)
+    model.running.clear()
+    again = Peer(model, "n1", name, ring=False)
+    again.settle(0, LONG_S)
+    model.set_annotations({})
+    again.settle(2 * LONG_S)
+    remove(model, "n2")
+    remove(model, "n3")
+    again.settle(3 * LONG_S)
+    assert not again.ring
+    again.settle(3 * LONG_S + GONE_S)
+    assert again.has_ring()
 
 
-def test_an_earlier_peer_of_this_host(shared: Map) -> None:
-    new, here = Planner("ce:04:00:00:00:04", "n3"), nodes("n1", "n2", "n3")
-    shared.write(step(new, shared, here, knows=True))
-    shared.write(step(new, shared, here, GONE_S, knows=True))
-    found = step(new, shared, here, GONE_S, knows=True)
-    assert isinstance(found, TakeOver)
-    assert found.entry.peer == C
+@pytest.mark.parametrize("kind", ["weave", "seed", "down", "without a ring"])
+def test_seeding_next_to_an_earlier_release(model: Model, kind: str) -> None:
+    if kind != "down":
+        Peer(model, "n2", B, ring=False)
+    model.add_legacy("n2", B, is_weave=kind == "weave")
+    model.write(replace(model.listed, seed=B if kind == "seed" else ""))
+    one = Peer(model, "n1", A, ring=False)
+    one.settle(0, UNKNOWN_S - 1)
+    assert not one.ring
+    one.settle(UNKNOWN_S)
+    assert one.has_ring() == (kind == "without a ring")
 
 
-def test_reachable_peer_is_not_taken_over(shared: Map) -> None:
-    left, one = nodes("n1", "n2"), Planner(A, "n1")
-    step(one, shared, left, knows=True)
-    shared.write(step(one, shared, left, GONE_S, knows=True))
-    shared.write(one.refused(C, shared.peer_list, GONE_S))
-    assert step(one, shared, left, GONE_S + 1, knows=True) is None
-    assert isinstance(step(one, shared, left, GONE_S + RETRY_TAKE_OVER_S, knows=True), Write)
+def test_no_seeding_if_ipalloc_init_is_set(model: Model) -> None:
+    one = Peer(model, "n1", A, ring=False)
+    one.planner = Planner(one.members, one, may_seed=False)
+    assert one.decide(0) is None
 
 
-def test_node_list_without_this_node_is_ignored(shared: Map) -> None:
-    one = Planner(A, "n1")
-    assert step(one, shared, {}, knows=True) is None
-    assert step(one, shared, nodes("other"), 10 * GONE_S, knows=True) is None
+def test_a_removed_seed_is_replaced_and_taken_over(model: Model) -> None:
+    _, one, other = three(model)
+    remove(model, "n1")
+    one.settle(0, GONE_S - 1)
+    assert (model.listed.seed, model.owners) == (B, {A, B, C})
+    one.execute(one.decide(GONE_S))
+    assert model.annotations[f"kube-peers.weave.works/{A.replace(':', '_')}"] == B
+    other.settle(0, GONE_S)
+    assert A in model.owners, "it is locked"
+    remove(model, "n2")
+    other.settle(LONG_S, 2 * LONG_S)
+    assert model.owners == set(model.listed.entries) == set(other.members.seen) == {C}
+    assert not model.listed.locks
+
+
+def test_who_keeps_its_addresses(model: Model) -> None:
+    one, *_ = three(model)
+    outside, unlisted, renamed = map(peer_name, (5, 6, 7))
+    model.delete_node("n2")  # but it is reachable
+    del model.running["n3"]
+    model.set_node("n3", peer="")  # it is down, and has lost its annotations
+    model.add_legacy("old", D)
+    model.set_node("did-not-fit", is_legacy=True)
+    model.add_legacy("rolled-back", renamed)
+    model.set_node("rolled-back", peer=peer_name(8), is_legacy=False)
+    model.owners |= {outside, D, unlisted, renamed}
+    one.settle(0, LONG_S)
+    assert len(model.owners) == 7
+
+
+def test_nodes_that_were_removed_while_no_node_ran(model: Model) -> None:
+    one, *_ = three(model)
+    model.add_legacy("old", D, is_weave=True)
+    model.owners.add(D)
+    model.running.clear()
+    for name in ("n2", "n3", "old"):
+        remove(model, name)
+    model.set_node("n3", uid="recreated")
+    Peer(model, "n1", A, ring=True, stored=one.members.seen.values()).settle(0, GONE_S)
+    assert model.owners == {A}
+
+
+def test_an_earlier_peer_of_this_host(model: Model) -> None:
+    three(model)
+    Peer(model, "n2", D, ring=True).settle(0, GONE_S)
+    assert model.owners == {A, C, D}
+
+
+def test_node_list_without_this_node_is_ignored(model: Model) -> None:
+    one, *_ = three(model)
+    remove(model, "n2")
+    model.delete_node("n1")
+    assert one.decide(0) is one.decide(LONG_S) is None
+
+
+def test_a_partitioned_node_takes_over_no_unlisted_peer() -> None:
+    model = Model(large=True)
+    one, *_ = three(model)
+    one.cut_off = {B}
+    remove(model, "n3")
+    one.settle(0, LONG_S)
+    assert C in model.owners
+    model.set_node("n2", is_down=True)
+    one.settle(2 * LONG_S)
+    assert model.owners == {A, B}
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"Peers": 3}', '{"Peers": null}', "null"])
-def test_a_damaged_list_is_written_again(text: str) -> None:
-    shared, here = Map(**{PEERS: text, "weft/nodes": text}), nodes("n1")
-    one = Planner(A, "n1")
-    shared.write(step(one, shared, here, knows=True))
-    assert set(shared.peer_list.entries) == {A}
+def test_a_damaged_list_is_written_again(model: Model, text: str) -> None:
+    model.set_annotations({PEERS: text, "weft/nodes": text})
+    Peer(model, "n1", A, ring=True).settle(0)
+    assert set(model.listed.entries) == {A}
 
 
-def test_the_smallest_mtu_of_the_cluster_is_known_to_all() -> None:
-    here, shared = nodes("n1", "n2"), Map()
-    one, other = Planner(A, "n1"), Planner(B, "n2")
+def test_a_large_cluster_lists_only_what_earlier_releases_need() -> None:
+    model = Model(large=True)
+    updated = [Member(peer_name(at), f"n{at}", f"uid-n{at}", 1438) for at in range(10, 1500)]
+    for each in updated:
+        model.set_node(each.node, peer=each.peer, mtu=each.mtu)
+    model.write(replace(model.listed, entries={each.peer: each for each in updated}))
+    model.add_legacy("old", D, 1400)
+    one, narrow, _ = three(model)
+    assert set(model.listed.entries) == {A, D}
+    narrow.mtu = 1300
+    narrow.settle(0)
+    assert set(model.listed.entries) == {A, B, D}
+    assert one.members.is_mixed
+    Peer(model, "old", D, ring=True)
+    assert not one.members.is_mixed
 
-    def step(at: Planner, mtu: int) -> Any:
-        return at.next_step(shared.peer_list, here, 0, has_ring=True, mtu=mtu)
 
-    def lowest_mtu_peer() -> ListedPeer | None:
-        return shared.peer_list.lowest_mtu_peer
+def test_the_smallest_mtu(model: Model) -> None:
+    one, *_ = three(model)
+    model.set_node("n2", mtu=1338)
+    assert one.members.lowest_mtu == (1338, "n2")
+    for listed, lowest in ((1300, (1300, "n2")), (8938, (1438, "n1")), (5, (1338, "n2"))):
+        model.add_legacy("n2", B, listed)  # a rollback leaves the annotation
+        one.settle(0)
+        assert one.members.lowest_mtu == lowest
+    one.mtu = 0
+    assert one.decide(0) is None, "a router that restarts changes nothing"
+    remove(model, "n2")
+    assert one.members.lowest_mtu == (1438, "n1")
 
-    shared.write(step(one, 0))
-    assert lowest_mtu_peer() is None
-    shared.write(step(one, 1438))
-    shared.write(step(other, 1338))
-    assert step(other, 0) is None, "a router that restarts changes nothing"
-    assert lowest_mtu_peer() == ListedPeer(B, "n2", "u-n2", 1338)
-    shared.write(step(other, 8938))
-    assert lowest_mtu_peer() == ListedPeer(A, "n1", "u-n1", 1438)
-    shared.changes["weft/mtus"] = json.dumps({A: 5, B: -1})
-    assert lowest_mtu_peer() is None, "nobody can mean that"
+
+@pytest.mark.parametrize(
+    ("reason", "message", "is_legacy"),
+    [
+        ("WeaveIsUp", "Weave pod has set this", True),
+        ("WeftIsUp", "Weftnet serves the pods of this node", True),
+        ("WeftIsUp", MESSAGE, False),
+        ("RouteCreated", "RouteController created a route", False),
+    ],
+)
+def test_the_condition_shows_a_rollback(reason: str, message: str, is_legacy: bool) -> None:
+    said = {"type": "NetworkUnavailable", "status": "False", "reason": reason, "message": message}
+    left = {"weft/revision": "r", "weft/has-ring": "true", "weft/bridge-addresses": "10.32.0.1"}
+    meta = {"name": "n", "uid": "u", "annotations": left}
+    node = read_node(json.dumps({"metadata": meta, "status": {"conditions": [said]}}).encode())
+    assert node.is_legacy == is_legacy
+    assert {bool(node.revision), node.has_ring, bool(node.bridge_addresses)} == {not is_legacy}

@@ -10,7 +10,7 @@ import pytest
 
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.list_parser import ListParser
-from weftnet.cluster.nodes import ClusterNode, contacts_of, peers_of, read_node
+from weftnet.cluster.nodes import Candidates, ClusterNode, contacts_of, peers_of, read_node
 from weftnet.cluster.reflector import PAGE_ITEMS, Reflector
 from weftnet.cluster.store import NODES, Source, Store
 
@@ -256,3 +256,21 @@ def test_one_node_with_both_families_joins_the_contacts_of_each() -> None:
     nodes = [_node(f"a{at}", f"10.0.0.{at}") for at in range(1, 41)]
     nodes += [_node(f"b{at}", f"2001:db8::{at}") for at in range(1, 41)]
     assert _islands([*nodes, _node("both", "10.0.1.1", "2001:db8::1:1")], set()) == 1
+
+
+def test_the_candidates_give_the_contacts_that_all_nodes_give() -> None:
+    rng = random.Random(1)
+    nodes: dict[str, ClusterNode] = {}
+    candidates = Candidates(nodes)
+    for turn in range(4000):
+        at = rng.randrange(1500)
+        both = (f"10.0.{at // 250}.{at % 250}", f"2001:db8::{at}")
+        has, name = rng.choice((both, both[:1], both[1:])), f"n{at}"
+        old = nodes.pop(name, None)
+        if turn % 7:
+            nodes[name] = ClusterNode(name, "", has[0], None, (), turn % 5 == 0, has)
+        candidates.node_changed(old, nodes.get(name))
+    failing = {ip for one in nodes.values() for ip in one.addresses if rng.random() < 0.95}
+    for name in list(nodes)[:6]:
+        assert len(few := candidates.of(name)) < 400
+        assert contacts_of(few, name, failing) == contacts_of(nodes.values(), name, failing)

@@ -10,11 +10,12 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.cluster.server import ApiServer, listen
+from tests.cluster.server import LEASES, ApiServer, listen
 from tests.waiting import until
-from weftnet.base.errors import TakeOverRefusedError
 from weftnet.cluster import own_node, planner, reconciler, service
 from weftnet.cluster.api import Api, Server
+from weftnet.cluster.leases import Lease, Leases
+from weftnet.cluster.peer_list import Member
 from weftnet.cluster.service import ClusterService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 
@@ -34,6 +35,7 @@ class FakeNode:
         self.reachable: set[str] = set()
         self.said: list[str] = []
         self.mtu = 1438
+        self.stored: list[Member] = []
         self.was_ready = True
         self.full_mesh_limit = 64
         self.failing: frozenset[str] = frozenset()
@@ -46,6 +48,21 @@ class FakeNode:
 
     def has_ring(self) -> bool:
         return self.is_seeded
+
+    def owners(self) -> frozenset[str]:
+        return frozenset({OWN, OTHER}).difference(self.taken)
+
+    def reaches(self, peer: str) -> bool:
+        return peer in self.reachable
+
+    def count_peers(self) -> int:
+        return 1 + len(self.reachable)
+
+    def load_members(self) -> list[Member]:
+        return self.stored
+
+    async def store_members(self, members: list[Member]) -> None:
+        self.stored = members
 
     def seed_ring(self) -> None:
         self.is_seeded = True
@@ -60,8 +77,6 @@ class FakeNode:
         self.peers = peers
 
     async def take_over(self, peer: str) -> int:
-        if peer in self.reachable:
-            raise TakeOverRefusedError(f"peer {peer} is reachable: its addresses are in use")
         self.taken.append(peer)
         return 1000
 
@@ -73,7 +88,9 @@ class FakeNode:
 def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ApiServer]:
     """Start an API server with three nodes, and shorten all waits."""
     monkeypatch.setattr(planner, "GONE_S", 0.2)
-    monkeypatch.setattr(reconciler, "_RESYNC_S", 0.5)
+    monkeypatch.setattr(reconciler, "_RESYNC_S", 0.2)
+    monkeypatch.setattr(reconciler, "_WAITING_S", 0.05)
+    monkeypatch.setattr(reconciler, "LEASE_S", 1.0)
     monkeypatch.setattr(service, "_POLL_S", 0.1)
     monkeypatch.setattr(own_node, "_READY_S", 0.05)
     monkeypatch.setattr(service, "_CONTACTS_POLL_S", 0.05)
@@ -127,12 +144,15 @@ async def test_peers_condition_and_ring(server: ApiServer) -> None:
         server.add_node("n4", "192.0.2.4")
         server.delete_node("n2")
         await until(lambda: node.peers == ["192.0.2.3", "192.0.2.4"], "others")
+        await until(lambda: not server.collections[LEASES].objects, "the Lease is deleted")
     asked = {(method, path.rpartition("/")[2]) for method, path in server.requests}
     assert asked == {
         ("GET", "nodes"),
         ("GET", "weave-net"),
         ("POST", "configmaps"),
         ("PATCH", "status"),
+        ("POST", "leases"),
+        *((method, "weft-ring") for method in ("GET", "PUT", "DELETE")),
     }, "what the manifest has to allow"
     assert len(server.ports) <= 4 < len(server.requests), "connections are reused"
 
@@ -166,8 +186,6 @@ async def test_annotations_are_written_and_repaired(server: ApiServer) -> None:
 async def test_only_one_of_two_nodes_seeds(server: ApiServer) -> None:
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, one), part(server, other, "n2"):
-        await until(lambda: OTHER in str(server.annotations()), "both are listed")
-        await until(lambda: OWN in str(server.annotations()), "both are listed")
         await until(lambda: one.is_seeded or other.is_seeded, "a ring")
         await anyio.sleep(0.5)
     assert one.is_seeded != other.is_seeded
@@ -187,6 +205,7 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
         await until(lambda: "(500)" in made.problem(), "the problem is reported")
         server.delete_node("n2")
         server.forget_changes()
+        server.beat("n3")  # a version from which a watch can begin
         await anyio.sleep(0.3)
         server.refuses = 0
         await until(lambda: one.taken == [OTHER], "its addresses are taken over")
@@ -238,10 +257,35 @@ async def test_warnings_are_events_once(server: ApiServer) -> None:
     assert server.events[0]["message"] == "net.ipv4.ip_forward is 0 [forwarding-disabled]"
 
 
-async def test_a_nearly_full_config_map_is_reported(server: ApiServer) -> None:
-    async with part(server, FakeNode()) as made:
-        await until(lambda: made.lowest_mtu_peer is not None, "the node is listed")
-        assert made.capacity_warnings() == []
-        assert server.map is not None
-        server.map["metadata"]["annotations"]["filler"] = "x" * 240_000
-        await until(lambda: bool(made.capacity_warnings()), "a warning")
+async def test_the_lease_of_a_node_that_is_down_expires(server: ApiServer) -> None:
+    await Leases(Api(Server.of(server.environ))).write(Lease("weft-ring", OTHER, renewed=4e9))
+    node, began = FakeNode(), anyio.current_time()
+    async with part(server, node):
+        await until(lambda: node.is_seeded, "a ring")
+        assert anyio.current_time() - began >= reconciler.LEASE_S
+        await until(lambda: not server.collections[LEASES].objects, "the Lease is deleted")
+
+
+async def test_a_large_cluster_needs_no_list_and_makes_no_requests(server: ApiServer) -> None:
+    for number in range(planner.LISTED_MAX):
+        server.add_node(f"windows{number}")
+    one, other = FakeNode(), FakeNode(OTHER)
+    one.is_seeded = other.is_seeded = True
+    server.forbids_leases = True  # as after a rollback of the chart
+    async with part(server, one) as made:
+        await until(lambda: OWN in str(server.annotations()), "a seed")
+        async with part(server, other, "n2"):
+            await until(lambda: len(one.stored) == 2 and bool(other.stored), "both are stored")
+            await anyio.sleep(0.5)
+            server.requests.clear()
+            server.annotate("n3", {"weft/mtu": "1300"})
+            await until(lambda: made.lowest_mtu == (1300, "n3"), "the MTU")
+            await anyio.sleep(0.6)
+            assert not server.requests
+    assert OTHER not in str(server.annotations())
+    server.delete_node("n2")
+    async with part(server, one) as made:
+        await until(lambda: "(403)" in made.problem(), "no take-over without the Lease")
+        assert not one.taken
+        server.forbids_leases = False
+        await until(lambda: one.taken == [OTHER], "the take-over")

@@ -125,3 +125,12 @@ def test_strangers_cause_few_events() -> None:
     assert all("ALLOWED_PEERS" in text for text in texts)
     assert not list(refusals.warnings(REPEAT_S, lambda _: True)), "they have become Nodes"
     assert not list(refusals.warnings(REPEAT_S + WARNING_S, lambda _: False))
+
+
+def test_an_address_stays_while_any_node_has_it() -> None:
+    rule = AllowedPeers(None, Known())
+    rule.set_nodes([NODE, NODE])
+    rule.change_node([NODE], [DELETED])
+    assert rule.known.nodes == {NODE, DELETED}
+    rule.change_node([NODE], [])
+    assert not rule.admits(NODE, 0)

@@ -14,7 +14,7 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.cluster.nodes import ClusterNode, read_node
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute
-from weftnet.kube.checks import find_overlaps, other_pod_ranges, unusable_address
+from weftnet.kube.checks import RangeCheck, find_overlaps, other_pod_ranges, unusable_address
 from weftnet.kube.service import EventFilter
 from weftnet.options.variables import SETTINGS, in_pod_terms
 
@@ -81,7 +81,8 @@ def test_any_pod_cidr_is_read() -> None:
 )
 def test_a_node_reports_its_own_address(addresses: list[str], text: str) -> None:
     cluster = nodes(*addresses)
-    found = unusable_address(cluster[0], cluster)
+    alike = [each.name for each in cluster if each.address == addresses[0]]
+    found = unusable_address(cluster[0], alike, len(cluster))
     assert (found is not None) == bool(text)
     assert found is None or (found.text.endswith(text) and "--node-ip" in found.remedy)
 
@@ -115,22 +116,29 @@ def test_routes_into_the_range(
 
 def test_nodes_in_the_range() -> None:
     cluster = nodes("192.0.2.1", "", "10.40.0.7")
-    (found,) = find_overlaps(RANGE, [], cluster)
+    cluster.append(ClusterNode("n6", "", "192.0.2.6", None, addresses=("fd00:32::a28:7",)))
+    ranges = (RANGE, IPv6Network("fd00:32::/56"))
+    check, lenient = RangeCheck(ranges, "weave", ()), RangeCheck(ranges, "weave", ranges)
+    for node in cluster:
+        check.node_changed(None, node)
+        lenient.node_changed(None, node)
+    found, found6 = check.overlaps()
     assert found.warning.code is WarningCode.RANGE_OVERLAP
     assert found.warning.text.endswith("Nodes: n2 (10.40.0.7)")
-    assert not list(find_overlaps(RANGE, [], cluster, [IPv4Network("10.40.0.0/24")]))
+    assert found6.warning.text.endswith("Nodes: n6 (fd00:32::a28:7)")
+    check.node_changed(cluster[2], replace(cluster[2], address="192.0.2.2"))
+    check.node_changed(cluster[3], None)
+    assert check.overlaps() == lenient.overlaps() == []
 
 
 def test_hosts_in_the_prefix() -> None:
     prefix = IPv6Network("fd00:32::/56")
     routes = [HostRoute(each, "eth0") for each in (RANGE, IPv6Network("fd00:32::a28:0/112"))]
-    node = ClusterNode("n", "", "10.32.0.1", None, addresses=("10.32.0.1", "fd00:32::a28:7"))
-    route, nodes_ = (each.warning for each in find_overlaps(prefix, routes, [node]))
+    (route,) = (each.warning for each in find_overlaps(prefix, routes, []))
     assert route.subject == "fd00:32::a28:0/112"
     assert route.remedy.startswith("set IPALLOC_RANGE6 to")
     assert parse_plan(route.remedy.partition("such as ")[2].partition(";")[0]).prefix
-    assert nodes_.text.endswith("Nodes: n (fd00:32::a28:7)")
-    assert not list(find_overlaps(prefix, routes, [node], [each.network for each in routes]))
+    assert not list(find_overlaps(prefix, routes, [], [each.network for each in routes]))
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from weftnet.base.trigger import Trigger
 from weftnet.cluster import store
@@ -12,6 +13,7 @@ from weftnet.cluster.nodes import ClusterNode, read_node
 from weftnet.cluster.store import Store
 from weftnet.cluster.watching import reflect
 
+_STORED_PER_S: Final = 50
 #: Takes a Node before and after a change; None stands for one that does not exist.
 Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
 
@@ -61,9 +63,9 @@ class NodeCache:
         return self._nodes.get(self.name)
 
     @property
-    def identities(self) -> frozenset[str]:
-        """The UIDs of all known Node objects."""
-        return frozenset(one.uid for one in self._nodes.values())
+    def store_interval_s(self) -> float:
+        """The pause after storing a record of all Nodes, at which that costs the same anywhere."""
+        return len(self._nodes) / _STORED_PER_S
 
     def problem(self) -> str:
         """Return why the cache may be stale or unusable; "" if it is neither."""
@@ -84,7 +86,9 @@ class NodeCache:
         await reflect(self._api, self._store, self._changed)
 
     def _changed(self) -> None:
-        for name, new in self._store.take_changes().items():
+        changes = self._store.take_changes()
+        # this Node first, since followers do not trust a list that lacks it
+        for name, new in sorted(changes.items(), key=lambda each: each[0] != self.name):
             old = self._nodes.pop(name, None)
             if new is not None:
                 self._nodes[name] = new

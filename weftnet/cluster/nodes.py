@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Collection, Container, Iterable, Iterator, Sequence
+from bisect import bisect_left, insort
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import IPv6Address, ip_address, ip_network
-from typing import Final
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
 from weftnet.base.ip import Family
+
+K = TypeVar("K")
 
 PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
@@ -184,6 +187,60 @@ def host_addresses(texts: Iterable[str]) -> Iterator[str]:
             yield str(address)
 
 
+class Groups(Generic[K]):
+    """An index of names by one key each. Each group is sorted by ``order``."""
+
+    def __init__(self, order: Callable[[str], Any] = str) -> None:
+        self._order = order
+        self._keys: dict[str, K] = {}
+        self._groups: dict[K, list[str]] = {}
+
+    def put(self, name: str, key: K | None) -> K | None:
+        """Move a name into a group, or with None out of all; return its earlier key."""
+        if (before := self._keys.get(name)) == key:
+            return before
+        if before is not None:
+            group = self._groups[self._keys.pop(name)]
+            del group[bisect_left(group, self._order(name), key=self._order)]
+            if not group:
+                del self._groups[before]
+        if key is not None:
+            self._keys[name] = key
+            insort(self._groups.setdefault(key, []), name, key=self._order)
+        return before
+
+    def __getitem__(self, key: K) -> Sequence[str]:
+        return self._groups.get(key, ())
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._groups)
+
+
+class Candidates:
+    """The few of ``nodes`` among which :func:`contacts_of` finds the same as among all."""
+
+    def __init__(self, nodes: Mapping[str, ClusterNode]) -> None:
+        self._nodes = nodes
+        self._kinds: Groups[tuple[bool, ...]] = Groups(_contact_order)
+
+    def node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        """Follow a change of ``nodes``."""
+        if new is not None:
+            families = (bool(new.address_in(each)) for each in Family)
+            self._kinds.put(new.name, (new.is_down, *families))
+        elif old is not None:
+            self._kinds.put(old.name, None)
+
+    def of(self, own_name: str) -> list[ClusterNode]:
+        """List a Node and its candidates."""
+        first = (name for kind in self._kinds for name in self._kinds[kind][: PEERS_MAX + 1])
+        return [self._nodes[name] for name in {own_name, *first}]
+
+
+def _contact_order(name: str) -> tuple[int, str]:
+    return zlib.crc32(name.encode()), name
+
+
 def peers_of(nodes: Collection[ClusterNode], own_name: str) -> list[str]:
     """Return addresses of other nodes that a node of a full mesh dials, in order of their names.
 
@@ -215,7 +272,7 @@ def contacts_of(
     targets = _targets(nodes, own_name)
     ordered = sorted(
         (one for one in nodes if one.name in targets),
-        key=lambda one: (one.is_down, zlib.crc32(one.name.encode()), one.name),
+        key=lambda one: (one.is_down, _contact_order(one.name)),
     )
     own = next((one for one in nodes if one.name == own_name), None)
     # a node with both families joins the contacts of either, and so connects the two groups

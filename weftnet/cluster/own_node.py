@@ -27,6 +27,7 @@ log = logging.getLogger(__name__)
 
 #: Intervals at which the local facts are compared with the cached Node; this makes no request.
 _STARTING_S: Final = 0.1
+_SERVING_S: Final = 0.5
 _READY_S: Final = scaled(5.0)
 
 
@@ -111,7 +112,7 @@ class OwnNode:
         repeat_at = 0.0
         while True:
             facts, now = self._facts(), anyio.current_time()
-            wait_s = _READY_S if facts.was_ready else _STARTING_S
+            wait_s = _READY_S if facts.was_ready else _SERVING_S if facts.serves else _STARTING_S
             if (own := self._cache.own) is not None:
                 desired = _desired(facts, own)
                 sets_condition = own.is_legacy or (facts.serves and not own.has_network)

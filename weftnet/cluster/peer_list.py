@@ -1,7 +1,6 @@
-"""The list of the cluster's peers, in a ConfigMap that all nodes read and write. Without I/O.
+"""The ConfigMap in which Weave Net and Weftnet up to 0.3 list their peers. Without I/O.
 
-These annotations have the names and meanings of Weave Net's, so that its pods and Weftnet's agree
-while a cluster is replaced node by node:
+These annotations are Weave Net's:
 
     kube-peers.weave.works/peers     {"Peers":[{"PeerName":"ce:…","NodeName":"n1"}]}
     kube-peers.weave.works/<peer>    name of the peer that is removing this one: a lock. In the key
@@ -28,16 +27,14 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from weftnet.cluster.nodes import MTUS, PEER_NAME
+
 NAME: Final = "weave-net"
 _PREFIX: Final = "kube-peers.weave.works/"
 _PEERS: Final = f"{_PREFIX}peers"
 _NODES: Final = "weft/nodes"
 _MTUS: Final = "weft/mtus"
 _SEED: Final = "weft/seed"
-#: The server's limit for the keys and values of all annotations of an object.
-ANNOTATIONS_LEN_MAX: Final = 256 << 10
-#: The smallest MTU of a bridge that a router creates.
-_MTU_MIN: Final = 576
 
 
 class _Peer(msgspec.Struct, rename="pascal"):
@@ -58,8 +55,8 @@ class _ConfigMap(msgspec.Struct):
     metadata: _Meta = msgspec.field(default_factory=_Meta)
 
 
-class ListedPeer(msgspec.Struct, frozen=True):
-    """A listed peer and its Node.
+class Member(msgspec.Struct, frozen=True, array_like=True):
+    """A peer and its Node.
 
     ``uid`` is that of the Node, "" where Weave Net runs. ``mtu`` is 0 while it is not known.
     """
@@ -73,15 +70,15 @@ class ListedPeer(msgspec.Struct, frozen=True):
 class PeerList(msgspec.Struct, frozen=True):
     """The content of the ConfigMap; ``version`` is "" if there is none.
 
-    ``locks`` maps a peer that is being removed to the peer that removes it. ``size_bytes`` is
-    the size of all annotations.
+    ``locks`` maps a peer that is being removed to the peer that removes it. ``lowest_mtu`` is
+    that of the entries as they were read.
     """
 
     version: str = ""
-    entries: Mapping[str, ListedPeer] = msgspec.field(default_factory=dict)
+    entries: Mapping[str, Member] = msgspec.field(default_factory=dict)
     locks: Mapping[str, str] = msgspec.field(default_factory=dict)
     seed: str = ""
-    size_bytes: int = 0
+    lowest_mtu: int = MTUS.stop
 
     @classmethod
     def read(cls, body: bytes) -> Self:
@@ -100,65 +97,29 @@ class PeerList(msgspec.Struct, frozen=True):
             for key, value in stored.items()
             if key.startswith(_PREFIX) and key != _PEERS
         }
+        mtus = {peer: mtu for peer, mtu in mtus.items() if mtu in MTUS}
         entries = {
-            name: ListedPeer(name, one.node_name, uids.get(name, ""), max(0, mtus.get(name, 0)))
+            name: Member(name, one.node_name, uids.get(name, ""), mtus.get(name, 0))
             for one in listed
-            if (name := one.peer_name)
+            if PEER_NAME.fullmatch(name := one.peer_name)
         }
-        size_bytes = sum(len(f"{key}{value}".encode()) for key, value in stored.items())
-        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""), size_bytes)
+        lowest = min((each.mtu for each in entries.values() if each.mtu), default=MTUS.stop)
+        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""), lowest)
 
-    @property
-    def lowest_mtu_peer(self) -> ListedPeer | None:
-        """The peer with the smallest MTU; None if no MTU is known."""
-        known = [entry for entry in self.entries.values() if entry.mtu >= _MTU_MIN]
-        return min(known, key=lambda entry: (entry.mtu, entry.peer), default=None)
-
-    # --- changes, returned as annotations to write; the value None deletes an annotation ---------
-
-    def register(self, entry: ListedPeer) -> dict[str, str | None]:
-        """Add or update a peer; return an empty dict if the list is up to date."""
-        if self.entries.get(entry.peer) == entry:
-            return {}
-        return _listed({**self.entries, entry.peer: entry}.values())
-
-    def choose_seed(self, peer: str) -> dict[str, str | None]:
-        """Name ``peer`` as the one that has the ring, or will seed it."""
-        return {} if self.seed == peer else {_SEED: peer}
-
-    def lock(self, peer: str, remover: str) -> dict[str, str | None]:
-        """Lock ``peer`` for its removal by ``remover``."""
-        return {} if self.locks.get(peer) == remover else {_lock(peer): remover}
-
-    def unlock(self, peer: str) -> dict[str, str | None]:
-        """Delete the lock of ``peer``."""
-        return {_lock(peer): None} if peer in self.locks else {}
-
-    def remove(self, peer: str) -> dict[str, str | None]:
-        """Delete a peer, its lock, and the locks that it held."""
-        held = [one for one, remover in self.locks.items() if remover == peer]
-        left = [entry for entry in self.entries.values() if entry.peer != peer]
-        return {**_listed(left), **{_lock(one): None for one in held}, **self.unlock(peer)}
-
-    def patch(self, changes: Mapping[str, str | None]) -> dict[str, Any]:
-        """Return a merge patch that the server accepts only if the ConfigMap has not changed."""
-        return {"metadata": {"resourceVersion": self.version, "annotations": dict(changes)}}
-
-
-def created(changes: Mapping[str, str | None]) -> dict[str, Any]:
-    """Return a new ConfigMap; the server rejects it if another node has created one already."""
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": NAME, "annotations": {k: v for k, v in changes.items() if v}},
-    }
+    def body(self, before: PeerList) -> dict[str, Any]:
+        """Return a merge patch from ``before`` to this content; a new ConfigMap if none exists."""
+        locks = {_lock(peer): self.locks.get(peer) for peer in (*before.locks, *self.locks)}
+        annotations = {**_listed(self.entries.values()), **locks, _SEED: self.seed}
+        which = {"resourceVersion": self.version} if self.version else {"name": NAME}
+        metadata = {**which, "annotations": annotations}
+        return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}
 
 
 def _lock(peer: str) -> str:
     return _PREFIX + peer.replace(":", "_")
 
 
-def _listed(entries: Iterable[ListedPeer]) -> dict[str, str | None]:
+def _listed(entries: Iterable[Member]) -> dict[str, str]:
     ordered = sorted(entries, key=lambda one: one.peer)
     peers = [{"PeerName": one.peer, "NodeName": one.node} for one in ordered]
     uids = {one.peer: one.uid for one in ordered if one.uid}

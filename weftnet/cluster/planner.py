@@ -1,47 +1,52 @@
-"""The decisions that seed the IPAM ring and remove dead peers in a cluster. Sans-IO.
+"""The decisions that seed the IPAM ring and take over removed peers' addresses. Sans-IO.
 
-:meth:`Planner.next_step` compares the ConfigMap (:mod:`weftnet.cluster.peer_list`), the Node
-objects and this peer, and returns the next step. The shell executes it, reads both again, and
-repeats until no step is left. So a missed event or a half-finished step does no harm.
+:meth:`Planner.next_step` returns the next step. The shell executes it, reads the ConfigMap again,
+and repeats until no step is left. So a missed event or a half-finished step does no harm.
 
-**Seeding the ring.** The annotation ``weft/seed`` names the peer that seeds the ring: the first to
-write its name there. The others wait until they receive the ring. Three rules prevent a second
-ring:
-
-- A peer that has the ring writes its name if the annotation is empty or names a removed node.
-- A peer without the ring writes its name only if no other peer can have one: none is listed, or all
-  listed peers had three minutes to write theirs. If a Weave Net peer is listed, it never does,
-  since Weave Net does not write this annotation.
-- The named peer seeds the ring. After a restart it first waits 30 s if other peers are listed: it
-  may have lost its state, and they then send it the ring.
-
-**Take-over of addresses.** A peer's addresses are taken over when its Node, identified by UID, has
-been gone for 30 s. The same holds for an earlier peer of this host. Weave Net's lock lets only one
-peer do it. A reachable peer keeps its addresses, whatever the API says.
+Source of truth: docs/design/cluster.md#seeding-the-ring, #removed-nodes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.timer_scale import scaled
-from weftnet.cluster.nodes import ClusterNode
-from weftnet.cluster.peer_list import ListedPeer, PeerList
+from weftnet.cluster.members import Members
+from weftnet.cluster.peer_list import Member, PeerList
 
 GONE_S: Final = scaled(30.0)
-#: How long to wait for a ring that another peer may have.
+#: How long to wait for a ring that a node of an earlier release may have.
 UNKNOWN_S: Final = 180.0
-#: Delay before a take-over is retried that was refused because the peer was reachable.
-RETRY_TAKE_OVER_S: Final = 600.0
+#: In a cluster of up to so many Nodes all routers stay in the ConfigMap, for a rollback.
+LISTED_MAX: Final = 100
+
+
+class LocalPeer(Protocol):
+    """This host's peer, and its view of the ring."""
+
+    @property
+    def mtu(self) -> int:
+        """The MTU of this host's bridge; 0 while it is unknown."""
+
+    def has_ring(self) -> bool:
+        """Return whether this peer has an IPAM ring."""
+
+    def owners(self) -> frozenset[str]:
+        """Return the peers that own a part of the ring."""
+
+    def reaches(self, peer: str) -> bool:
+        """Return whether a peer is in the mesh."""
 
 
 class Write(msgspec.Struct, frozen=True):
-    """The step to write these annotations, unless another node has written since."""
+    """The step to write the ConfigMap, unless another node has written since."""
 
-    changes: Mapping[str, str | None]
+    content: PeerList
+    needs_lease: bool = False
 
 
 class SeedRing(msgspec.Struct, frozen=True):
@@ -49,12 +54,9 @@ class SeedRing(msgspec.Struct, frozen=True):
 
 
 class TakeOver(msgspec.Struct, frozen=True):
-    """The step to take over a removed peer's addresses.
+    """The step to take over a removed peer's addresses; :meth:`Planner.taken` follows it."""
 
-    Report the outcome by :meth:`Planner.taken` or :meth:`Planner.refused`.
-    """
-
-    entry: ListedPeer
+    member: Member
 
 
 Step = Write | SeedRing | TakeOver
@@ -66,121 +68,125 @@ class Planner:
     ``may_seed`` is false if the user has configured how the ring is initialised.
     """
 
-    def __init__(self, peer: str, node: str, *, may_seed: bool = True) -> None:
-        self._peer = peer
-        self._node = node
+    def __init__(self, members: Members, local: LocalPeer, *, may_seed: bool = True) -> None:
+        self._members = members
+        self._peer = members.peer
+        self._local = local
         self._may_seed = may_seed
-        #: Peer → time since which its Node has been gone.
-        self._gone: dict[str, float] = {}
-        #: Peer → time before which its take-over is not retried.
-        self._retry_at: dict[str, float] = {}
-        #: Time since which the ConfigMap names no live peer that has the ring.
+        #: Peer that is gone → time from which on its addresses may be taken over.
+        self._due: dict[str, float] = {}
         self._unknown_since: float | None = None
-        #: True once this process has written its peer's name into the ConfigMap.
+        #: True once this process has proposed itself as the seed.
         self._is_chosen = False
-        #: Time until which this peer waits for others to send a ring that it may have lost.
-        self._await_ring_until: float | None = None
 
-    def next_step(
-        self,
-        peer_list: PeerList,
-        nodes: Mapping[str, ClusterNode],
-        now: float,
-        *,
-        has_ring: bool,
-        mtu: int = 0,
-    ) -> Step | None:
-        """Return the next step; None if nothing is to be done now.
+    def next_step(self, now: float) -> Step | None:
+        """Return the next step; None if nothing is to be done now."""
+        members, listed = self._members, self._members.listed
+        if members.node not in members.nodes:
+            return None  # such a list of Nodes is not to be trusted
+        self._due = {peer: self._due.get(peer, now + GONE_S) for peer in members.gone}
+        if not self._local.has_ring():
+            return self._seeding(now)
+        if members.seed is None:  # or an earlier release without the ring would seed another
+            return self._write(replace(listed, seed=self._peer))
+        own = self._own_entry()
+        is_needed = (
+            self._peer in listed.entries
+            or len(members.nodes) <= LISTED_MAX
+            or 0 < own.mtu < listed.lowest_mtu
+        )
+        if is_needed and listed.entries.get(self._peer) != own:
+            return self._write(listed)
+        return self._removal(now)
 
-        ``mtu`` is this node's MTU, 0 while it is not known; the ConfigMap then keeps the old one.
-
-        If ``nodes`` lacks this node, the list is not to be trusted, and nothing is done.
-        """
-        own = nodes.get(self._node)
-        if own is None:
-            return None
-        gone = {entry.peer: entry for entry in self._gone_peers(peer_list, nodes.values())}
-        self._gone = {peer: self._gone.get(peer, now) for peer in gone}
-        if not mtu and self._peer in peer_list.entries:
-            mtu = peer_list.entries[self._peer].mtu
-        changes = dict(peer_list.register(ListedPeer(self._peer, self._node, own.uid, mtu)))
-        if peer_list.seed not in peer_list.entries or peer_list.seed in gone:
-            if has_ring or self._may_seed_now(peer_list, now):
-                changes |= peer_list.choose_seed(self._peer)
-                self._is_chosen = True
-        else:
+    def _seeding(self, now: float) -> Step | None:
+        members, seed = self._members, self._members.seed
+        if not self._may_seed or members.with_ring or (seed and seed.peer != self._peer):
             self._unknown_since = None
-        if changes:
-            return Write(changes)
-        if self._may_seed and not has_ring and peer_list.seed == self._peer:
-            if self._await_ring_until is None:
-                may_have_ring = not self._is_chosen and self._others(peer_list, now)
-                self._await_ring_until = now + GONE_S if may_have_ring else now
-            return SeedRing() if now >= self._await_ring_until else None
-        # without the ring this peer does not know the removed peer's ranges and would lose them
-        return self._removal(peer_list, gone, now) if has_ring else None
+            return None
+        if not (seed and self._is_chosen) and self._may_have_ring(now):
+            return None
+        if seed is not None and seed.uid == self._own_entry().uid:
+            return SeedRing()
+        self._is_chosen = True
+        return self._write(replace(members.listed, seed=self._peer), needs_lease=True)
 
-    def _gone_peers(
-        self, peer_list: PeerList, nodes: Collection[ClusterNode]
-    ) -> Iterator[ListedPeer]:
-        uids, names = {one.uid for one in nodes}, {one.name for one in nodes}
-        for entry in peer_list.entries.values():
-            if entry.peer == self._peer:
-                continue
-            exists = entry.uid in uids if entry.uid else entry.node in names
-            if not exists or entry.node == self._node:
-                yield entry
-
-    def _others(self, peer_list: PeerList, now: float) -> list[ListedPeer]:
-        """List the other peers, without those whose Nodes have been gone for half a minute.
-
-        A Node that is recreated has a new UID, so its peer seems gone for some seconds.
-        """
-        left = {peer for peer, since in self._gone.items() if now - since >= GONE_S}
-        return [one for one in peer_list.entries.values() if one.peer not in {self._peer, *left}]
-
-    def _may_seed_now(self, peer_list: PeerList, now: float) -> bool:
-        """Return whether this peer, which has no ring, may seed one."""
-        if not self._may_seed:
+    def _may_have_ring(self, now: float) -> bool:
+        """Return whether another peer may have a ring, although no Node shows one."""
+        members = self._members
+        for peer, member in members.gone.items():
+            if now < self._due[peer] and member.node != members.node:
+                return True  # its Node may be about to register again
+        legacy = list(members.legacy_entries())
+        if not legacy and not members.is_mixed:
             return False
-        others = self._others(peer_list, now)
-        if not others:
-            return True
         if self._unknown_since is None:
             self._unknown_since = now
-        return all(one.uid for one in others) and now - self._unknown_since >= UNKNOWN_S
+        # Weave Net's entries have no UID; it holds an election of its own
+        return now - self._unknown_since < UNKNOWN_S or any(
+            not each.uid or not self._local.reaches(each.peer) for each in legacy
+        )
 
-    def _removal(
-        self, peer_list: PeerList, gone: Mapping[str, ListedPeer], now: float
-    ) -> Step | None:
-        for peer, entry in gone.items():
-            if now - self._gone[peer] < GONE_S or now < self._retry_at.get(peer, now):
-                continue
-            remover = peer_list.locks.get(peer)
-            if remover == self._peer:
-                return TakeOver(entry)
-            if remover is None or remover not in peer_list.entries or remover in gone:
-                return Write(peer_list.lock(peer, self._peer))
+    def _removal(self, now: float) -> Step | None:
+        members, listed = self._members, self._members.listed
+        due = [peer for peer, at in self._due.items() if at <= now]
+        due = [peer for peer in due if not self._local.reaches(peer)]
+        kept = {
+            peer: by for peer, by in listed.locks.items() if by != self._peer or peer in self._due
+        }
+        if kept != listed.locks:  # the peer has returned
+            return self._write(replace(listed, locks=kept))
+        owners = self._local.owners() if due else frozenset()
+        has_majority = self._reaches_most(owners)
+        for peer in due:
+            remover = listed.locks.get(peer, "")
+            if peer not in listed.entries:
+                if peer not in owners:
+                    members.forget(peer)
+                elif has_majority:
+                    return TakeOver(members.gone[peer])
+            elif remover == self._peer:
+                return TakeOver(members.gone[peer])
+            elif remover not in listed.entries or remover in members.gone:
+                locks = {**listed.locks, peer: self._peer}
+                return self._write(replace(listed, locks=locks), needs_lease=True)
+            self._due[peer] = now + GONE_S
         return None
 
-    def taken(self, peer: str, peer_list: PeerList) -> Write:
-        """Return the step that deletes a peer whose addresses were taken over."""
-        self._retry_at.pop(peer, None)
-        return Write(peer_list.remove(peer))
+    def _reaches_most(self, owners: frozenset[str]) -> bool:
+        """Return whether most owners whose Nodes are up are on this side of any partition.
 
-    def refused(self, peer: str, peer_list: PeerList, now: float) -> Write:
-        """Return the step that unlocks a peer whose take-over was refused.
-
-        The take-over is retried after ten minutes.
+        Otherwise each side would take over the same addresses, one after the other.
         """
-        self._retry_at[peer] = now + RETRY_TAKE_OVER_S
-        return Write(peer_list.unlock(peer))
+        up = [peer for peer in owners if (node := self._members.node_of(peer)) and not node.is_down]
+        own = self._peer in owners
+        return not up or 2 * (sum(map(self._local.reaches, up)) + own) > len(up) + own
 
-    def wait_s(self, now: float, most: float) -> float:
-        """Return the seconds until a step may be due without any change, ``most`` at most."""
-        moments = [since + GONE_S for since in self._gone.values() if now < since + GONE_S]
-        if self._unknown_since is not None and now < self._unknown_since + UNKNOWN_S:
-            moments.append(self._unknown_since + UNKNOWN_S)
-        if self._await_ring_until is not None and now < self._await_ring_until:
-            moments.append(self._await_ring_until)
-        return min([most, *(moment - now for moment in moments)])
+    def taken(self, peer: str) -> Write | None:
+        """Forget a peer whose addresses were taken over; return the step that deletes its entry."""
+        listed = self._members.listed
+        self._members.forget(peer)
+        if peer not in listed.entries or self._members.node not in self._members.nodes:
+            return None
+        entries = {name: each for name, each in listed.entries.items() if name != peer}
+        locks = dict(pair for pair in listed.locks.items() if peer not in pair)
+        return self._write(replace(listed, entries=entries, locks=locks))
+
+    def _own_entry(self) -> Member:
+        members = self._members
+        listed = members.listed.entries.get(self._peer)
+        mtu = self._local.mtu or (listed.mtu if listed else 0)
+        return Member(self._peer, members.node, members.nodes[members.node].uid, mtu)
+
+    def _write(self, content: PeerList, *, needs_lease: bool = False) -> Write:
+        """Add this peer's entry. In a large cluster, drop those that no earlier release needs."""
+        entries: Mapping[str, Member] = {**content.entries, self._peer: self._own_entry()}
+        if len(self._members.nodes) > LISTED_MAX:
+            narrowest = min(entries.values(), key=lambda each: (not each.mtu, each.mtu))
+            needed = {self._peer, content.seed, narrowest.peer, *content.locks.values()}
+            entries = {
+                peer: each
+                for peer, each in entries.items()
+                if peer in needed or not self._members.is_annotated(each)
+            }
+        return Write(replace(content, entries=entries), needs_lease)

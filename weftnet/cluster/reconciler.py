@@ -1,51 +1,69 @@
-"""The I/O shell of the planner: reads the ConfigMap, executes steps, writes changes."""
+"""The I/O shell of the planner, with the Lease of the node that seeds or takes over.
+
+The Lease exists only during that work, so an idle cluster makes no request for it. All nodes see
+the same work at once. Each waits a random time that grows with the mesh, and most then find that
+the work is done.
+"""
 
 from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Awaitable, Mapping
+import time
+from collections.abc import Awaitable
 from typing import Final, Protocol
 
 import anyio
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.backoff import Backoff
-from weftnet.base.errors import TakeOverRefusedError, WeftError
+from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
+from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import BACKOFF_S, NOT_FOUND, ApiError
 from weftnet.cluster.events import NodeEvents
+from weftnet.cluster.leases import Lease, Leases
+from weftnet.cluster.members import Members
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.peer_list import NAME, ListedPeer, PeerList, created
-from weftnet.cluster.planner import Planner, SeedRing, TakeOver, Write
+from weftnet.cluster.nodes import ClusterNode
+from weftnet.cluster.peer_list import NAME, Member, PeerList
+from weftnet.cluster.planner import LISTED_MAX, LocalPeer, Planner, SeedRing, Step, TakeOver, Write
 from weftnet.contract.warnings import NodeWarning
 
 log = logging.getLogger(__name__)
 
-#: Resync interval while no Node is added or removed; longer in large clusters.
-_RESYNC_S: Final = 60.0
+LEASE: Final = "weft-ring"
+#: A Lease that has not changed for so long is free. Its holder renews it before each step.
+LEASE_S: Final = scaled(30.0)
+#: The mean time between two nodes' attempts at the same work.
+_TURN_S: Final = 0.2
+#: Interval at which a mixed cluster reads the ConfigMap; longer in a large one.
+_RESYNC_S: Final = scaled(60.0)
 _NODES_PER_RESYNC: Final = 200
-#: Resync interval until the router has started and reported the MTU.
-_STARTING_S: Final = 3.0
+#: Interval of the checks, without any request, while the node has no ring or a peer is gone.
+_WAITING_S: Final = 1.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
 _CONFLICT: Final = 409
 
 
-class LocalNode(Protocol):
+class LocalNode(LocalPeer, Protocol):
     """This host's peer and its addresses."""
 
     @property
     def peer(self) -> str:
         """The name of this host's peer in the mesh."""
 
-    @property
-    def mtu(self) -> int:
-        """The MTU of this host's bridge; 0 while it is unknown."""
+    def count_peers(self) -> int:
+        """Return the number of peers in the mesh."""
 
-    def has_ring(self) -> bool:
-        """Return whether this peer has an IPAM ring."""
+    def load_members(self) -> list[Member]:
+        """Return the members that the last run has stored."""
+
+    async def store_members(self, members: list[Member]) -> None:
+        """Store the members for the next run. Raises WeftError."""
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
@@ -77,8 +95,8 @@ class LocalNode(Protocol):
         """Return the warnings that are worth an Event."""
 
 
-class PeerListReconciler:
-    """The task that reconciles this node's entry in the ConfigMap, and removes dead peers.
+class Reconciler:
+    """The task that seeds the ring, takes over removed peers' addresses, and keeps the ConfigMap.
 
     ``namespace`` is that of the ConfigMap. ``may_seed`` is explained at :class:`Planner`.
     """
@@ -97,110 +115,128 @@ class PeerListReconciler:
         self._api = api
         self._maps = f"/api/v1/namespaces/{namespace}/configmaps"
         self._node_cache = node_cache
-        self._nodes_changed = node_cache.subscribe()
+        self._changed = node_cache.subscribe()
         self._local = local
         self._events = events
         self._rng = rng
-        self._planner = Planner(local.peer, node_cache.name, may_seed=may_seed)
-        #: The peer with the smallest known MTU.
-        self.lowest_mtu_peer: ListedPeer | None = None
-        #: The size of the ConfigMap's annotations.
-        self.size_bytes = 0
-        #: The Node that initialises the ring; "" while none is chosen.
-        self.seed_node = ""
-        #: The Nodes that have a router in the list; None until it has been read.
-        self.listed_nodes: set[str] | None = None
+        self.members = Members(local.peer, node_cache.name, node_cache.nodes, local.load_members())
+        self._planner = Planner(self.members, local, may_seed=may_seed)
+        self._leases = Leases(api)
+        #: The Lease as it was last seen, and since when it has been so.
+        self._lease, self._lease_since = Lease(LEASE), 0.0
+        #: When the ConfigMap was read; None before the first time.
+        self.read_at: float | None = None
+        self._is_stale = True
         #: The last failure; "" after a success.
         self.problem = ""
+        node_cache.follow(self._node_changed)
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        members, node = self.members, new or old
+        assert node is not None
+        members.node_changed(node.name)
+        # those that have to be listed also notice if the ConfigMap was emptied
+        is_listed = len(members.nodes) <= LISTED_MAX or members.listed.seed == members.peer
+        self._is_stale |= node.is_legacy or (is_listed and not (old and new))
 
     async def run(self) -> None:
-        """Keep the ConfigMap up to date until cancelled."""
+        """Do what is due until cancelled."""
         backoff = Backoff(*BACKOFF_S, self._rng)
         while True:
-            seen = self._node_cache.identities
+            is_done, retry_after_s = False, 0.0
             try:
-                await self._take_steps()
+                is_done = await self._take_steps()
+                self.problem = ""
             except (ApiError, msgspec.DecodeError) as err:
                 if str(err) != self.problem:
-                    self.problem = str(err)
-                    log.warning("ConfigMap not updated", extra=kv(name=NAME, reason=err))
-                await anyio.sleep(max(backoff.next_delay(), getattr(err, "retry_after_s", 0.0)))
+                    log.warning("cannot reconcile the cluster's peers", extra=kv(reason=err))
+                self.problem, self._is_stale = str(err), True
+                retry_after_s = getattr(err, "retry_after_s", 0.0)
+            if is_done:
+                backoff.reset()
+            else:
+                await anyio.sleep(max(backoff.next_delay(), retry_after_s))
+            if self.read_at is not None:
+                await self._wait_for_turn(self.read_at)
+
+    async def _wait_for_turn(self, read_at: float) -> None:
+        """Wait until there is work, and no other node has done it during this node's delay."""
+        members, has_waited = self.members, False
+        resync_s = _RESYNC_S * max(1.0, len(members.nodes) / _NODES_PER_RESYNC)
+        while True:
+            is_waiting = bool(members.gone) or not self._local.has_ring()
+            left_s = read_at + resync_s - anyio.current_time()
+            resyncs = is_waiting or members.is_mixed
+            if self._next_step() or self._is_stale or (resyncs and left_s <= 0):
+                if has_waited:
+                    return
+                await anyio.sleep(self._rng.uniform(0.0, _TURN_S * self._local.count_peers()))
+                has_waited = True
                 continue
-            self.problem = ""
-            backoff.reset()
-            await self._wait_for_change(seen)
+            has_waited = False
+            if is_waiting or self._node_cache.problem():
+                await anyio.sleep(_WAITING_S)
+            else:
+                await self._changed.wait(left_s if resyncs else None)
 
-    @property
-    def _size(self) -> float:
-        """The cluster's size in units of 200 nodes, 1 at least."""
-        return max(1.0, len(self._node_cache.nodes) / _NODES_PER_RESYNC)
+    def _next_step(self) -> Step | None:
+        """Return the next step; None while the Nodes may be stale."""
+        return None if self._node_cache.problem() else self._planner.next_step(anyio.current_time())
 
-    async def _wait_for_change(self, seen: frozenset[str]) -> None:
-        """Wait until a Node is added or removed, or until the next resync."""
-        now = anyio.current_time()
-        resync_s = _RESYNC_S * self._size * self._rng.uniform(0.8, 1.2)
-        until = now + self._planner.wait_s(now, resync_s if self._local.mtu else _STARTING_S)
-        while self._node_cache.identities == seen:
-            if (left_s := until - anyio.current_time()) <= 0:
-                return
-            await self._nodes_changed.wait(left_s)
-        # jitter: all nodes see the change at once, and only one needs to act
-        await anyio.sleep(self._rng.uniform(0.0, self._size))
-
-    async def _take_steps(self) -> None:
-        """Execute all steps that are due, in order.
+    async def _take_steps(self) -> bool:
+        """Execute the steps that are due; return False if some have to be tried again.
 
         Raises:
             ApiError, msgspec.DecodeError: a request failed, or its response is malformed.
         """
         for _ in range(_STEPS_MAX):
-            peer_list = await self._read()
-            self.lowest_mtu_peer, self.size_bytes = peer_list.lowest_mtu_peer, peer_list.size_bytes
-            self.listed_nodes = {each.node for each in peer_list.entries.values()}
-            seed = peer_list.entries.get(peer_list.seed)
-            self.seed_node = "" if seed is None else seed.node
-            step = self._planner.next_step(
-                peer_list,
-                self._node_cache.nodes,
-                anyio.current_time(),
-                has_ring=self._local.has_ring(),
-                mtu=self._local.mtu,
-            )
-            match step:
-                case Write(changes):
-                    await self._write(peer_list, changes)
-                case SeedRing():
-                    self._local.seed_ring()
-                    log.info("IPAM ring initialised", extra=kv(peer=self._local.peer))
-                case TakeOver():
-                    if not await self._take_over(step, peer_list):
-                        return
-                case None:
-                    return
+            self._is_stale = False
+            self.members.set_list(await self._read())
+            self.read_at = anyio.current_time()
+            if (step := self._next_step()) is None or not await self._execute(step):
+                break
+        if self._lease.holder == self._local.peer:
+            held, self._lease = self._lease, Lease(LEASE)
+            await self._leases.delete(held)
+        return step is None
 
-    async def _take_over(self, step: TakeOver, peer_list: PeerList) -> bool:
-        """Take over a removed peer's addresses; return False if that is not possible now."""
-        peer, node = step.entry.peer, step.entry.node
+    async def _execute(self, step: Step) -> bool:
+        needs_lease = not isinstance(step, Write) or step.needs_lease
+        if needs_lease and not (await self._acquire() and step == self._next_step()):
+            return False
+        match step:
+            case Write(content):
+                return await self._write(content)
+            case TakeOver(member):
+                return await self._take_over(member)
+            case SeedRing():
+                self._local.seed_ring()
+                log.info("IPAM ring initialised", extra=kv(peer=self._local.peer))
+                return True
+
+    async def _acquire(self) -> bool:
+        """Take or renew the Lease. Expiry is judged by this host's clock alone."""
+        lease, now = await self._leases.get(LEASE) or Lease(LEASE), anyio.current_time()
+        if lease != self._lease:
+            self._lease, self._lease_since = lease, now
+        if lease.holder not in ("", self._local.peer) and now - self._lease_since < LEASE_S:
+            return False
+        ours = replace(lease, holder=self._local.peer, renewed=time.time(), duration_s=int(LEASE_S))
+        self._lease = await self._leases.write(ours) or Lease(LEASE)
+        return bool(self._lease.holder)
+
+    async def _take_over(self, member: Member) -> bool:
+        peer, node = member.peer, member.node
         try:
             count = await self._local.take_over(peer)
-        except TakeOverRefusedError as err:
-            log.warning("removed node keeps its addresses", extra=kv(node=node, reason=err))
-            await self._write(
-                peer_list, self._planner.refused(peer, peer_list, anyio.current_time()).changes
-            )
-            return True
         except WeftError as err:
             log.warning("addresses not taken over yet", extra=kv(node=node, reason=err))
             return False
-        await self._write(peer_list, self._planner.taken(peer, peer_list).changes)
-        log.info(
-            "removed node deleted from the peer list",
-            extra=kv(node=node, peer=peer, addresses=count),
-        )
+        log.info("removed node taken over", extra=kv(node=node, peer=peer, addresses=count))
         if count and (own := self._node_cache.own) is not None:
             text = f"{count:,} addresses of the removed node {node} taken over"
             await self._events.record("AddressesReclaimed", text, own.uid)
-        return True
+        return (step := self._planner.taken(peer)) is None or await self._write(step.content)
 
     async def _read(self) -> PeerList:
         try:
@@ -210,20 +246,17 @@ class PeerListReconciler:
                 raise
             return PeerList()
 
-    async def _write(self, peer_list: PeerList, changes: Mapping[str, str | None]) -> None:
-        """Write annotations, unless another node has written since; the next step then decides."""
-        if not changes:
-            return
+    async def _write(self, content: PeerList) -> bool:
+        """Write the ConfigMap; return False if another node has written since."""
+        body = content.body(self.members.listed)
         try:
-            if peer_list.version:
+            if content.version:
                 path, kind = f"{self._maps}/{NAME}", "application/merge-patch+json"
-                await self._api.request(
-                    "PATCH", path, body=peer_list.patch(changes), content_type=kind
-                )
+                await self._api.request("PATCH", path, body=body, content_type=kind)
             else:
-                await self._api.request("POST", self._maps, body=created(changes))
+                await self._api.request("POST", self._maps, body=body)
         except ApiError as err:
             if err.status not in (_CONFLICT, NOT_FOUND):
                 raise
-            # jitter: a thousand nodes may start together, and only one can write at a time
-            await anyio.sleep(self._rng.uniform(0.0, max(0.1, len(self._node_cache.nodes) / 100)))
+            return False
+        return True

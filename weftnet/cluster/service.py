@@ -4,7 +4,7 @@ If the API server is unreachable, slow or wrong, each part retries, and the node
 peers, addresses and pods.
 
 - Peers: the addresses of all other nodes, or of a few in a thin mesh; replaced when they change.
-- The ConfigMap: see :mod:`weftnet.cluster.planner`.
+- The ring, removed nodes and the ConfigMap: see :mod:`weftnet.cluster.planner`.
 - The annotations and the condition of its Node: see :mod:`weftnet.cluster.own_node`.
 - Events with warnings for the operator.
 """
@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -24,11 +25,9 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
 from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import ClusterNode, contacts_of, peers_of
+from weftnet.cluster.nodes import Candidates, ClusterNode, contacts_of, peers_of
 from weftnet.cluster.own_node import Facts, OwnNode
-from weftnet.cluster.peer_list import ANNOTATIONS_LEN_MAX, NAME, ListedPeer
-from weftnet.cluster.reconciler import LocalNode, PeerListReconciler
-from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.cluster.reconciler import LocalNode, Reconciler
 
 log = logging.getLogger(__name__)
 
@@ -36,8 +35,6 @@ log = logging.getLogger(__name__)
 _POLL_S: Final = scaled(30.0)
 #: Polling interval for failures of the contacts in a thin mesh.
 _CONTACTS_POLL_S: Final = 2.0
-#: The share of the ConfigMap's capacity from which on a node warns.
-_NEARLY_FULL: Final = 0.9
 
 
 class ClusterService:
@@ -67,9 +64,10 @@ class ClusterService:
         self._node_cache = NodeCache(api, node)
         self._events = NodeEvents(api, node)
         self._own_node = OwnNode(api, self._node_cache, facts, self._rng)
-        self._reconciler = PeerListReconciler(
+        self._reconciler = Reconciler(
             api, namespace, self._node_cache, local, self._events, self._rng, may_seed=may_seed
         )
+        self._members = self._reconciler.members
 
     def problem(self) -> str:
         """Return the current problem with the API; "" if there is none."""
@@ -79,23 +77,9 @@ class ClusterService:
         """Return why the pod has no API access; "" if it has, or had before an outage."""
         return self._node_cache.access_problem()
 
-    def other_routers(self) -> list[str] | None:
+    def other_routers(self) -> Sequence[str] | None:
         """List the other Nodes that have a router and are not down; None while that is unknown."""
-        if (listed := self._reconciler.listed_nodes) is None:
-            return None
-        others = (one for one in self.nodes.values() if one.name != self._node_cache.name)
-        return [one.name for one in others if one.name in listed and not one.is_down]
-
-    def capacity_warnings(self) -> list[NodeWarning]:
-        """Return a warning if the ConfigMap has little room for more nodes."""
-        if self._reconciler.size_bytes < _NEARLY_FULL * ANNOTATIONS_LEN_MAX:
-            return []
-        text = (
-            f"the ConfigMap {NAME} is over {_NEARLY_FULL:.0%} full, and nobody takes over the "
-            "addresses of a removed node that did not fit"
-        )
-        remedy = "delete unused Nodes, and run 'weft rmpeer' after removing an unlisted one"
-        return [NodeWarning(WarningCode.PEER_LIST_FULL, text, remedy)]
+        return None if self._reconciler.read_at is None else self._members.routers
 
     @property
     def nodes(self) -> Mapping[str, ClusterNode]:
@@ -109,8 +93,14 @@ class ClusterService:
 
     @property
     def seed_node(self) -> str:
-        """The Node that initialises the ring; "" while none is chosen."""
-        return self._reconciler.seed_node
+        """Another Node that has the ring, may have it or is to seed it; "" if there is none."""
+        members = self._members
+        if members.with_ring:
+            return members.with_ring[0]
+        if members.seed is not None and members.seed.peer != members.peer:
+            return members.seed.node
+        silent = (each for each in members.legacy_entries() if not self._local.reaches(each.peer))
+        return next((each.node for each in silent), "")
 
     @property
     def node_address(self) -> str:
@@ -118,9 +108,10 @@ class ClusterService:
         return "" if self._node_cache.own is None else self._node_cache.own.address
 
     @property
-    def lowest_mtu_peer(self) -> ListedPeer | None:
-        """The peer with the smallest MTU; None while no MTU is known."""
-        return self._reconciler.lowest_mtu_peer
+    def lowest_mtu(self) -> tuple[int, str] | None:
+        """The smallest MTU, and a Node that has it; None while that is not known."""
+        is_known = self._reconciler.read_at is not None or not self._members.is_mixed
+        return self._members.lowest_mtu if is_known else None
 
     async def run(self) -> None:
         """Run all parts until cancelled."""
@@ -129,20 +120,25 @@ class ClusterService:
             tasks.start_soon(self._node_cache.run)
             tasks.start_soon(self._sync_peers, connected)
             tasks.start_soon(self._own_node.run)
+            tasks.start_soon(self._store_members)
             tasks.start_soon(self._report_warnings)
             await connected.wait()  # one of the peers may already have a ring
             await self._reconciler.run()
 
     async def _sync_peers(self, connected: anyio.Event) -> None:
         """Connect to the other nodes when they change; set ``connected`` after the first time."""
-        nodes_changed = self._node_cache.subscribe()
+        nodes_changed = self._node_cache.subscribe(lambda node: (node.addresses, node.is_down))
+        candidates = Candidates(self.nodes)
+        self._node_cache.follow(candidates.node_changed)
         current: list[str] | None = None
         while True:
             retry_s, failing = None, self._failing_contacts()
             if self._node_cache.own is not None:
                 nodes, name = self._node_cache.nodes.values(), self._node_cache.name
                 wanted = (
-                    peers_of(nodes, name) if failing is None else contacts_of(nodes, name, failing)
+                    peers_of(nodes, name)
+                    if failing is None
+                    else contacts_of(candidates.of(name), name, failing)
                 )
                 if wanted != current:
                     if await self._connect(wanted):
@@ -174,6 +170,16 @@ class ClusterService:
                 return False
             log.info("peers updated from the Node list", extra=kv(count=len(peers)))
         return True
+
+    async def _store_members(self) -> None:
+        changed = self._node_cache.subscribe(lambda node: (node.uid, node.peer))
+        while True:
+            if self._node_cache.own is not None:
+                with suppress(WeftError):  # a full disk is reported elsewhere
+                    await self._local.store_members(list(self._members.seen.values()))
+                await anyio.sleep(self._node_cache.store_interval_s)
+            # a peer that is gone is forgotten without another change of the Nodes
+            await changed.wait(_POLL_S if self._members.gone else None)
 
     async def _report_warnings(self) -> None:
         known: set[str] = set()

@@ -524,15 +524,6 @@ class WarningCode(StrEnum):
         ),
         "Check the API server's address and the RBAC rules of the manifest.",
     )
-    PEER_LIST_FULL = (
-        "peer-list-full",
-        _WARNING,
-        (
-            "The ConfigMap `weave-net` is nearly full. Nodes that do not fit are not listed, so "
-            "their addresses are not taken over when they are removed."
-        ),
-        "Delete unused Nodes. After the removal of an unlisted node, run `weft rmpeer`.",
-    )
     CNI_FILES_MISSING = (
         "cni-files-missing",
         _ERROR,

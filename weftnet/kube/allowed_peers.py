@@ -11,6 +11,7 @@ a node with an earlier state admits some more addresses for a while, and *keeps*
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 from typing import Final, Self
@@ -75,9 +76,16 @@ class AllowedPeers:
 
     def __init__(self, networks: tuple[Network, ...] | None, known: Known) -> None:
         self.networks = networks
-        self.known = known
+        self._known = known
+        #: The addresses of the Nodes, and how many Nodes have each.
+        self.nodes = Counter(known.nodes)
         #: The addresses of this run's Nodes, also of deleted ones; None until they are listed.
-        self._ever_nodes: frozenset[str] | None = None
+        self._ever_nodes: set[str] | None = None
+
+    @property
+    def known(self) -> Known:
+        """The record to store."""
+        return replace(self._known, nodes=frozenset(self.nodes))
 
     @property
     def has_nodes(self) -> bool:
@@ -87,7 +95,7 @@ class AllowedPeers:
     @property
     def kept(self) -> frozenset[str]:
         """The outside peers that are admitted because they were there before the update."""
-        return self.known.kept if self.networks is None else frozenset()
+        return self._known.kept if self.networks is None else frozenset()
 
     def admits(self, ip: str, now: float) -> bool:
         """Return whether a peer at ``ip`` may join."""
@@ -95,20 +103,33 @@ class AllowedPeers:
 
     def is_listed(self, ip: str) -> bool:
         """Return whether ``ip`` is admitted without a time limit."""
-        if ip in self.known.nodes or ip in self.kept:
+        if ip in self.nodes or ip in self.kept:
             return True
         return any(ip_address(ip) in each for each in self.networks or ())
 
     def is_open(self, now: float) -> bool:
         """Return whether everybody is still admitted, since the earlier peers are unknown."""
-        known = self.known
+        known = self._known
         return self.networks is None and known.was_open and 0 <= now - known.since < OPEN_S
 
     def set_nodes(self, addresses: Iterable[str]) -> None:
         """Replace the addresses of the Nodes. None of them stays as an outside peer."""
-        nodes = frozenset(addresses)
-        self._ever_nodes = nodes.union(self._ever_nodes or self.known.nodes)
-        self.known = replace(self.known.without(nodes), nodes=nodes)
+        self._ever_nodes = self._ever_nodes or set(self.nodes)
+        self.nodes.clear()
+        self.change_node((), addresses)
+
+    def change_node(self, old: Iterable[str], new: Iterable[str]) -> None:
+        """Replace the addresses of one Node, after :meth:`set_nodes`."""
+        assert self._ever_nodes is not None
+        for ip in old:
+            self.nodes[ip] -= 1
+            if not self.nodes[ip]:
+                del self.nodes[ip]
+        for ip in new:
+            self.nodes[ip] += 1
+            self._ever_nodes.add(ip)
+            if ip in self._known.kept or ip in self._known.former:
+                self._known = self._known.without(frozenset([ip]))
 
     def connected(self, addresses: Iterable[str], now: float) -> None:
         """Keep the earlier outside peers among the neighbours at ``addresses``."""
@@ -117,11 +138,13 @@ class AllowedPeers:
     def keep(self, addresses: Iterable[str]) -> None:
         """Keep outside peers permanently, once the Nodes are listed and can be excluded."""
         if self._ever_nodes is not None:
-            kept = self.known.kept
+            kept = self._known.kept
             new = sorted(set(addresses) - kept - self._ever_nodes)[: max(0, KEPT_MAX - len(kept))]
-            self.known = replace(self.known, kept=kept.union(new))
+            self._known = replace(self._known, kept=kept.union(new))
 
     def _is_on_trial(self, ip: str, now: float) -> bool:
         if self.networks is not None or ip in (self._ever_nodes or ()):
             return False
-        return self.is_open(now) or (ip in self.known.former and now - self.known.since < FORMER_S)
+        return self.is_open(now) or (
+            ip in self._known.former and now - self._known.since < FORMER_S
+        )

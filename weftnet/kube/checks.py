@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from ipaddress import IPv4Network, ip_address, ip_network
 from pathlib import Path
@@ -28,7 +28,7 @@ from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
-from weftnet.cluster.nodes import ClusterNode
+from weftnet.cluster.nodes import ClusterNode, Groups
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute, free_ranges, is_allowed, third_party_routes
 from weftnet.ipam.status import IpamStatus
@@ -48,11 +48,10 @@ _ROUTES_MAX: Final = 3
 _LEFTOVERS: Final = ("cni0", "flannel", "vxlan.calico", "cali", "tunl0", "cilium_", "kube-bridge")
 
 
-def unusable_address(own: ClusterNode, nodes: Collection[ClusterNode]) -> NodeWarning | None:
-    """Return a warning if there are other nodes, and they cannot dial this one."""
-    alike = sorted(one.name for one in nodes if one.address == own.address)
+def unusable_address(own: ClusterNode, alike: Sequence[str], nodes: int) -> NodeWarning | None:
+    """Return a warning if others cannot dial this one. The Nodes ``alike`` have its address."""
     remedy = "give each kubelet its host's own address with '--node-ip'"
-    if not own.address and len(nodes) > 1:
+    if not own.address and nodes > 1:
         text = f"Nodes without an IP address cannot be dialled: {list_some(alike)}"
     elif len(alike) > 1:
         text = f"Nodes that share the address {own.address} cannot be dialled: {list_some(alike)}"
@@ -116,6 +115,16 @@ class RangeCheck:
         self._routes: list[HostRoute] = []
         self._tables: list[list[bytes]] = []
         self._listed_at = -math.inf
+        self._nodes_inside: Groups[Network] = Groups()
+
+    def node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        """Follow a change of the Nodes."""
+        for range_ in self._ranges:
+            for node, key in ((old, None), (new, range_)):
+                if node is not None and (dialled := node.address_in(Family.of(range_))):
+                    address = ip_address(dialled)
+                    if address in range_ and not any(address in each for each in self._allowed):
+                        self._nodes_inside.put(f"{node.name} ({address})", key)
 
     async def refresh(self) -> None:
         """Read the host's routes again. If that fails, the last ones stay."""
@@ -141,22 +150,24 @@ class RangeCheck:
                 ]
         return found
 
-    def overlaps(self, nodes: Collection[ClusterNode]) -> list[Overlap]:
-        """List the overlaps with the routes last read, and with ``nodes``."""
+    def overlaps(self) -> list[Overlap]:
+        """List the overlaps with the routes last read, and with the Nodes."""
         return [
             each
             for range_ in self._ranges
-            for each in find_overlaps(range_, self._routes, nodes, self._allowed)
+            for each in find_overlaps(
+                range_, self._routes, self._nodes_inside[range_], self._allowed
+            )
         ]
 
 
 def find_overlaps(
     range_: Network,
     routes: Sequence[HostRoute],
-    nodes: Collection[ClusterNode],
+    inside: Sequence[str],
     allowed: Sequence[Network] = (),
 ) -> Iterator[Overlap]:
-    """Yield the overlaps of a range: leftovers first, then other routes, then Nodes."""
+    """Yield the overlaps of a range: leftovers, then other routes, then the Nodes ``inside``."""
     family = Family.of(range_)
     routes = [each for each in routes if Family.of(each.network) is family]
     found = {
@@ -169,15 +180,8 @@ def find_overlaps(
     )
     for route in ordered[:_ROUTES_MAX]:
         yield _route_overlap(range_, route, routes)
-    inside = [
-        f"{one.name} ({address})"
-        for one in nodes
-        if (dialled := one.address_in(family))
-        and (address := ip_address(dialled)) in range_
-        and not any(address in each for each in allowed)
-    ]
     if inside:
-        text = f"the pods' range {range_} contains addresses of Nodes: {list_some(sorted(inside))}"
+        text = f"the pods' range {range_} contains addresses of Nodes: {list_some(inside)}"
         remedy = _remedy(range_, routes, "NETWORK")
         yield Overlap(NodeWarning(WarningCode.RANGE_OVERLAP, text, remedy))
 

@@ -58,6 +58,7 @@ class KubeControl(MeshControl):
             self.cni_problem,
             self.bridge_mtu,
             self.observe,
+            self._store,
         )
         self._gate: NodeGate | None = None
         if mesh.node.options.password is None:

@@ -38,7 +38,7 @@ from weftnet.cluster.api import Api
 from weftnet.cluster.errors import NOT_FOUND, ApiError
 from weftnet.cluster.events import REPEAT_S
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import host_addresses
+from weftnet.cluster.nodes import ClusterNode, host_addresses
 from weftnet.cluster.peer_list import NAME
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_warnings import WARNING_S
@@ -128,6 +128,8 @@ class NodeGate:
         self._held = 0
         self._changed = Notification()
         self._wants_sharing = Trigger()
+        self._wants_saving = Trigger()
+        self._is_following = False
         self._shared: frozenset[str] = frozenset()
         #: Neighbours that are no longer admitted → since when.
         self._lingering: dict[str, float] = {}
@@ -155,7 +157,7 @@ class NodeGate:
     def source(self, ip: str) -> str:
         """Return this Node's address if the Node at ``ip`` would refuse the route's source."""
         own = self._nodes.own
-        if own is None or ip not in self._rule.known.nodes:
+        if own is None or ip not in self._rule.nodes:
             return ""
         family = Family.of(ip)
         with suppress(OSError), socket.socket(family.af, socket.SOCK_DGRAM) as probe:
@@ -186,28 +188,41 @@ class NodeGate:
         """Follow the Nodes and the neighbours until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._follow_nodes)
+            tasks.start_soon(self._save)
             if self._rule.networks is None:
                 tasks.start_soon(self._share)
             while True:
                 await anyio.sleep(_POLL_S)
                 self._check_neighbours()
-                await self._save()
+                if self._rule.kept - self._stored.kept:
+                    self._wants_saving.set()
 
     async def _follow_nodes(self) -> None:
-        changed = self._nodes.subscribe()
+        """Follow the Nodes while this one is among them; other lists are not to be trusted."""
+        own_changed = self._nodes.subscribe_own()
+        self._nodes.follow(self._node_changed)
         while True:
-            if self._nodes.own is not None:  # a list without this Node is not to be trusted
+            if self._nodes.own is not None and not self._is_following:
+                self._is_following = True
                 nodes = self._nodes.nodes.values()
                 self._rule.set_nodes(ip for node in nodes for ip in node.addresses)
                 self._changed.notify_all()
-                await self._save()
-            await changed.wait()
+                self._wants_saving.set()
+            await own_changed.wait()
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        self._is_following &= self._nodes.own is not None
+        before, after = (() if each is None else each.addresses for each in (old, new))
+        if self._is_following and before != after:
+            self._rule.change_node(before, after)
+            self._changed.notify_all()
+            self._wants_saving.set()
 
     def _check_neighbours(self) -> None:
         """Keep the outside peers that are connected, and disconnect from deleted Nodes."""
         if not self._rule.has_nodes:
             return
-        nodes, now = self._rule.known.nodes, self._mesh.now()
+        nodes, now = self._rule.nodes, self._mesh.now()
         others = {
             conn: ip for conn, ip in self._mesh.neighbour_addresses().items() if ip not in nodes
         }
@@ -236,10 +251,16 @@ class NodeGate:
             await self._wants_sharing.wait()
 
     async def _save(self) -> None:
-        if (known := self._rule.known) != self._stored:
-            with suppress(ConfigError):  # a full disk is reported elsewhere; the next poll retries
-                await anyio.to_thread.run_sync(_write, self._store, known)
-                self._stored = known
+        while True:
+            await self._wants_saving.wait()
+            if (known := self._rule.known) != self._stored:
+                try:
+                    await anyio.to_thread.run_sync(_write, self._store, known)
+                    self._stored = known
+                except ConfigError:  # a full disk is reported elsewhere
+                    self._wants_saving.set()
+                    await anyio.sleep(_POLL_S)
+            await anyio.sleep(self._nodes.store_interval_s)
 
 
 def _load(store: StateStore) -> Known:

@@ -143,7 +143,7 @@ class Preflight:
             return ""
         check = RangeCheck([prefix], self._options.bridge, self._allowed)
         await check.refresh()
-        found = (each.warning for each in check.overlaps(()))
+        found = (each.warning for each in check.overlaps())
         return next((str(each) for each in found if each.code is WarningCode.RANGE_OVERLAP), "")
 
     async def _reaches_a_peer(self) -> bool:

@@ -16,6 +16,7 @@ from typing import Final
 
 import anyio
 import anyio.to_thread
+import msgspec
 
 from weftnet.api.node_view import Observe
 from weftnet.api.views.warnings import warnings
@@ -23,13 +24,15 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
+from weftnet.base.names import PeerName
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
 from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
-from weftnet.cluster.nodes import ClusterNode
+from weftnet.cluster.nodes import ClusterNode, Groups
 from weftnet.cluster.own_node import Facts
+from weftnet.cluster.peer_list import Member
 from weftnet.cluster.service import ClusterService
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
@@ -48,6 +51,7 @@ from weftnet.kube.settings import KubeSettings
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import ControlOptions
+from weftnet.state.store import StateStore
 
 #: Polling interval for the host's CNI files and routes, and for the readiness of a ready pod.
 _POLL_S: Final = scaled(5.0)
@@ -55,6 +59,8 @@ _POLL_S: Final = scaled(5.0)
 #: Time for neighbours to gossip the ring, before the API server is consulted.
 _RING_WAIT_S: Final = 0.5
 _RING_POLL_S: Final = 0.02
+
+_MEMBERS: Final = "kube_members"
 
 log = logging.getLogger(__name__)
 _UNREADY_POLL_S: Final = (0.05, 1.0)
@@ -89,6 +95,7 @@ class KubeService:
         problem: Readiness,
         mtu: Callable[[], int],
         observe: Observe,
+        store: StateStore,
     ) -> None:
         self._mtu = mtu
         settings = KubeSettings.of(os.environ, options)
@@ -117,13 +124,15 @@ class KubeService:
             self.api,
             settings.namespace,
             settings.node,
-            ClusterMember(mesh, ipam, observe, mtu),
+            ClusterMember(mesh, ipam, observe, store, mtu),
             self._facts,
             sync_targets=not options.peers,
             may_seed=not options.ipalloc_init,
         )
         self._readiness = PodReadiness(self._cluster, mesh.node, self._local_fault)
         self.node_cache = self._cluster.node_cache
+        self._by_address: Groups[str] = Groups()
+        self.node_cache.follow(self._node_changed)
 
     async def run(self) -> None:
         """Serve until cancelled. No error of the API server or the host ends the service."""
@@ -139,6 +148,11 @@ class KubeService:
     async def admit(self) -> None:
         """Raise CniError unless the node has begun to serve pods, or does so in a moment."""
         await self._setup.admit()
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        if (old and old.addresses) != (new and new.addresses) and (node := new or old):
+            self._by_address.put(node.name, None if new is None else new.address)
+            self._range_check.node_changed(old, new)
 
     def _facts(self) -> Facts:
         return Facts(
@@ -165,7 +179,7 @@ class KubeService:
             return found.sentence()
         if self._ipam is not None:
             await self._range_check.refresh()
-            for overlap in self._range_check.overlaps(self._cluster.nodes.values()):
+            for overlap in self._range_check.overlaps():
                 if overlap.holds_back(self._ipam.view().status):
                     return str(overlap.warning)
         return "" if (problem := self._problem()) is None else problem.reason
@@ -176,7 +190,7 @@ class KubeService:
             return ""
         if not self._cluster.nodes:
             return "the list of Nodes has not arrived from the API server"
-        if (seed := self._cluster.seed_node) in ("", self._settings.node):
+        if not (seed := self._cluster.seed_node):
             return "no node has initialised the IPAM ring, or sent it to this one"
         return (
             f"the IPAM ring has not arrived from the Node {seed}; check that its pod runs and can "
@@ -200,12 +214,12 @@ class KubeService:
     @property
     def knows_mtus(self) -> bool:
         """Whether the MTUs of the cluster's nodes have been read."""
-        return self._cluster.lowest_mtu_peer is not None
+        return self._cluster.lowest_mtu is not None
 
     def pod_mtu(self) -> int:
         """Return the MTU for new pods, the smallest of the cluster; 0 stands for the bridge's."""
-        narrowest, ours = self._cluster.lowest_mtu_peer, self._mtu()
-        return 0 if narrowest is None or narrowest.mtu >= ours else narrowest.mtu
+        narrowest, ours = self._cluster.lowest_mtu, self._mtu()
+        return 0 if narrowest is None or narrowest[0] >= ours else narrowest[0]
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield the warnings about this node's part in the cluster."""
@@ -222,21 +236,21 @@ class KubeService:
         if problem := self._cluster.problem():
             text = f"the API server cannot be watched: {problem}"
             yield NodeWarning(WarningCode.API_UNREACHABLE, text)
-        yield from self._cluster.capacity_warnings()
-        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu_peer) is not None:
+        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu) is not None:
             yield NodeWarning(
                 WarningCode.POD_MTU_REDUCED,
-                f"new pods get the MTU {mtu} of the node {narrowest.node}, not {self._mtu()}",
+                f"new pods get the MTU {mtu} of the node {narrowest[1]}, not {self._mtu()}",
                 "WEAVE_MTU sets one for all",
             )
 
     def _cluster_warnings(self) -> Iterator[NodeWarning]:
         """Yield warnings about overlapping ranges, and about this Node's address and podCIDR."""
         nodes = self._cluster.nodes
-        yield from (each.warning for each in self._range_check.overlaps(nodes.values()))
+        yield from (each.warning for each in self._range_check.overlaps())
         if (own := nodes.get(self._settings.node)) is None:
             return
-        if self._dials_nodes and (found := unusable_address(own, nodes.values())):
+        alike = self._by_address[own.address]
+        if self._dials_nodes and (found := unusable_address(own, alike, len(nodes))):
             yield found
         if self._settings.checks_pod_cidr and self._range:
             yield from other_pod_ranges(own, self._range, self._plan)
@@ -257,12 +271,14 @@ class ClusterMember:
         mesh: MeshService,
         ipam: IpamService | None,
         observe: Observe,
+        store: StateStore,
         mtu: Callable[[], int],
     ) -> None:
         self._mtu = mtu
         self._mesh = mesh
         self._ipam = ipam
         self._observe = observe
+        self._store = store
         self._event_filter = EventFilter()
         self.peer = str(mesh.node.options.name)
 
@@ -278,6 +294,31 @@ class ClusterMember:
     def has_ring(self) -> bool:
         """Return whether the node has a ring, or needs none."""
         return self._ipam is None or self._ipam.allocator.has_ring
+
+    def owners(self) -> frozenset[str]:
+        """Return the peers that own a part of the ring."""
+        ring = () if self._ipam is None else self._ipam.allocator.durable_ring
+        return frozenset(str(PeerName.from_int(peer)) for peer in {each.peer for each in ring})
+
+    def reaches(self, peer: str) -> bool:
+        """Return whether a peer is in the mesh."""
+        return PeerName.parse(peer) in self._mesh.node.peers.reachable()
+
+    def count_peers(self) -> int:
+        """Return the number of peers in the mesh."""
+        return len(self._mesh.node.peers.reachable())
+
+    def load_members(self) -> list[Member]:
+        """Return the members that the last run has stored."""
+        try:
+            return msgspec.json.decode(self._store.setting(_MEMBERS) or "[]", type=list[Member])
+        except msgspec.DecodeError:
+            return []
+
+    async def store_members(self, members: list[Member]) -> None:
+        """Store the members for the next run. Raises ConfigError."""
+        text = msgspec.json.encode(members).decode()
+        await anyio.to_thread.run_sync(self._store.set_setting, _MEMBERS, text)
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
@@ -364,7 +405,7 @@ class PodReadiness:
         remedy = "see 'weft status connections'"
         if is_refused:
             remedy = "put their password into the Secret weave-passwd, and delete this pod"
-        return f"none of the other nodes is connected ({list_some(sorted(others))}); {remedy}"
+        return f"none of the other nodes is connected ({list_some(others)}); {remedy}"
 
 
 class EventFilter:

@@ -84,7 +84,9 @@ async def test_a_state_is_set_aside_only_on_proof(
             cluster.api.add_node("copy", "192.0.2.77")
             cluster.start(host, NODE_NAME="copy")
             await until(
-                lambda: "uid-of-copy" in str(cluster.api.annotations()), "listed", timeout_s=90
+                lambda: cluster.api.annotation("copy", "weft/peer") not in ("", second),
+                "a new peer",
+                timeout_s=90,
             )
             await until(lambda: len(reasons(cluster)) == 2, "an Event")
             assert f"belongs to the Node {host.name}" in reasons(cluster)[1]

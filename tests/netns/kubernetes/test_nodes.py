@@ -134,7 +134,7 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
                 cluster.start(host)
                 await cluster.serving(host)
                 await until(
-                    lambda host=host: host.peer_name in cluster.api.annotations()["weft/mtus"],
+                    lambda host=host: bool(cluster.api.annotation(host.name, "weft/mtu")),
                     "it has announced its MTU",
                 )
             assert f"MTU 1338 of the node {second.name}" in await first.weft_status()

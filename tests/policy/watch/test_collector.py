@@ -25,9 +25,9 @@ class Cluster:
         self.peers = {each.contact.peer: each for each in self.nodes}
         self.keys = {f"n{at}": str(each.contact) for at, each in enumerate(self.nodes)}
         self.watcher = self.nodes[0]
-        self.watcher.set_nodes(self.keys)
+        self.watcher.update_nodes(self.keys)
         for at, each in enumerate(self.nodes[1:], 1):
-            each.set_nodes({name: self.keys[name] for name in ("n0", f"n{at}")})
+            each.update_nodes({name: self.keys[name] for name in ("n0", f"n{at}")})
         self.silent: set[Collector] = set()
         self.now = 0.0
         self.queries = 0
@@ -72,7 +72,7 @@ def test_a_peer_that_is_no_node_gets_nothing() -> None:
     cluster = Cluster(2)
     cluster.logs[1].add(denial())
     outside = Collector("n0", cluster.watcher.contact.peer, FairLog(1))
-    outside.set_nodes(cluster.keys | {"n0": str(outside.contact)})
+    outside.update_nodes(cluster.keys | {"n0": str(outside.contact)})
     ((_, query),) = outside.poll(0)
     with pytest.raises(RemoteProtocolError, match="no Node has its key"):
         cluster.nodes[1].receive(query)
@@ -103,7 +103,7 @@ def test_a_relay_can_neither_read_nor_change_nor_repeat() -> None:
 def test_a_deleted_node_gets_nothing_more() -> None:
     cluster = Cluster(2)
     cluster.run(1)
-    cluster.nodes[1].set_nodes({"n1": cluster.keys["n1"]})
+    cluster.nodes[1].update_nodes({"n0": None})
     with pytest.raises(RemoteProtocolError):
         cluster.run(2)
 
@@ -118,7 +118,7 @@ def test_a_restarted_node_is_read_from_its_beginning() -> None:
     peer = cluster.nodes[1].contact.peer
     again = cluster.peers[peer] = Collector("n1", peer, own)
     for each in (again, cluster.watcher):
-        each.set_nodes(cluster.keys | {"n1": str(again.contact)})
+        each.update_nodes(cluster.keys | {"n1": str(again.contact)})
     cluster.run(1)
     assert [port for _, _, port in cluster.seen()] == [1, 2, 3]
 
@@ -127,7 +127,7 @@ def test_missing_nodes_are_named_with_the_reason() -> None:
     cluster = Cluster(4)
     weak = f"{cluster.nodes[1].contact.peer} {'00' * 32}"
     keys = cluster.keys | {"old": "", "edited": "x y", "weak": weak}
-    cluster.watcher.set_nodes(keys)
+    cluster.watcher.update_nodes(keys)
     cluster.silent = set(cluster.nodes[2:])
     reachable = [each.contact.peer for each in cluster.nodes[:3]]
     cluster.run(PATIENCE_S + 1)
@@ -141,7 +141,7 @@ def test_missing_nodes_are_named_with_the_reason() -> None:
     cluster.run(1.5)
     later = ClusterDenials([], "", 0, 7, cluster.watcher.missing(reachable, cluster.now))
     assert later.changes(ClusterDenials([], "", 0, 7, missing)) == ["no longer missing: n2"]
-    cluster.watcher.set_nodes(keys | {"n0": ""})
+    cluster.watcher.update_nodes(keys | {"n0": ""})
     assert cluster.watcher.missing(reachable, cluster.now)["n1"] is Absence.UNPUBLISHED
 
 

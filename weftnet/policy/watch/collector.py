@@ -8,7 +8,7 @@ and about 1,000 denials a second. A lost message is repaired by the next query.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -67,10 +67,9 @@ class Collector:
         self.contact = Contact(peer, bytes(self._key.public_key))
         #: The denials of all nodes.
         self.merged = FairLog(KEPT)
-        self._annotations: Mapping[str, str] = {}
-        self._by_name: dict[str, _Node] = {}
+        self._annotations: dict[str, str] = {}
         self._by_key: dict[bytes, _Node] = {}
-        self._turns: deque[_Node] = deque()
+        self._turns: OrderedDict[str, _Node] = OrderedDict()
         self._sequence = 0
         self._credit = float(RATE)
         self._polled_at = -math.inf
@@ -85,19 +84,21 @@ class Collector:
         """Whether this node's key is on its Node."""
         return self._annotations.get(self._name) == str(self.contact)
 
-    def set_nodes(self, annotations: Mapping[str, str]) -> None:
-        """Set the annotation of each Node by its name, "" for none."""
-        before, self._annotations = self._annotations, annotations
-        if annotations == before:
-            return
-        known, self._by_name = self._by_name, {}
+    def update_nodes(self, annotations: Mapping[str, str | None]) -> None:
+        """Set the annotations of some Nodes by their names: "" for none, None if it is deleted."""
         for name, text in annotations.items():
-            if name in known and text == before[name]:
-                self._by_name[name] = known[name]
-            elif name != self._name and (contact := Contact.parse(text)) is not None:
-                self._by_name[name] = _Node(name, contact)
-        self._by_key = {node.contact.key: node for node in self._by_name.values()}
-        self._turns = deque(sorted(self._by_name.values(), key=lambda node: node.asked_at))
+            if text == self._annotations.get(name):
+                continue
+            if (old := self._turns.pop(name, None)) and self._by_key.get(old.contact.key) is old:
+                del self._by_key[old.contact.key]
+            if text is None:
+                del self._annotations[name]
+                continue
+            self._annotations[name] = text
+            if name != self._name and (contact := Contact.parse(text)) is not None:
+                self._turns[name] = node = _Node(name, contact)
+                self._turns.move_to_end(name, last=False)
+                self._by_key.setdefault(contact.key, node)
 
     def poll(self, now: float) -> list[Message]:
         """Merge this node's new denials; return the queries that are due."""
@@ -109,10 +110,10 @@ class Collector:
         self._polled_at = now
         due: list[_Node] = []
         while self.is_published and self._turns and len(due) < _QUERIES_MAX:
-            if now - (node := self._turns[0]).asked_at < _INTERVAL_S:
+            if now - (node := next(iter(self._turns.values()))).asked_at < _INTERVAL_S:
                 break
             node.asked_at, node.waiting_since = now, min(now, node.waiting_since)
-            self._turns.rotate(-1)
+            self._turns.move_to_end(node.name)
             due.append(node)
         limit = min(LIMIT_MAX, max(_LIMIT_MIN, int(self._credit / max(1, len(due)))))
         self._sequence += 1
@@ -150,7 +151,7 @@ class Collector:
         """Return the Nodes whose denials do not arrive."""
         found, is_published = {}, self.is_published
         for name in self._annotations.keys() - {self._name}:
-            if (node := self._by_name.get(name)) is None:
+            if (node := self._turns.get(name)) is None:
                 found[name] = Absence.NO_KEY
             elif node.contact.peer not in reachable:
                 found[name] = Absence.UNREACHABLE

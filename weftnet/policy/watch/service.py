@@ -18,7 +18,7 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import DENIALS_KEY
+from weftnet.cluster.nodes import DENIALS_KEY, ClusterNode
 from weftnet.cluster.own_node import patch_node
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
@@ -47,8 +47,7 @@ class ClusterWatch(UnicastOnly):
         self._collector = Collector(nodes.name, mesh.peers.ourself.name, own)
         #: Tells the cursors of this process from those of an earlier one.
         self._epoch = self._collector.contact.key[:4].hex()
-        self._nodes_changed = nodes.subscribe()
-        self._nodes_changed.set()
+        self._is_following = False
         self._watched = Trigger()
         self._watched_until = -math.inf
         self._polled = Notification()
@@ -97,12 +96,15 @@ class ClusterWatch(UnicastOnly):
         self._watched.set()
 
     def _current(self) -> Collector:
-        """Return the collector with the present Nodes, whose changes cost nothing until then."""
-        if self._nodes_changed.is_set():
-            self._nodes_changed.clear()
-            nodes = self._nodes.nodes.values()
-            self._collector.set_nodes({node.name: node.denials_key for node in nodes})
+        """Return the collector with the present Nodes, which cost nothing until its first use."""
+        if not self._is_following:
+            self._is_following = True
+            self._nodes.follow(self._node_changed)
         return self._collector
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        if node := new or old:
+            self._collector.update_nodes({node.name: None if new is None else new.denials_key})
 
     async def _publish(self) -> None:
         """Keep the key on the Node, which may be edited or made anew."""

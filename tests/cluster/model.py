@@ -1,0 +1,114 @@
+"""A cluster in memory: its Nodes, its ConfigMap, and peers with planners."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from typing import Any
+
+from msgspec.structs import replace
+
+from weftnet.cluster.members import Members
+from weftnet.cluster.nodes import ClusterNode
+from weftnet.cluster.peer_list import Member, PeerList
+from weftnet.cluster.planner import LISTED_MAX, Planner, SeedRing, Step, TakeOver, Write
+
+
+def peer_name(number: int) -> str:
+    return f"ce:00:00:00:{number // 256:02x}:{number % 256:02x}"
+
+
+class Model:
+    """The cluster. A ``large`` one has many Nodes that run no router."""
+
+    def __init__(self, *, large: bool = False) -> None:
+        self.nodes: dict[str, ClusterNode] = {}
+        self.running: dict[str, Peer] = {}
+        self.owners: set[str] = set()
+        self.annotations: dict[str, str] = {}
+        self.listed = PeerList("1")
+        for number in range(LISTED_MAX if large else 0):
+            self.set_node(f"windows{number}")
+
+    def set_node(self, name: str, **fields: Any) -> None:
+        node = self.nodes.get(name) or ClusterNode(name, f"uid-{name}", "192.0.2.1", None)
+        self.nodes[name] = replace(node, **fields)
+        self._notify(name)
+
+    def delete_node(self, name: str) -> None:
+        del self.nodes[name]
+        self._notify(name)
+
+    def _notify(self, name: str) -> None:
+        for each in self.running.values():
+            each.members.node_changed(name)
+
+    def set_annotations(self, annotations: dict[str, str]) -> None:
+        self.annotations = annotations
+        meta = {"resourceVersion": str(int(self.listed.version) + 1), "annotations": annotations}
+        self.listed = PeerList.read(json.dumps({"metadata": meta}).encode())
+
+    def write(self, content: PeerList) -> None:
+        """Write the ConfigMap as the server does, unless it has changed."""
+        if content.version == self.listed.version:
+            merged = self.annotations | content.body(self.listed)["metadata"]["annotations"]
+            self.set_annotations({key: text for key, text in merged.items() if text is not None})
+
+    def add_legacy(self, node: str, peer: str, mtu: int = 0, *, is_weave: bool = False) -> None:
+        """Leave the traces of a node of an earlier release."""
+        self.set_node(node, is_legacy=True, has_ring=False)
+        entry = Member(peer, node, "" if is_weave else self.nodes[node].uid, mtu)
+        self.write(replace(self.listed, entries={**self.listed.entries, peer: entry}))
+
+
+class Peer:
+    """A process that starts on a Node, in place of any other."""
+
+    def __init__(
+        self, model: Model, node: str, peer: str, *, ring: bool, stored: Iterable[Member] = ()
+    ) -> None:
+        self.model, self.node, self.peer, self.ring, self.mtu = model, node, peer, ring, 1438
+        self.cut_off: set[str] = set()
+        self.members = Members(peer, node, model.nodes, stored)
+        self.planner = Planner(self.members, self)
+        model.running[node] = self
+        for name in model.nodes:
+            self.members.node_changed(name)
+        self.annotate()
+
+    def annotate(self) -> None:
+        self.model.owners |= {self.peer} if self.ring else set()
+        self.model.set_node(
+            self.node, peer=self.peer, mtu=self.mtu, has_ring=self.ring, is_legacy=False
+        )
+
+    def has_ring(self) -> bool:
+        return self.ring
+
+    def owners(self) -> frozenset[str]:
+        return frozenset(self.model.owners)
+
+    def reaches(self, peer: str) -> bool:
+        return peer in {each.peer for each in self.model.running.values()} - self.cut_off
+
+    def decide(self, now: float) -> Step | None:
+        self.members.set_list(self.model.listed)
+        return self.planner.next_step(now)
+
+    def execute(self, step: Step | None) -> None:
+        match step:
+            case Write(content):
+                self.model.write(content)
+            case SeedRing():
+                self.ring = True
+                self.annotate()
+            case TakeOver(member):
+                self.model.owners.discard(member.peer)
+                self.execute(self.planner.taken(member.peer))
+
+    def settle(self, *moments: float) -> None:
+        """Execute all steps that are due at each of these times."""
+        for now in moments:
+            for _ in range(20):
+                self.execute(self.decide(now))
+            assert self.decide(now) is None
