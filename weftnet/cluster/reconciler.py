@@ -39,7 +39,7 @@ LEASE: Final = "weft-ring"
 LEASE_S: Final = scaled(30.0)
 #: The mean time between two nodes' attempts at the same work.
 _TURN_S: Final = 0.2
-#: Interval at which a mixed cluster reads the ConfigMap; longer in a large one.
+#: Interval at which the ConfigMap is read while others may change it; longer in a large cluster.
 _RESYNC_S: Final = scaled(60.0)
 _NODES_PER_RESYNC: Final = 200
 #: Interval of the checks, without any request, while the node has no ring or a peer is gone.
@@ -166,7 +166,7 @@ class Reconciler:
         while True:
             is_waiting = bool(members.gone) or not self._local.has_ring()
             left_s = read_at + resync_s - anyio.current_time()
-            resyncs = is_waiting or members.is_mixed
+            resyncs = members.is_mixed or bool(members.listed.locks) or not self._local.has_ring()
             if self._next_step() or self._is_stale or (resyncs and left_s <= 0):
                 if has_waited:
                     return

@@ -173,10 +173,13 @@ class ClusterService:
 
     async def _store_members(self) -> None:
         changed = self._node_cache.subscribe(lambda node: (node.uid, node.peer))
+        stored = self._local.load_members()
         while True:
             if self._node_cache.own is not None:
-                with suppress(WeftError):  # a full disk is reported elsewhere
-                    await self._local.store_members(list(self._members.seen.values()))
+                if (seen := list(self._members.seen.values())) != stored:
+                    with suppress(WeftError):  # a full disk is reported elsewhere
+                        await self._local.store_members(seen)
+                stored = seen
                 await anyio.sleep(self._node_cache.store_interval_s)
             # a peer that is gone is forgotten without another change of the Nodes
             await changed.wait(_POLL_S if self._members.gone else None)
