@@ -14,6 +14,7 @@ import msgspec
 
 from bench.attach.run import AttachResult
 from bench.cluster.run import ClusterResult
+from bench.cluster_size.run import ClusterSizeResult
 from bench.commands.run import CommandResult
 from bench.dns.run import DnsResult
 from bench.docker.run import DockerResult
@@ -355,6 +356,16 @@ def add_kubernetes(figures: Figures, result: KubernetesResult) -> None:
     figures.put("update_lost_pings", result.update_lost_pings)
     figures.put("kill_gap_ms", max(result.kill_gap_ms), result.kill_gap_ms)
     figures.put("pod_rss_mb", max(result.pod_rss_mb), result.pod_rss_mb)
+
+
+def add_cluster_size(figures: Figures, result: ClusterSizeResult) -> None:
+    """Add what the largest cluster costs a node."""
+    figures.put("cluster_5000_rss_mb", result.rss_mb)
+    figures.put("cluster_5000_start_mb", result.start_mb)
+    figures.put("cluster_5000_start_s", result.start_s)
+    figures.put("cluster_5000_cpu_percent", statistics.mean(result.cpu_percent), result.cpu_percent)
+    figures.put("add_5000_ms", statistics.median(result.add_ms), result.add_ms)
+    _ratio(figures, "add_5000_over_empty", result.add_ms, result.empty_add_ms)
 
 
 def add_policy_size(figures: Figures, result: SizeResult) -> None:

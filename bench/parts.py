@@ -17,6 +17,8 @@ from bench.attach.run import AttachResult
 from bench.attach.run import run as run_attach
 from bench.cluster.run import ClusterResult
 from bench.cluster.run import run as run_cluster
+from bench.cluster_size.run import ClusterSizeResult
+from bench.cluster_size.run import run as run_cluster_size
 from bench.commands.run import CommandResult
 from bench.commands.run import run as run_commands
 from bench.dns.run import DnsResult
@@ -29,6 +31,7 @@ from bench.figures import (
     add_attach,
     add_ciphers,
     add_cluster,
+    add_cluster_size,
     add_commands,
     add_dns,
     add_docker,
@@ -247,6 +250,13 @@ PARTS: Final = {
             KubernetesResult,
             lambda: anyio.run(run_kubernetes),
             add_kubernetes,
+        ),
+        Part(
+            "cluster-size",
+            "one node among 5,000 Nodes and 150,000 pods, with a real API server",
+            ClusterSizeResult,
+            lambda: anyio.run(run_cluster_size),
+            add_cluster_size,
         ),
         Part(
             "policy",

@@ -28,6 +28,7 @@ import signal
 import socket
 import sys
 import time
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Final
 
@@ -260,8 +261,13 @@ async def _change_on_signal(crowd: list[Neighbour], mesh: PreparedMesh) -> None:
             await crowd[0].forward(Tag.GOSSIP_BROADCAST, broadcast)
 
 
-async def main(mesh: PreparedMesh, password: bytes, how: str) -> None:
-    """Connect all neighbours, report ``ready``, and gossip until cancelled."""
+async def main(
+    mesh: PreparedMesh,
+    password: bytes,
+    how: str,
+    *more: Callable[[list[Neighbour]], Coroutine[None, None, None]],
+) -> None:
+    """Connect all neighbours, report ``ready``, and gossip and run ``more`` until cancelled."""
     echo_s = _ECHO_THIN_S if how == "thin" else _ECHO_FULL_S
     crowd = [Neighbour(number, mesh, password, echo_s) for number in mesh.neighbours(0)]
     records = [mesh.record(number) for number in range(1, len(mesh.names))]
@@ -278,6 +284,8 @@ async def main(mesh: PreparedMesh, password: bytes, how: str) -> None:
             await _send_directory(crowd[0], mesh)
             tasks.start_soon(_gossip_ring, crowd, mesh)
             tasks.start_soon(_change_on_signal, crowd, mesh)
+        for each in more:
+            tasks.start_soon(each, crowd)
         print("ready", file=sys.stderr, flush=True)
         while True:
             print(sum(neighbour.bytes_sent for neighbour in crowd), flush=True)

@@ -34,9 +34,21 @@ _FIRST_CLIENT_PORT: Final = 32768
 
 
 class PreparedMesh:
-    """``size`` peers, the node included, in a thin or a full mesh."""
+    """``size`` peers, the node included, in a thin or a full mesh.
 
-    def __init__(self, size: int, node: PeerName, node_address: str, *, is_thin: bool) -> None:
+    A node that ``allocates`` owns the first entries of the ring.
+    """
+
+    def __init__(
+        self,
+        size: int,
+        node: PeerName,
+        node_address: str,
+        *,
+        is_thin: bool,
+        allocates: bool = False,
+    ) -> None:
+        self._allocates = allocates
         others = range(1, size)
         self.names = [node, *map(_name, others)]
         self.addresses = [node_address, *(str(_FIRST_ADDRESS + number) for number in others)]
@@ -104,6 +116,8 @@ class PreparedMesh:
         network = ipaddress.IPv4Network(DEFAULT_RANGE)
         universe = Range(int(network[0]), int(network[-1]) + 1)
         owners = [int(name) for name in self.names[1:]] * TOKENS_PER_PEER
+        if self._allocates:
+            owners[:0] = [int(self.names[0])] * TOKENS_PER_PEER
         step = universe.size // len(owners)
         entries = tuple(
             Entry(universe.start + place * step, owner, 50, step - 10)

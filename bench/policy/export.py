@@ -83,7 +83,7 @@ def _as_json(pod_count: int) -> Iterator[str]:
 
 def _items(pod_count: int, dump: Callable[[dict[str, Any]], str]) -> Iterator[str]:
     """Yield the text of each object; the capital words in a template are filled in."""
-    pod, policy = dump(_pod()), dump(_policy())
+    pod, policy = dump(pod_template()), dump(_policy())
     for template, count in ((pod, pod_count), (policy, _SPACES * _APPS)):
         for number in range(count):
             text = template.replace("SPACE", f"space-{number % _SPACES}")
@@ -104,7 +104,8 @@ def _policy() -> dict[str, Any]:
     return {**header, "metadata": meta, "spec": spec}
 
 
-def _pod() -> dict[str, Any]:
+def pod_template() -> dict[str, Any]:
+    """Return a pod of a Deployment, with capital words for what differs between pods."""
     owner = {"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "APP-5d9c7b", "uid": "u-APP"}
     meta = {
         "annotations": {"prometheus.io/scrape": "true", "prometheus.io/port": "9090"},

@@ -28,38 +28,13 @@ class Sandbox(Protocol):
     def netns(self) -> str: ...
 
 
-class Cluster:
-    """The cluster; its API server is on the first host, with its files in ``directory``."""
+class Kubelets:
+    """What kubelets and runtimes do on their hosts; ``environ`` names the API server."""
 
-    def __init__(self, lab: Lab, directory: Path) -> None:
-        self.lab = lab
+    def __init__(self, directory: Path) -> None:
         self._plugin = directory / "weave-net"
         self._plugin.symlink_to(STUB)
-        self._directory = directory
-        self.api = self._serve()
-
-    def _serve(self) -> ApiServer:
-        first = self.lab.hosts[0]
-        return ApiServer(
-            self._directory / "account", first.call(lambda: listen(first.address, _PORT))
-        )
-
-    def __enter__(self) -> Self:
-        self.api.__enter__()
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.api.__exit__(kind, error, trace)
-
-    def join(self, host: Host, uid: str = "") -> None:
-        """Add a Node object for the host, as its kubelet does."""
-        unavailable = {"type": "NetworkUnavailable", "status": "True"}
-        self.api.add_node(host.name, host.address, uid, conditions=[unavailable])
+        self.environ: dict[str, str] = {}
 
     def start(
         self, host: Host, *options: str, wrapper: tuple[str, ...] = (), **environ: str
@@ -75,30 +50,8 @@ class Cluster:
             *wrapper,
             *argv,
             *options,
-            env=weft_environment(host.code) | self.api.environ | pod | environ,
+            env=weft_environment(host.code) | self.environ | pod | environ,
         )
-
-    async def kill(self, host: Host) -> None:
-        """Kill the host's pod."""
-        assert host.weft is not None
-        await host.weft.stop(signal.SIGKILL)  # the others do not outlive it
-        host.weft.close()
-        host.weft = None
-
-    async def serving(self, host: Host, timeout_s: float = 60.0) -> None:
-        """Wait until the host has its network list, and its Node the right condition."""
-
-        def done() -> bool:
-            assert host.weft is not None
-            assert host.weft.returncode is None, host.weft.describe()
-            written = (host.run_path / "net.d" / CONFLIST).exists()
-            return written and self.api.condition(host.name) == "False"
-
-        try:
-            await until(done, f"{host.name} serves pods", timeout_s=timeout_s)
-        except AssertionError as err:
-            said = "" if host.weft is None else host.weft.stderr()[-3000:]
-            raise AssertionError(f"{err}\n{said}") from err
 
     def call(
         self, host: Host, command: str, pod: Sandbox, *, args: str = "", **keys: Any
@@ -125,6 +78,62 @@ class Cluster:
         }
         stdin = json.dumps(config).encode()
         return run_plugin(self._plugin, stdin, environment, host.namespace.net_path)
+
+
+class Cluster(Kubelets):
+    """The cluster; its API server is on the first host, with its files in ``directory``."""
+
+    def __init__(self, lab: Lab, directory: Path) -> None:
+        super().__init__(directory)
+        self.lab = lab
+        self._directory = directory
+        self.api = self._serve()
+        self.environ = self.api.environ
+
+    def _serve(self) -> ApiServer:
+        first = self.lab.hosts[0]
+        return ApiServer(
+            self._directory / "account", first.call(lambda: listen(first.address, _PORT))
+        )
+
+    def __enter__(self) -> Self:
+        self.api.__enter__()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.api.__exit__(kind, error, trace)
+
+    def join(self, host: Host, uid: str = "") -> None:
+        """Add a Node object for the host, as its kubelet does."""
+        unavailable = {"type": "NetworkUnavailable", "status": "True"}
+        self.api.add_node(host.name, host.address, uid, conditions=[unavailable])
+
+    async def kill(self, host: Host) -> None:
+        """Kill the host's pod."""
+        assert host.weft is not None
+        await host.weft.stop(signal.SIGKILL)  # the others do not outlive it
+        host.weft.close()
+        host.weft = None
+
+    async def serving(self, host: Host, timeout_s: float = 60.0) -> None:
+        """Wait until the host has its network list, and its Node the right condition."""
+
+        def done() -> bool:
+            assert host.weft is not None
+            assert host.weft.returncode is None, host.weft.describe()
+            written = (host.run_path / "net.d" / CONFLIST).exists()
+            return written and self.api.condition(host.name) == "False"
+
+        try:
+            await until(done, f"{host.name} serves pods", timeout_s=timeout_s)
+        except AssertionError as err:
+            said = "" if host.weft is None else host.weft.stderr()[-3000:]
+            raise AssertionError(f"{err}\n{said}") from err
 
 
 def add(cluster: Cluster, host: Host, pod: Pod) -> str:

@@ -1,0 +1,1 @@
+"""One real node in the largest cluster that Kubernetes supports."""
