@@ -114,6 +114,7 @@ nav:
           - design/ipam.md
           - design/liveness.md
           - design/cluster.md
+          - design/watches.md
           - design/lab.md
       - Protocols:
           - protocol/mesh.md

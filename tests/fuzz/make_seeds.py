@@ -197,6 +197,7 @@ def own() -> None:
     write("key_renewal", "request", b"\0\0\x41\6" + KEY + bytes(32))
     for name, data in network_seeds().items():
         write("networks", name, data)
+    write("api_list", "nested", b'{"metadata":{},"items":[{"a":[1,{"a":2}]},{"a":3},{"a":4}]}')
     write("tcp", "short", b"123")
     write("floods", "ranges", bytes.fromhex("0a2000000a2000ff ef010203ffffffff"))
     write("update", "mesh", update_of(4))

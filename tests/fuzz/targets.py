@@ -35,6 +35,7 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "password": text.password,
     "packet_log": wire.packet_log,
     "path_offers": wire.path_offers,
+    "api_list": text.api_list,
     "networks": networks.networks,
     "peer_info": wire.peer_info,
     "peers_file": text.peers_file,

@@ -9,9 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.names import Mac, PeerName, parse_nickname
+from weftnet.cluster.list_parser import ListParser
 from weftnet.control.membership.peers_file import identify, parse, parse_address, snapshot_of
 from weftnet.control.password import find_password
 from weftnet.mesh.dialer import parse_peer_text
@@ -108,3 +111,12 @@ def policies(data: bytes) -> None:
                 list(explain(cluster, *query).lines())
     with suppress(ConfigError):
         ET.fromstring(picture(find_matrix(cluster)))
+
+
+def api_list(data: bytes) -> None:
+    """Parse a list of API objects byte by byte; no item of the whole list is lost."""
+    parser = ListParser()
+    with suppress(msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        early = [item for byte in data for item in parser.feed(bytes((byte,)))]
+        found = [msgspec.json.decode(each) for each in (*early, *parser.finish()[0])]
+        assert all(each in found for each in msgspec.json.decode(data).get("items") or ())

@@ -3,7 +3,7 @@
 The address of a pod that is not watched is unattributed: it matches no rule that allows pods, and
 each that denies some. A pod need not be watched if that gives the same verdicts as its labels.
 
-Source of truth: docs/design/cluster.md#watched-pods.
+Source of truth: docs/design/watches.md#watched-pods.
 """
 
 from __future__ import annotations
