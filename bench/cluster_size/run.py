@@ -29,6 +29,7 @@ from tests.netns.support import http_get
 from tests.waiting import until
 from weftnet.base.errors import WeftError
 from weftnet.base.names import PeerName
+from weftnet.cluster.nodes import CONTACTS
 from weftnet.cni.install import CONFLIST
 from weftnet.host.firewall.ruleset import POLICY_TABLE
 from weftnet.lab.kubernetes import programs
@@ -89,7 +90,9 @@ class _Node:
         """Start the node and its peers; return when its first pod has a network."""
         host, nodes = self.host, self._objects.nodes
         password = host.write_password("a benchmark's password")
-        self._kubelets.start(host, "--password-file", password)
+        # the contacts that the node would choose among the Nodes accept no connection
+        peers = [self._mesh.addresses[each] for each in self._mesh.neighbours(0)[:CONTACTS]]
+        self._kubelets.start(host, "--password-file", password, *peers)
 
         async def responds() -> bool:
             try:

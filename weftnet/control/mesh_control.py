@@ -278,8 +278,7 @@ class MeshControl(Control):
         """Return the problem that keeps this node from serving containers; None without one."""
         if error := self._store.stall_reason() or self.host.protection_problem():
             return Problem(Code.UNAVAILABLE, error)
-        view = None if self.ipam is None else self.ipam.view()
-        return cni_problem(self.link.core.ready is not None, view, self.mesh.membership())
+        return cni_problem(self.link.core.ready is not None, self.ipam, self.mesh.node)
 
     def bridge_mtu(self) -> int:
         """Return the bridge's MTU; 0 without a router."""

@@ -18,7 +18,7 @@ def make_status(
     context: Context, requests: Requests, donations: Donations, refusals: list[str]
 ) -> IpamStatus:
     """Return a snapshot of the allocator's state."""
-    state = _state(context, requests)
+    state = state_of(context, requests)
     paxos = None if context.state.ring else _paxos(context)
     text = state.value
     if state is State.ELECTING and paxos is not None:
@@ -38,8 +38,7 @@ def make_status(
         universe.size,
         context.state.space.ours_total,
         requests.default_subnet,
-        _entries(context),
-        _shares(context),
+        *_ownership(context),
         tuple(claims),
         tuple((o.ident, o.cidr) for o in requests.allocates.values() if o.cidr is not None),
         tuple(context.outside.conflicts(_refused(context, donations))),
@@ -48,12 +47,13 @@ def make_status(
     )
 
 
-def _state(context: Context, requests: Requests) -> State:
+def state_of(context: Context, requests: Requests) -> State:
+    """Return the summary of the allocator's state."""
     ring, peers = context.state.ring, context.peers
     if context.stopped:
         return State.STOPPED
     if ring:
-        owners = ring.peers()
+        owners = (entry.peer for entry in ring.entries)
         if not any(peer == ring.peer or peers.reachable(peer) for peer in owners):
             return State.UNREACHABLE
         return State.WAITING if requests.allocates else State.RUNNING
@@ -89,36 +89,21 @@ def _votes(context: Context, voted: list[int], missing: list[int], unseen: int) 
     return "; ".join(parts)
 
 
-def _entries(context: Context) -> tuple[EntryStatus, ...]:
-    peers, ourself = context.peers, context.state.peer
-    return tuple(
-        EntryStatus(
-            piece.start,
-            piece.size,
-            PeerName.from_int(entry.peer),
-            peers.nick(entry.peer),
-            entry.peer == ourself or peers.reachable(entry.peer),
-            entry.version,
-            min(entry.free, piece.size),
-        )
-        for entry, piece in context.state.ring.all_pieces()
-    )
-
-
-def _shares(context: Context) -> tuple[PeerShare, ...]:
-    counts: dict[int, int] = {}
-    for entry, piece in context.state.ring.all_pieces():
-        counts[entry.peer] = counts.get(entry.peer, 0) + piece.size
-    ourself, peers = context.state.peer, context.peers
-    return tuple(
-        PeerShare(
-            PeerName.from_int(peer),
-            peers.nick(peer),
-            counts[peer],
-            peer == ourself or peers.reachable(peer),
-            peer == ourself,
-        )
-        for peer in sorted(counts, key=lambda peer: (peer != ourself, peer))
+def _ownership(context: Context) -> tuple[tuple[EntryStatus, ...], tuple[PeerShare, ...]]:
+    """Return the pieces of the ring, and each owner's share."""
+    peers, ourself, ring = context.peers, context.state.peer, context.state.ring
+    owners = {
+        peer: (PeerName.from_int(peer), peers.nick(peer), peer == ourself or peers.reachable(peer))
+        for peer in sorted(ring.peers(), key=lambda peer: -1 if peer == ourself else peer)
+    }
+    entries, counts = [], dict.fromkeys(owners, 0)
+    for entry, (start, end) in ring.all_pieces():
+        size, owner = end - start, owners[entry.peer]
+        counts[entry.peer] += size
+        entries.append(EntryStatus(start, size, *owner, entry.version, min(entry.free, size)))
+    return tuple(entries), tuple(
+        PeerShare(name, nick, counts[peer], is_reachable, peer == ourself)
+        for peer, (name, nick, is_reachable) in owners.items()
     )
 
 

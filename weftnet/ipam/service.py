@@ -124,7 +124,7 @@ class IpamService:
         self.default_subnet = options.default_subnet or options.universe
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
-        self._store_error: str | None = None
+        self.store_error: str | None = None
         self._disk_error = disk_error
         #: The ranges that this peer owns, at the start and after every change of them.
         self.ranges_changed = Signal[[list[Range]]]()
@@ -369,7 +369,7 @@ class IpamService:
             counters=dict(self.allocator.counters),
             commits=self.commits,
             failures=self.failures,
-            store_error=self._store_error,
+            store_error=self.store_error,
             gateways=self.allocator.held(GATEWAY_IDENT),
         )
 
@@ -417,7 +417,7 @@ class IpamService:
                 raise
             else:
                 self.commits += 1
-                self._store_error = None
+                self.store_error = None
                 self.allocator.committed()
                 self.committed.emit(change)
                 if self._owned.apply(change):
@@ -427,9 +427,9 @@ class IpamService:
 
     def _not_stored(self, reason: str) -> None:
         self.failures += 1
-        if reason != self._store_error:
+        if reason != self.store_error:
             log.error("addresses cannot be recorded", extra=kv(reason=reason))
-        self._store_error = reason
+        self.store_error = reason
         self.allocator.rollback(reason)
 
     def _release(self) -> None:

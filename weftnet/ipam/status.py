@@ -44,7 +44,7 @@ class PaxosStatus(msgspec.Struct, frozen=True):
     text: str = ""
 
 
-class EntryStatus(msgspec.Struct, frozen=True):
+class EntryStatus(msgspec.Struct, frozen=True, gc=False):
     """One piece of the ring; a piece that wraps appears as two.
 
     ``free`` is the number of free addresses in it that the owner has reported.
@@ -59,7 +59,7 @@ class EntryStatus(msgspec.Struct, frozen=True):
     free: int = 0
 
 
-class PeerShare(msgspec.Struct, frozen=True):
+class PeerShare(msgspec.Struct, frozen=True, gc=False):
     """The part of the range that one peer owns.
 
     ``reachable`` is true if the peer is in the topology or is this node.

@@ -7,7 +7,6 @@ from weftnet.contract.ipc import OverlayMessage
 from weftnet.contract.overlays import ECHO, LinkState
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.membership.mesh_links import MeshLinks
-from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.mesh import events
 
 
@@ -29,7 +28,7 @@ def with_silent_neighbour() -> tuple[Host, MeshLinks]:
 
 def test_the_node_stays_ready() -> None:
     host, _ = with_silent_neighbour()
-    assert cni_problem(True, None, membership(host.mesh, (), PeerViews())) is None
+    assert cni_problem(True, None, host.mesh) is None
 
 
 def test_the_connection_is_restored_for_a_router_without_echoes() -> None:

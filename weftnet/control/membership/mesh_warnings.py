@@ -238,9 +238,9 @@ def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
     if (own := mesh.own_info()) is None:
         return
     by_prefix: dict[str, list[PeerName]] = {}
-    for name, info in sorted(mesh.peer_infos().items()):
-        if info.prefix != own.prefix:
-            by_prefix.setdefault(info.prefix, []).append(name)
+    infos = mesh.peer_infos()
+    for name in sorted(name for name, info in infos.items() if info.prefix != own.prefix):
+        by_prefix.setdefault(infos[name].prefix, []).append(name)
     for prefix, names in sorted(by_prefix.items(), key=lambda each: -len(each[1]))[:_EACH_MAX]:
         nicks = (getattr(mesh.peers.get(name), "nick", "") for name in names)
         who = list_some(list(map(format_peer, names, nicks)))

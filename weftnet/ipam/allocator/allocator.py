@@ -41,8 +41,8 @@ from weftnet.ipam.allocator.subnets import NamedSubnets
 from weftnet.ipam.allocator.waiting import list_waiting
 from weftnet.ipam.events import Event
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
-from weftnet.ipam.report import make_status
-from weftnet.ipam.status import IpamStatus, Waiting, WaitReason
+from weftnet.ipam.report import make_status, state_of
+from weftnet.ipam.status import IpamStatus, State, Waiting, WaitReason
 from weftnet.ipam.store import Allocation, Change, Entry, Stored
 from weftnet.ipam.wire import GossipState, RingState
 
@@ -460,6 +460,10 @@ class Allocator:
         return self._out.take()
 
     # --- inspection ------------------------------------------------------------------------------
+
+    def state(self) -> State:
+        """Return whether addresses can be allocated, or what they wait for."""
+        return state_of(self._context, self._requests)
 
     def status(self) -> IpamStatus:
         """Return the records that status and report show."""

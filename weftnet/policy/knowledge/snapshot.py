@@ -167,11 +167,14 @@ def _changed(
         )
         return replace(given, peers=peers)
 
+    def policy(given: Policy) -> Policy:
+        peers = (peer for one in given.rules.values() for each in one for peer in each.peers or ())
+        if not any(map(_has_ipv6, peers)):
+            return given
+        return replace(given, rules={to: tuple(map(rule, one)) for to, one in given.rules.items()})
+
     policies, cluster_policies = (
-        {
-            key: replace(each, rules={to: tuple(map(rule, one)) for to, one in each.rules.items()})
-            for key, each in kind.items()
-        }
+        {key: policy(each) for key, each in kind.items()}
         for kind in (state.policies, state.cluster_policies)
     )
     return replace(
