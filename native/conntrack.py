@@ -29,6 +29,11 @@ class DumpSearch:
             yield datagram[at : at + length]
             at += (length + 3) & ~3
 
+    def ends(self) -> tuple[bytes, bytes]:
+        """Return the packed client and server of the last entry."""
+        client, server = bytes(self._search.found.client), bytes(self._search.found.server)
+        return client[1 : 1 + client[0]], server[1 : 1 + server[0]]
+
     def ignore(self) -> None:
         """Skip most further entries with the client, server, protocol and port of the last one."""
         lib.wn_ct_ignore(self._search)

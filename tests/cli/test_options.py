@@ -48,6 +48,7 @@ GIVEN = dataclasses.replace(
     password="secret",
     ipalloc_range="",
     http_addr="",
+    policy_domain_min_ttl=600,
     policy_resolvers="192.0.2.53,192.0.2.54",
 )
 PLAIN = LaunchOptions(nickname="n", log_level="info")

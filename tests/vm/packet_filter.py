@@ -19,7 +19,7 @@ from tests.vm.probes import PORT, address_of, expect, source_seen
 from tests.waiting import until
 from weftnet.base.ip import Family, pack
 from weftnet.lab.node import Node
-from weftnet.policy.domains.interception import Interception
+from weftnet.policy.domains.interception import Diverted, Interception
 
 _GROUPS: Final = {Family.IPV4: "239.7.7.7", Family.IPV6: "ff05::7"}
 _ROUTER_PORT: Final = 6783
@@ -155,7 +155,8 @@ async def dns_responses_are_diverted_by_rules_that_load(traffic: Traffic) -> Non
 
     def divert() -> bytes:
         with closing(Interception()) as interception, socket.socket(type=socket.SOCK_DGRAM) as dns:
-            interception.divert([address], [(address, 53)])
+            ends = frozenset({address}), frozenset({(address, 53)})
+            interception.divert(Diverted(*ends, frozenset({"a.example", "b.example"})))
             dns.bind((address, 53))
             interception.beat()
             dns.sendto(resolved("a.example", "192.0.2.1"), (address, PORT))

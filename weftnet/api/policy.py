@@ -224,8 +224,8 @@ def _domain_metrics(counts: DomainCounts) -> Iterator[Metric]:
     )
     packets = CounterMetricFamily(
         "weft_policy_dns_packets",
-        "Packets of DNS responses to pods under rules with domain names: read, passed unread "
-        "beyond a pod's limit (over_limit), or passed before the node was done with them (late).",
+        "Packets of DNS responses to pods under rules with domain names: read, dropped "
+        "beyond a pod's limit (over_limit), or dropped because the node took too long (late).",
         labels=("result",),
     )
     for result in ("read", "over_limit", "late"):

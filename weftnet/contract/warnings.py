@@ -501,7 +501,7 @@ class WarningCode(StrEnum):
         "api-unreachable",
         _WARNING,
         "The node cannot watch the API server, and goes on with the Nodes that it last saw.",
-        "Check the API server's address and the RBAC rules of the manifest.",
+        "Check that the node reaches the API server, and that the server accepts its requests.",
     )
     SETTINGS_NOT_APPLIED = (
         "settings-not-applied",
@@ -522,7 +522,7 @@ class WarningCode(StrEnum):
             "The node's state may belong to another cluster or Node. The node connects to no peer "
             "until the API server has settled that."
         ),
-        "Check the API server's address and the RBAC rules of the manifest.",
+        "Check that the node reaches the API server, and that the server accepts its requests.",
     )
     CNI_FILES_MISSING = (
         "cni-files-missing",
@@ -631,13 +631,13 @@ class WarningCode(StrEnum):
         "policy-unknown",
         _ERROR,
         "The node has never read the cluster's network policies, so it starts no pod.",
-        "Check the API server's address and the RBAC rules of the manifest.",
+        "Check that the node reaches the API server, and that the server accepts its requests.",
     )
     POLICY_STALE = (
         "policy-stale",
         _WARNING,
         "Changes of network policy do not arrive. The last known policies stay enforced.",
-        "Check the API server's address and the RBAC rules of the manifest.",
+        "Check that the node reaches the API server, and that the server accepts its requests.",
     )
     POLICY_VERSION_UNKNOWN = (
         "policy-version-unknown",
@@ -653,8 +653,8 @@ class WarningCode(StrEnum):
         _ERROR,
         (
             "Pods are under rules with `domainNames`, but the node cannot read their DNS "
-            "responses, or does not know the cluster's DNS servers. DNS works, and these rules "
-            "allow no new addresses."
+            "responses, or does not know the cluster's DNS servers. These rules may allow no new "
+            "addresses; other names resolve."
         ),
         (
             "Use Linux 5.12 or newer with the modules `nfnetlink_queue` and "

@@ -89,6 +89,7 @@ class PolicyPart:
                 lookup,
                 modes,
                 canonical_addresses(resolvers),
+                domain_minimum_s=options.policy_domain_min_ttl,
             ),
             lambda listener: PodChannel(mesh.node, lambda: self._peers.old, listener),
             self._own_host,

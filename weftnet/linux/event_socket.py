@@ -19,22 +19,25 @@ _PAUSE_S: Final = 0.5
 class EventSocket(NetlinkSocket):
     """A socket that queues the notifications of its groups from the moment it is opened."""
 
-    def take(self, length: int = RECEIVE_LEN) -> tuple[list[bytes], bool]:
+    def take(
+        self, length: int = RECEIVE_LEN, count_max: int | None = None
+    ) -> tuple[list[bytes], bool]:
         """Return the queued datagrams, and True if the queue overflowed; never wait.
 
         Only the first ``length`` bytes of each are read.
         """
         found: list[bytes] = []
         lost = False
-        while True:
+        while len(found) != count_max:
             try:
                 found.append(self._socket.recv(length, socket.MSG_DONTWAIT))
             except BlockingIOError:
-                return found, lost
+                break
             except OSError as err:
                 if err.errno != errno.ENOBUFS:
                     raise
                 lost = True
+        return found, lost
 
     async def receive(self) -> tuple[list[bytes], bool]:
         """Wait for notifications; return them as :meth:`take` does."""

@@ -45,7 +45,7 @@ _ACK_TLVS: Final = 0x200
 _ATTR_MSG: Final = 1
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _TYPE_MASK: Final = 0x3FFF
-_SO_RCVBUFFORCE: Final = 33
+_SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 
 
 def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
@@ -177,7 +177,13 @@ class NetlinkSocket:
         Raises:
             OSError: the kernel refused one of them.
         """
-        self._socket.send(b"".join(self._encode(*request) for request in requests))
+        datagram = b"".join(self._encode(*request) for request in requests)
+        if len(datagram) > RECEIVE_LEN:
+            try:
+                self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(datagram))
+            except PermissionError:  # the size is then limited by net.core.wmem_max
+                self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(datagram))
+        self._socket.send(datagram)
         awaited = sum(bool(flags & ACK) for _, flags, _ in requests)
         while awaited:
             for kind, flags, _, message in split(self._socket.recv(RECEIVE_LEN)):

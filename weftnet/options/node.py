@@ -509,6 +509,17 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         pod="POLICY_RESOLVERS",
         chart=Chart("policy.resolvers", schema=_IP_SCHEMA, separator=","),
     )
+    policy_domain_min_ttl: int = _policy(
+        "--policy-domain-min-ttl",
+        3600,
+        "Seconds for which rules with domainNames allow an address after a pod has last resolved "
+        "or used it, however short its TTL.",
+        metavar="SECONDS",
+        min=1,
+        max=2**31 - 1,
+        pod="POLICY_DOMAIN_MIN_TTL",
+        chart=Chart("policy.domainMinTTL"),
+    )
     docker_bridge: str = _host(
         "--docker-bridge",
         "",

@@ -37,6 +37,7 @@ from weftnet.host import bridge as bridges
 from weftnet.policy import faults
 from weftnet.policy.conditions import Conditions
 from weftnet.policy.denials import Denials
+from weftnet.policy.domains.learned import MINIMUM_S
 from weftnet.policy.domains.service import DomainService, Enforcement
 from weftnet.policy.kernel.chains import ACCEPTED, AUDITED, DENIED, counter_name
 from weftnet.policy.kernel.enforcer import Enforcer
@@ -83,7 +84,8 @@ class PolicySettings(msgspec.Struct, frozen=True):
 
     ``node`` is the name of this host's Node. ``bridge`` is the bridge of the pods, ``state`` the
     directory of the saved snapshot.
-    ``resolvers`` are DNS servers besides the cluster's, for rules with domain names.
+    ``resolvers`` are DNS servers besides the cluster's, for rules with domain names. These allow
+    an address for ``domain_minimum_s`` after its last use.
     """
 
     api: Api
@@ -93,6 +95,7 @@ class PolicySettings(msgspec.Struct, frozen=True):
     lookup: PodLookup
     modes: Modes = Modes()
     resolvers: tuple[str, ...] = ()
+    domain_minimum_s: float = MINIMUM_S
 
 
 class PolicyService:
@@ -128,11 +131,13 @@ class PolicyService:
             for address, pod in saved.holders().items():
                 self._stale_flows.lost(address, pod)
         self._conditions = Conditions(settings.api, lambda: self._cache.cluster_policies)
-        self._enforcer = Enforcer()
         enforcement = Enforcement(
             self._changed.set, partial(self.next_round, urgent=True), self._namespace_at
         )
-        self.domains = DomainService(settings.api, settings.state, settings.resolvers, enforcement)
+        self.domains = DomainService(
+            settings.api, settings.state, settings.resolvers, enforcement, settings.domain_minimum_s
+        )
+        self._enforcer = Enforcer(self.domains.divert)
         self.rounds = Rounds(settings.modes, self.domains.sets)
         self._refusals = Refusals(self._enforcer, self.rounds.compiler)
         self._other_controllers = OtherControllers()

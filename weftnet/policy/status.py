@@ -30,8 +30,8 @@ class DomainCounts(msgspec.Struct, frozen=True):
     """The numbers of egress by domain name.
 
     ``entries`` are pairs of name and address, of which pods' limits have pushed out ``evicted``.
-    The others count packets of DNS responses: those that were ``read``, those that passed unread
-    because their pod was ``over_limit``, and those that passed because the node was ``late``.
+    The others count packets of DNS responses: those that were ``read``, those that were dropped
+    because their pod was ``over_limit``, and those dropped because the node was ``late``.
     """
 
     entries: int = 0

@@ -51,6 +51,9 @@ policy:
   endConnections: false
   # DNS servers besides the cluster's whose responses count for rules with domainNames.
   resolvers: []
+  # Seconds for which rules with domainNames allow an address after a pod has last resolved or used it, however short its
+  # TTL.
+  domainMinTTL: null
   # End of generated part.
 
 # An address of the API server that works without kube-proxy.

@@ -12,7 +12,7 @@ from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.packet_queue import NfqueueSocket
+from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, Verdict
 
 SECURED = HostRules(port_security=True, has_prefix=True)
 
@@ -47,7 +47,7 @@ async def test_a_queued_packet_survives_the_start_and_the_end_of_a_container():
             (held,) = queue.packets()
             await firewall.apply(with_ports(*others, 11))
             await firewall.apply(with_ports(*others))
-            queue.accept([held.id])
+            queue.decide([Verdict(held.id)])
             assert sock.recv(9) == b"held"
 
 

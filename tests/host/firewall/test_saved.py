@@ -22,7 +22,7 @@ from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.networks import Isolation
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules
-from weftnet.policy.domains.interception import Interception, delete_tables
+from weftnet.policy.domains.interception import Diverted, Interception, delete_tables
 from weftnet.policy.rules.modes import Modes
 
 SUBNETS = {n: tuple(map(ip_interface, (f"10.32.{n}.2/24", f"fd00:{n}::2/64"))) for n in (1, 2)}
@@ -145,7 +145,9 @@ async def test_network_policy() -> None:
 async def test_the_diversion_of_dns_responses() -> None:
     sh("ip link set lo up")
     with closing(Interception()) as interception:
-        interception.divert(both("10.32.0.1"), [(each, 53) for each in both("10.32.0.53")])
+        resolvers = frozenset((each, 53) for each in both("10.32.0.53"))
+        patterns = frozenset({"*.a.io", "*.b.io", "www.example.net"})
+        interception.divert(Diverted(frozenset(both("10.32.0.1")), resolvers, patterns))
         saved = sh("nft list ruleset")
         if sh("nft -c 'table ip t { chain c { queue; }; }' || echo the kernel lacks nft_queue"):
             saved = re.sub(r"(queue|xt target) .*", "accept", saved)
@@ -156,7 +158,5 @@ async def test_the_diversion_of_dns_responses() -> None:
             assert interception.repair()
             assert sh("nft list ruleset").count("goto hold") == saved.count("goto hold")
             assert "10.32.0.53 . 53" in sh("nft list ruleset")
-    assert not sh("nft list tables")
-    feed("nft -f -", saved)
     delete_tables()
     assert not sh("nft list tables")

@@ -11,8 +11,8 @@ import signal
 import socket
 import socketserver
 import threading
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import anyio
@@ -24,12 +24,15 @@ from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
 from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import framed, response
+from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.netns import Netns
-from weftnet.policy.domains.interception import ALIVE_S, PACKETS_BURST
+from weftnet.linux.packet_filter.conntrack import delete_address_flows
+from weftnet.policy.domains.interception import BYTES_BURST
 from weftnet.policy.domains.resolvers import NODE_LOCAL
+from weftnet.policy.domains.usage import read_usage
 
 pytestmark = [*netns(), pytest.mark.alone]
 
@@ -93,19 +96,20 @@ class OverTcp(socketserver.StreamRequestHandler):
 
 
 @contextmanager
-def resolver(path: str, address: str) -> Iterator[None]:
+def resolver(path: str, address: str) -> Iterator[socketserver.UDPServer]:
     """Serve DNS at an address of the namespace with this path."""
     with Netns.open(path) as inside, ExitStack() as stack:
-        for server in inside.run(
+        servers = inside.run(
             lambda: (
                 socketserver.UDPServer((address, 53), OverUdp),
                 socketserver.TCPServer((address, 53), OverTcp),
             )
-        ):
+        )
+        for server in servers:
             stack.enter_context(server)
             threading.Thread(target=server.serve_forever, args=(0.05,)).start()
             stack.callback(server.shutdown)
-        yield
+        yield servers[0]
 
 
 def open_socket(pod: Pod, kind: int = socket.SOCK_DGRAM) -> socket.socket:
@@ -117,8 +121,9 @@ class Scene:
     """One node with the cluster's DNS, other resolvers, and the pod "world"."""
 
     def __init__(self, cluster: Cluster, host: Host, stack: ExitStack) -> None:
-        self.cluster, self.host, self._stack = cluster, host, stack
+        self.cluster, self.host, self.stack = cluster, host, stack
         self.addresses: dict[str, str] = {}
+        self.servers: dict[str, socketserver.UDPServer] = {}
         world = self.start("default", "world")
         world.run("ip", "route", "add", "local", "198.18.0.0/16", "dev", "lo")
         self.sink = stack.enter_context(open_socket(world))
@@ -132,7 +137,7 @@ class Scene:
         spec = {"nodeName": self.host.name}
         self.cluster.api.collections[PODS].put({"metadata": meta, "spec": spec})
         pod = Pod(name)
-        self._stack.callback(pod.close)
+        self.stack.callback(pod.close)
         pod.run("ip", "link", "set", "lo", "up")
         args = f"IgnoreUnknown=1;K8S_POD_NAMESPACE={namespace};K8S_POD_NAME={name}"
         args += f";K8S_POD_UID={meta['uid']}" + (f";IP={address}" if address else "")
@@ -147,7 +152,8 @@ class Scene:
         await host.run("ip", "route", "add", "198.18.0.0/16", "via", self.addresses["world"])
         for address in (NODE_LOCAL, CONFIGURED, FOREIGN):
             await host.run("ip", "address", "add", f"{address}/32", "dev", "lo")
-            self._stack.enter_context(resolver(host.namespace.net_path, address))
+            serving = resolver(host.namespace.net_path, address)
+            self.servers[address] = self.stack.enter_context(serving)
         rules = HOST_RULES.format(service=SERVICE, pod=coredns, local=NODE_LOCAL)
         await host.run("nft", "-f", "-", stdin=rules.encode())
         meta, ports = {"name": "kube-dns", "namespace": "kube-system"}, [{"port": 53}]
@@ -179,15 +185,23 @@ class Scene:
             return self.sink.recv(99) == name.encode()
         return False
 
+    def resolves(self, pod: Pod, name: str, timeout_s: float = 0.3) -> bool:
+        with open_socket(pod) as asker, suppress(TimeoutError):
+            asker.settimeout(timeout_s)
+            asker.sendto(dns.message.make_query(name, "A").to_wire(), (SERVICE, 53))
+            return bool(asker.recv(999))
+        return False
+
     async def metric(self, name: str) -> float:
         lines = (await http_get(self.host, "/metrics")).splitlines()
         return next(float(each.split()[-1]) for each in lines if each.startswith(name))
 
 
-@pytest.mark.smoke
-async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
+@asynccontextmanager
+async def _scene(tmp_path: Path, code: Path | None = None) -> AsyncIterator[Scene]:
     async with Lab(1) as lab:
         (host,) = lab.hosts
+        host.code = code
         with Cluster(lab, tmp_path) as cluster, ExitStack() as stack:
             for name in ("shop", "default"):
                 cluster.api.collections[NAMESPACES].put({"metadata": {"name": name}})
@@ -197,11 +211,60 @@ async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
             await cluster.serving(host)
             scene = Scene(cluster, host, stack)
             await scene.connect()
-            web, job = scene.start("shop", "web"), scene.start("shop", "job")
-            await _check_resolvers(scene, web, job)
-            await _check_limits(scene, web, job)
-            await _check_outages(scene, web)
-            await _check_ends(scene, web)
+            yield scene
+
+
+@pytest.mark.smoke
+async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
+    async with _scene(tmp_path) as scene:
+        web, job = scene.start("shop", "web"), scene.start("shop", "job")
+        await _check_resolvers(scene, web, job)
+        await _check_use(scene, job)
+        await _check_limits(scene, web, job)
+        await _check_outages(scene, web)
+        await _check_ends(scene, web)
+
+
+async def test_no_response_passes_unread_in_an_update_and_its_rollback(tmp_path: Path) -> None:
+    released = await built(WITHOUT_RENEWAL)
+    async with _scene(tmp_path, released) as scene:
+        host, web = scene.host, scene.start("shop", "web")
+        names, held = (f"{number}.a.example" for number in range(2, 255)), ["1.a.example"]
+        assert scene.reaches(web, held[0], SERVICE)
+        for step, host.code in enumerate((None, released)):
+            old, ready = host.weft, Path(host.state_prefix).parent / f"standby{step}"
+            assert old is not None
+            scene.cluster.start(host, "--standby", f"--ready-file={ready}")
+            await until((host.run_path / ready.name).exists, "a standby waits", timeout_s=60)
+            os.kill(old.pid, signal.SIGTERM)
+            after_end = 0
+            while after_end < 10:
+                assert scene.resolves(web, "1.shop.svc.cluster.local", 5)
+                if scene.resolves(web, name := next(names), 0.2):
+                    held.append(name)
+                    after_end += old.returncode is not None
+                await anyio.sleep(0.1)
+            assert [each for each in held if not scene.reaches(web, each)] == []
+            assert scene.reaches(web, next(names), SERVICE)
+            assert scene.reaches(web, next(names), SERVICE, tcp=True)
+
+
+async def _check_use(scene: Scene, job: Pod) -> None:
+    pod, used, unused = scene.addresses["job"], address_of("40"), address_of("41")
+    assert scene.reaches(job, "40.a.example", SERVICE)
+    assert scene.resolves(job, "41.a.example", 5)
+    with Netns.open(scene.host.namespace.net_path) as host:
+
+        def usage() -> set[str]:
+            return {
+                to for by, to in host.run(lambda: read_usage([pod], [used, unused])) if by == pod
+            }
+
+        assert host.run(lambda: delete_address_flows([pod]))
+        assert usage() == {used}
+        assert scene.reaches(job, "40.a.example")
+        await scene.host.run("nft", "flush", "set", "inet", "weave_npc", "used")
+        assert usage() == {used}
 
 
 async def _check_resolvers(scene: Scene, web: Pod, job: Pod) -> None:
@@ -238,14 +301,17 @@ async def _check_resolvers(scene: Scene, web: Pod, job: Pod) -> None:
 
 
 async def _check_limits(scene: Scene, web: Pod, job: Pod) -> None:
-    query = dns.message.make_query("4.b.example", "A").to_wire()
-    with open_socket(job) as asker:
-        asker.settimeout(5)
-        asker.connect((SERVICE, 53))
-        for _ in range(PACKETS_BURST * 3 // 50):
-            for _ in range(50):
-                asker.send(query)
-            assert all(asker.recv(999) for _ in range(50))
+    def flood(name: str) -> None:
+        made = answer(dns.message.make_query(name, "A").to_wire())
+        server = scene.servers[NODE_LOCAL].socket
+        for _ in range(4 * BYTES_BURST // len(made)):
+            with suppress(PermissionError):  # the packet filter has dropped it
+                server.sendto(made, (scene.addresses["job"], 4000))
+
+    flood("4.large.b.example")
+    assert scene.reaches(job, "4.a.example", SERVICE)
+    flood("4.large.a.example")
+    assert scene.resolves(job, "4.b.example", 5)
     assert scene.reaches(web, "5.a.example", SERVICE)
 
     async def is_counted() -> bool:
@@ -261,22 +327,33 @@ async def _check_outages(scene: Scene, web: Pod) -> None:
     assert scene.reaches(web, "1.a.example")
 
     assert scene.reaches(web, "7.a.example", SERVICE)
+    kept = scene.stack.enter_context(open_socket(web, socket.SOCK_STREAM))
+    kept.settimeout(5)
+    kept.connect((SERVICE, 53))
     (control,) = host.pids("control")
     os.kill(control, signal.SIGSTOP)
     try:
-        await anyio.sleep(ALIVE_S + 0.2)
-        assert not scene.reaches(web, "8.a.example", SERVICE)
+        assert not scene.resolves(web, "8.a.example")
+        assert scene.resolves(web, "8.b.example", 5)
     finally:
         os.kill(control, signal.SIGKILL)
-    assert scene.reaches(web, "7.a.example", SERVICE)
 
     def learns_again() -> bool:
         assert scene.reaches(web, "7.a.example")
-        return scene.reaches(web, "9.a.example", SERVICE)
+        assert scene.resolves(web, "9.b.example", 5)
+        return scene.resolves(web, "9.a.example")
 
     await until(learns_again, "another control runs")
+    assert scene.reaches(web, "9.a.example")
+    with kept, pytest.raises(ConnectionResetError):
+        _ask(kept, "8.a.example")
     assert scene.reaches(web, "7.a.example")
     assert not scene.reaches(web, "8.a.example")
+
+
+def _ask(stream: socket.socket, name: str) -> bytes:
+    stream.send(dns.message.make_query(name, "A").to_wire(prepend_length=True))
+    return stream.recv(999)
 
 
 async def _check_ends(scene: Scene, web: Pod) -> None:
@@ -288,7 +365,8 @@ async def _check_ends(scene: Scene, web: Pod) -> None:
     assert scene.reaches(heir, "1.a.example", SERVICE)
 
     async def is_not_diverted() -> bool:
-        return "weave_npc" not in (await host.run("nft", "list", "tables")).stdout
+        tables = (await host.run("nft", "list", "tables")).stdout
+        return "weave_npc" not in tables and "weave-domain" not in tables
 
     cluster.api.collections[CLUSTER_POLICIES].remove("names")
     await until(is_not_diverted, "all tables of policies are gone")

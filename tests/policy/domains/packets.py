@@ -9,6 +9,7 @@ import dns.message
 import dns.rrset
 
 from tests.policy.wire import packet6
+from weftnet.policy.domains.reader import ResponseReader
 
 RESOLVER = "10.32.0.53"
 POD = "10.32.0.1"
@@ -44,6 +45,11 @@ def tcp(payload: bytes, sequence: int, flags: int = 0, port: int = 4000) -> byte
 def framed(message: bytes) -> bytes:
     """Return a message as it stands in a TCP stream."""
     return len(message).to_bytes(2, "big") + message
+
+
+def passing(reader: ResponseReader) -> list[int]:
+    """Take a reader's verdicts; return the IDs of the packets that pass unchanged."""
+    return [each.id for each in reader.take_verdicts() if each.passes and not each.replacement]
 
 
 def _ip(protocol: int, source: str, destination: str, body: bytes) -> bytes:

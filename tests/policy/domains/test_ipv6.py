@@ -10,10 +10,10 @@ from pathlib import Path
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import both
-from tests.policy.domains.packets import POD, RESOLVER, resolved, udp
+from tests.policy.domains.packets import POD, RESOLVER, passing, resolved, udp
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.packet_queue import QueuedPacket
-from weftnet.policy.domains.interception import Interception
+from weftnet.policy.domains.interception import Diverted, Interception
 from weftnet.policy.domains.journal import Journal
 from weftnet.policy.domains.learned import Subject
 from weftnet.policy.domains.reader import ResponseReader
@@ -41,9 +41,9 @@ def test_a_record_counts_for_its_own_family_whichever_it_came_by(tmp_path: Path)
         sh(f"ip addr add {each} dev lo" + " nodad" * (":" in each))
     sets, reader = reading(*PODS)
     with closing(Interception()) as interception:
-        interception.divert(PODS[:1], ENDPOINTS)
-        assert sh("nft list tables").split() == ["table", "ip", "weave_npc"]
-        interception.divert(PODS, ENDPOINTS)
+        interception.divert(Diverted(frozenset(PODS[:1]), ENDPOINTS))
+        assert sh("nft list tables").split() == ["table", "ip", "weave-domain-responses"]
+        interception.divert(Diverted(frozenset(PODS), ENDPOINTS, sets.patterns))
         for by, kind in product(range(2), repeat=2):
             family = Family.of(PODS[by]).af
             with (
@@ -60,7 +60,7 @@ def test_a_record_counts_for_its_own_family_whichever_it_came_by(tmp_path: Path)
                 sets.update()
                 assert (PODS[kind], target) in sets[PEER, Family.of(target)].elements
                 reader.end_commit(reader.begin_commit())
-                interception.queue.accept(reader.take_passing())
+                interception.queue.decide(reader.take_verdicts())
                 assert pod.recv(999) == response
     assert [len(sets[PEER, each].elements) for each in Family] == [2, 2]
     Journal(tmp_path).write(list(sets.learned), reader.resolvers)
@@ -71,7 +71,7 @@ def test_a_pod_learns_nothing_of_a_family_that_it_lacks() -> None:
     sets, reader = reading(POD)
     reader.add([QueuedPacket(1, False, udp(resolved("www.a.io", "2001:db8::1")))], 0)
     assert not reader.take_turn(0)
-    assert (len(sets.learned), reader.take_passing()) == (0, [1])
+    assert (len(sets.learned), passing(reader)) == (0, [1])
 
 
 def test_a_repetition_by_the_other_family_is_held_too() -> None:
@@ -81,6 +81,6 @@ def test_a_repetition_by_the_other_family_is_held_too() -> None:
         [QueuedPacket(at, False, udp(response, PODS[at], RESOLVERS[at])) for at in (0, 1)], 0
     )
     assert reader.take_turn(0)
-    assert reader.take_passing() == []
+    assert passing(reader) == []
     reader.end_commit(reader.begin_commit())
-    assert reader.take_passing() == [0, 1]
+    assert passing(reader) == [0, 1]

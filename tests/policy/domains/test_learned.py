@@ -8,7 +8,7 @@ import pytest
 
 from weftnet.policy.domains import journal
 from weftnet.policy.domains.journal import Journal
-from weftnet.policy.domains.learned import ENTRIES_MAX, LearnedAddresses, Subject
+from weftnet.policy.domains.learned import ENTRIES_KEPT, LearnedAddresses, Subject
 from weftnet.policy.domains.resolvers import Resolvers
 from weftnet.policy.domains.responses import Resolution
 from weftnet.policy.rules.model import Domains
@@ -22,7 +22,7 @@ RESOLVERS = Resolvers(frozenset({("10.32.0.53", 53)}))
 @pytest.fixture
 def learned() -> LearnedAddresses:
     """Two pods, of which the first has resolved www.a.io at time 0, for 100 s."""
-    made = LearnedAddresses()
+    made = LearnedAddresses(minimum_s=60)
     made.set_subjects(SUBJECTS)
     assert made.learn(ONE, Resolution("www.a.io", {TARGET: 100}), 0)
     assert made.take_changes() == {(PEER, ONE, TARGET): True}
@@ -35,8 +35,8 @@ def test_only_names_of_the_pods_rules_are_learned(learned: LearnedAddresses) -> 
     assert (learned.names_of(ONE), learned.names_of(TWO)) == ({TARGET: ("www.a.io",)}, {})
 
 
-@pytest.mark.parametrize(("ttl_s", "lasts_s"), [(0, 60), (300, 330), (2**31 - 1, 86430)])
-def test_each_response_resets_the_time(learned: LearnedAddresses, ttl_s: int, lasts_s: int) -> None:
+@pytest.mark.parametrize(("ttl_s", "lasts_s"), [(0, 120), (300, 330), (2**31 - 1, 86430)])
+def test_a_response_extends_the_time(learned: LearnedAddresses, ttl_s: int, lasts_s: int) -> None:
     assert not learned.learn(ONE, Resolution("www.a.io", {TARGET: ttl_s}), 10)
     assert not learned.expire(10 + lasts_s - 1)
     assert learned.expire(10 + lasts_s)
@@ -62,13 +62,34 @@ def test_entries_outlast_policies_but_not_the_pod(learned: LearnedAddresses) -> 
     assert learned.take_changes() == {(each, ONE, TARGET): False for each in (PEER, OTHER_PEER)}
 
 
-def test_a_pod_pushes_out_only_its_own_oldest_entries(learned: LearnedAddresses) -> None:
-    for number in range(ENTRIES_MAX + 10):
-        learned.learn(TWO, Resolution(f"n{number}.a.io", {TARGET: 100}), 0)
-        learned.learn(TWO, Resolution("n0.a.io", {TARGET: 100}), 0)
-    names = learned.names_of(TWO)[TARGET]
-    assert (len(names), learned.evicted) == (ENTRIES_MAX, 10)
-    assert {"n0.a.io", "n10.a.io", "n11.a.io"} & set(names) == {"n0.a.io", "n11.a.io"}
+def test_use_extends_the_time_for_that_pod_and_its_latest_name(learned: LearnedAddresses) -> None:
+    learned.learn(ONE, Resolution("cdn.a.io", {TARGET: 100}), 10)
+    learned.learn(TWO, Resolution("www.a.io", {TARGET: 100}), 10)
+    for now in range(50, 1001, 50):
+        learned.note_use({(ONE, TARGET), (TWO, "192.0.2.9")}, now)
+        learned.expire(now + 49)
+    assert (learned.names_of(ONE), learned.names_of(TWO)) == ({TARGET: ("cdn.a.io",)}, {})
+    assert learned.expire(1060)
+
+
+def test_a_pod_pushes_out_only_its_own_idle_entries() -> None:
+    learned = LearnedAddresses()
+    learned.set_subjects(SUBJECTS)
+    learned.learn(ONE, Resolution("www.a.io", {TARGET: 0}), 0)
+    kept = {"192.0.2.2": 5000, "192.0.2.3": 0}
+    learned.learn(TWO, Resolution("www.a.io", kept), 0)
+    learned.note_use({(TWO, "192.0.2.3")}, 300)
+    for number in range(ENTRIES_KEPT + 8):
+        learned.learn(TWO, Resolution(f"n{number}.a.io", {TARGET: 100}), 400 + number / 100)
+    assert not learned.expire(500)
+
+    learned = LearnedAddresses(learned.take_unsaved(), 550)
+    learned.set_subjects(SUBJECTS)
+    assert learned.expire(600)
+    assert (len(learned), learned.evicted) == (ENTRIES_KEPT + 1, 10)
+    names = learned.names_of(TWO)
+    assert {"n9.a.io", "n10.a.io"} & set(names.pop(TARGET)) == {"n10.a.io"}
+    assert names.keys() == kept.keys()
     assert learned.names_of(ONE)[TARGET] == ("www.a.io",)
 
 
@@ -85,7 +106,7 @@ def test_a_restart_keeps_what_was_allowed(learned: LearnedAddresses, tmp_path: P
         torn.write(b'["10.32.0.1", "on')
 
     resolvers, entries = Journal(tmp_path).load()
-    later = LearnedAddresses(entries, 5000)
+    later = LearnedAddresses(entries, 5000, 60)
     later.set_subjects(SUBJECTS | {TWO: Subject("heir", frozenset({PEER}))})
     assert resolvers == RESOLVERS
     assert not later.expire(5059)

@@ -6,10 +6,20 @@ import json
 
 import pytest
 
-from tests.policy.domains.packets import POD, RESOLVER, resolved, udp
-from weftnet.linux.packet_filter.packet_queue import QueuedPacket
+from tests.policy.domains.packets import (
+    FIN,
+    POD,
+    RESOLVER,
+    SYN,
+    framed,
+    passing,
+    resolved,
+    tcp,
+    udp,
+)
+from weftnet.linux.packet_filter.packet_queue import QueuedPacket, Verdict
 from weftnet.policy.domains.learned import LearnedAddresses, Subject
-from weftnet.policy.domains.reader import HOLD_S, ResponseReader
+from weftnet.policy.domains.reader import CROWDED, HOLD_S, QUEUED_MAX, QUEUED_SHARE, ResponseReader
 from weftnet.policy.domains.resolvers import Resolvers, find_resolvers, read_service, read_slice
 from weftnet.policy.rules.model import Domains
 
@@ -71,13 +81,16 @@ def test_whose_responses_count(
 ) -> None:
     reader.add([QueuedPacket(1, is_local, udp(WANTED, source=source))], 0)
     assert reader.take_turn(0) is counts
-    assert reader.take_passing() == ([] if counts else [1])
+    assert reader.take_verdicts() == ([] if counts else [Verdict(1, passes=False)])
+    reader.add([QueuedPacket(2, is_local, udp(UNWANTED, source=source))], 0)
+    reader.take_turn(0)
+    assert passing(reader) == [2]
 
 
 def turn(reader: ResponseReader, number: int, message: bytes, pod: str = POD) -> list[int]:
     reader.add([QueuedPacket(number, False, udp(message, pod))], 0)
     reader.take_turn(0)
-    return reader.take_passing()
+    return passing(reader)
 
 
 def test_a_response_waits_for_the_commit_that_has_its_addresses(reader: ResponseReader) -> None:
@@ -88,16 +101,72 @@ def test_a_response_waits_for_the_commit_that_has_its_addresses(reader: Response
     assert turn(reader, 4, UNWANTED, QUIET) == [4]
     assert turn(reader, 5, resolved("cdn.a.io", "192.0.2.3")) == []
     reader.end_commit(first)
-    assert reader.take_passing() == [2, 3]
+    assert passing(reader) == [2, 3]
     reader.end_commit(reader.begin_commit())
-    assert reader.take_passing() == [5]
+    assert passing(reader) == [5]
     assert turn(reader, 6, WANTED) == [6]
 
 
-def test_a_busy_pod_delays_no_other_and_all_pass_in_time(reader: ResponseReader) -> None:
+def test_a_busy_pod_delays_no_other_and_late_responses_are_dropped(reader: ResponseReader) -> None:
     reader.add([QueuedPacket(number, False, udp(WANTED)) for number in range(400)], 0)
     assert turn(reader, 400, UNWANTED, QUIET) == [400]
     assert reader.is_busy
     reader.take_turn(HOLD_S)
-    assert sorted(reader.take_passing()) == list(range(400))
+    assert set(reader.take_verdicts()) == {Verdict(each, passes=False) for each in range(400)}
     assert (reader.read, reader.late) == (2, 400)
+
+
+def test_only_new_addresses_wait_for_a_commit_that_fails(reader: ResponseReader) -> None:
+    turn(reader, 1, WANTED)
+    reader.end_commit(reader.begin_commit())
+    new = resolved("www.a.io", "192.0.2.9")
+    assert turn(reader, 2, new) == [1]
+    reader.begin_commit()
+    reader.take_turn(HOLD_S)
+    assert turn(reader, 3, new) + turn(reader, 4, WANTED) + turn(reader, 5, UNWANTED) == [4, 5]
+    reader.end_commit(reader.begin_commit())
+    assert passing(reader) == [3]
+
+
+def test_busy_pods_leave_room_in_the_queue(reader: ResponseReader) -> None:
+    for pod in range(100, 120):
+        reader.add([QueuedPacket(0, False, udp(WANTED, f"10.32.0.{pod}"))] * (QUEUED_MAX + 1), 0)
+    assert 20 * (QUEUED_MAX + 1) - reader.over_limit == CROWDED + 4 * QUEUED_SHARE
+    assert passing(reader) == []
+    assert 1 in turn(reader, 1, UNWANTED, QUIET)
+
+
+def test_a_full_pod_gets_only_known_addresses(
+    reader: ResponseReader, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("weftnet.policy.domains.learned.ENTRIES_MAX", 1)
+    turn(reader, 1, WANTED)
+    turn(reader, 2, resolved("www.a.io", "192.0.2.9"))
+    turn(reader, 3, WANTED, QUIET)
+    reader.end_commit(reader.begin_commit())
+    assert (turn(reader, 4, WANTED), reader.over_limit) == ([1, 3, 4], 1)
+
+
+def verdicts(reader: ResponseReader, packet: bytes) -> list[Verdict]:
+    reader.add([QueuedPacket(1, False, packet)], 0)
+    reader.take_turn(0)
+    return reader.take_verdicts()
+
+
+def test_what_cannot_be_read_does_not_pass(reader: ResponseReader) -> None:
+    assert verdicts(reader, udp(WANTED)[:-1]) == [Verdict(1, passes=False)]
+    for harmless in (b"", framed(UNWANTED)):
+        assert verdicts(reader, tcp(harmless, 101)) == [Verdict(1)]
+    for payload in (framed(WANTED), framed(WANTED)[:-1], WANTED, bytes(4)):
+        assert verdicts(reader, tcp(payload, 101))[0].replacement
+    assert not reader.has_pending
+
+
+def test_a_retransmitted_segment_waits_too(reader: ResponseReader) -> None:
+    for packet in (tcp(b"", 100, SYN), tcp(framed(WANTED)[:2], 101), tcp(b"", 100, SYN)):
+        assert verdicts(reader, packet) == [Verdict(1)]
+    assert verdicts(reader, tcp(WANTED, 103, FIN)) == []
+    reader.take_turn(HOLD_S)
+    assert verdicts(reader, tcp(WANTED, 103, FIN)) == [Verdict(1, passes=False)]
+    reader.end_commit(reader.begin_commit())
+    assert passing(reader) == [1]

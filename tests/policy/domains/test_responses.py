@@ -10,7 +10,7 @@ import dns.rcode
 import pytest
 
 from tests.policy.domains.packets import FIN, RST, SYN, framed, resolved, response, tcp, udp
-from weftnet.policy.domains.responses import RECORDS_MAX, Resolution, decode_response
+from weftnet.policy.domains.responses import Resolution, decode_response
 from weftnet.policy.domains.transport import IDLE_S, STREAMS_MAX, Reassembler, decode_packet
 
 ONE = resolved("a.io", "192.0.2.1")
@@ -63,11 +63,11 @@ def test_a_truncated_message_gives_nothing() -> None:
     assert not any(decode_response(ONE[:end]) for end in range(len(ONE)))
 
 
-def test_the_number_of_records_is_limited() -> None:
-    records = [f"a.io. 60 A 198.18.{at // 256}.{at % 256}" for at in range(RECORDS_MAX + 50)]
+def test_all_records_of_a_large_response_count() -> None:
+    records = [f"a.io. 60 A 198.18.{at // 256}.{at % 256}" for at in range(400)]
     found = decode_response(response("a.io", *records).to_wire(max_size=65535))
     assert found is not None
-    assert len(found.ttls_s) == RECORDS_MAX >= 100
+    assert len(found.ttls_s) == 400
 
 
 def read(*packets: bytes, reassembler: Reassembler | None = None, now: float = 0) -> list[bytes]:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+
+import anyio.to_thread
+
 from tests.cluster.server import CLUSTER_POLICIES, SLICES, SYSTEM_SERVICES
 from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.served import running, serving
@@ -41,3 +45,17 @@ async def test_a_taken_queue_and_a_missing_service_are_warnings() -> None:
             assert await warnings() == ""
             sh("nft flush ruleset")
             await until(lambda: "10.32.0.53 . 5353" in ruleset(), "the diversion is restored")
+
+
+@in_netns
+async def test_an_unreachable_api_server_is_not_blamed_on_the_account() -> None:
+    with ExitStack() as server:
+        api = server.enter_context(serving())
+        api.collections[CLUSTER_POLICIES].put({"metadata": {"name": "names"}, "spec": SPEC})
+        async with running(api) as node:
+            node.pod("a")
+            domains = node.service.domains
+            await until(lambda: bool(domains.sets.pods), "the rule applies")
+            await anyio.to_thread.run_sync(server.close)
+            await until(lambda: "do not arrive" in str([*domains.warnings()]), "it warns")
+            assert "reaches the API server" in str([*domains.warnings()])

@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 from dataclasses import replace
+from pathlib import Path
 
 import anyio
 import typer
@@ -155,8 +156,10 @@ def control(options: ControlOptions) -> None:
             held.enter_context(reporting_failures())
         if options.kubernetes and is_standby():
             from weftnet.kube.preflight import Preflight
+            from weftnet.policy.domains.predecessor import following_predecessor
 
-            wait_for_activation(Preflight(options).wait_reason)
+            with following_predecessor(Path(options.db_prefix).parent):
+                wait_for_activation(Preflight(options).wait_reason)
         else:
             if is_standby():
                 _check_standby(options)

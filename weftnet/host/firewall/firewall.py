@@ -199,7 +199,11 @@ class Firewall:
                 change.structural
                 and (is_our_family or change.family == _INET)
                 and change.table
-                not in (ruleset.POLICY_TABLE, ruleset.dns_table_name(self.rules.bridge))
+                not in (
+                    ruleset.POLICY_TABLE,
+                    ruleset.DIVERSION_TABLE,
+                    ruleset.dns_table_name(self.rules.bridge),
+                )
             )
             or (change.table, change.chain) in self._read
             or (bool(self.rules.joined) and change.table in direct_access.TABLES)
@@ -426,6 +430,7 @@ async def remove_rules(bridge: str, *, keep_zone: bool = False) -> list[str]:
         tables += [(family, ruleset.dns_table_name(bridge)) for family in ("ip", "ip6")]
         if bridge == DEFAULT_BRIDGE:
             tables += [(family, ruleset.POLICY_TABLE) for family in FAMILIES]
+            tables += [(family, ruleset.DIVERSION_TABLE) for family in ("ip", "ip6")]
         for family, name in tables:
             try:
                 removed += await _remove_table(family, name)

@@ -65,6 +65,9 @@ from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PO
 
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
+#: The tables that divert DNS responses for it. By the prefix, older releases leave them alone; the
+#: rest is too long for the name of a bridge.
+DIVERSION_TABLE: Final = "weave-domain-responses"
 POLICY_FAMILIES: Final = ("inet", "bridge")
 #: Set of the ranges that this peer owns, named as Weave Net's ipset.
 LOCAL_SET: Final = "weaver-no-masq-local"

@@ -45,6 +45,8 @@ _ORIGINAL, _REPLY, _ZONE, _FILTER = 1, 2, 18, 25
 _ADDRESSES, _TRANSPORT = 1, 2
 _PROTOCOL, _TO_PORT = 1, 3
 _IPV4_SOURCE, _IPV6_SOURCE = 1, 3
+#: For a search that may ignore entries with any usual mark.
+_NO_MARK: Final = 0xFFFFFFFF
 #: The fields of a tuple that a filter compares.
 _BY_SOURCE, _BY_PROTOCOL, _BY_TO_PORT = 0x1, 0x8, 0x20
 #: The source address in a tuple of each family, after the headers of its part and its attribute.
@@ -111,6 +113,21 @@ def flow_addresses() -> set[bytes]:
 
     with NetlinkSocket(NETFILTER) as reader:
         list(reader.stream(GETFLOW, _head(), select))
+    return found
+
+
+def flow_ends(clients: Collection[bytes], servers: Iterable[bytes]) -> set[tuple[bytes, bytes]]:
+    """Return client and server of at least the flows between these packed addresses. Blocks.
+
+    Raises:
+        OSError: the kernel refused.
+    """
+    found, search = set(), search_for(servers, _NO_MARK)
+    with NetlinkSocket(NETFILTER) as kernel:
+        for dump in dumps_for(clients):
+            for _ in kernel.stream(GETFLOW, dump, search.select):
+                found.add(search.ends())
+                search.ignore()
     return found
 
 

@@ -7,7 +7,7 @@ Source of truth: Linux include/uapi/linux/netfilter/nf_tables.h.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -114,13 +114,16 @@ def has_owner(family: str, table: str) -> bool:
     return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _OWNER)
 
 
-def read_handles(family: str, table: str) -> list[int]:
-    """List the handles of a table and its rules; none if it is missing. Blocks; raises OSError."""
+def read_handles(family: str, table: str, chains: Iterable[str] = ("",)) -> list[int]:
+    """List the handles of a table and its rules, or those in ``chains``; none if it is missing.
+
+    Blocks; raises OSError.
+    """
     if not (found := _read_table(family, table)):
         return []
     return [
         int.from_bytes(found[_TABLE_HANDLE]),
-        *(one.handle for one in dump_rules(family, table)),
+        *(one.handle for each in chains for one in dump_rules(family, table, each)),
     ]
 
 

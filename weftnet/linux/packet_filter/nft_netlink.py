@@ -60,9 +60,9 @@ def change_table(
     """
     head = _GENERIC.pack(family.af, 0) + attribute(1, table)
     batch = _GENERIC.pack(socket.AF_UNSPEC, _SUBSYSTEM)
-    requests = [
-        (_SUBSYSTEM << 8 | kind, ACK | flags, head + body) for kind, flags, body in messages
-    ]
+    requests = [(_SUBSYSTEM << 8 | kind, flags, head + body) for kind, flags, body in messages]
+    # errors are reported unasked, and hundreds of acknowledgements would overflow the socket
+    requests[-1:] = [(kind, flags | ACK, body) for kind, flags, body in requests[-1:]]
     kernel.transact([(_BATCH_BEGIN, 0, batch), *requests, (_BATCH_END, 0, batch)])
 
 

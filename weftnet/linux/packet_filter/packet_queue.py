@@ -1,4 +1,4 @@
-"""The kernel's packet queue (NFQUEUE), which holds packets until this process lets them pass.
+"""The kernel's packet queue (NFQUEUE), which holds packets until this process gives a verdict.
 
 After the netlink header comes::
 
@@ -26,10 +26,8 @@ _ATTRIBUTES_AT: Final = HEADER.size + 4
 _PACKET_HEADER, _PAYLOAD = 1, 10
 #: ID, EtherType, hook.
 _ID_AND_HOOK: Final = struct.Struct("!I2xB")
-_ACCEPT: Final = 1
-#: Packets pass if the queue is full, and GSO packets are not segmented for it.
-_FLAGS: Final = 1 | 4
-_BYPASS: Final = 1
+#: GSO packets are not segmented for the queue.
+_FLAGS: Final = 4
 _VERDICTS_PER_DATAGRAM: Final = 1024
 
 
@@ -41,14 +39,22 @@ class QueuedPacket(msgspec.Struct, frozen=True):
     data: bytes
 
 
+class Verdict(msgspec.Struct, frozen=True):
+    """Whether a packet passes or is dropped; a ``replacement`` passes in its place."""
+
+    id: int
+    passes: bool = True
+    replacement: bytes = b""
+
+
 def queue_statement(queue: int) -> bytes:
-    """Return the nftables expression that queues a packet, or accepts it if nobody reads."""
-    return expression("queue", number(1, queue, 2), number(2, 1, 2), number(3, _BYPASS, 2))
+    """Return the nftables expression that queues a packet, or drops it if nobody reads."""
+    return expression("queue", number(1, queue, 2), number(2, 1, 2))
 
 
 def queue_target(queue: int) -> bytes:
     """Return the same as a target of iptables, for kernels without ``nft_queue``."""
-    info = struct.pack("=HHH2x", queue, 1, _BYPASS)
+    info = struct.pack("=HH4x", queue, 1)
     return expression("target", attribute(1, "NFQUEUE"), number(2, 3), attribute(3, info))
 
 
@@ -64,7 +70,7 @@ def decode_queued(data: bytes) -> Iterator[QueuedPacket]:
 class NfqueueSocket(EventSocket):
     """A socket for one queue. The kernel drops the packets that still wait when it is closed.
 
-    Packets beyond ``packets_max`` or ``buffer_bytes`` pass without being queued.
+    Packets beyond ``packets_max`` or ``buffer_bytes`` are dropped.
 
     Raises:
         OSError: the kernel has no packet queue, or another program reads this one.
@@ -82,14 +88,16 @@ class NfqueueSocket(EventSocket):
             raise
 
     def packets(self) -> list[QueuedPacket]:
-        """Return the packets that have arrived; never wait."""
-        return [packet for datagram in self.take()[0] for packet in decode_queued(datagram)]
+        """Return up to 1,024 of the packets that have arrived; never wait."""
+        datagrams, _ = self.take(count_max=1024)
+        return [packet for datagram in datagrams for packet in decode_queued(datagram)]
 
-    def accept(self, ids: Sequence[int]) -> None:
-        """Let packets pass, in this order."""
-        verdicts = [
-            (_VERDICT, 0, self._head + attribute(2, struct.pack("!II", _ACCEPT, each)))
-            for each in ids
-        ]
+    def decide(self, decided: Sequence[Verdict]) -> None:
+        """Let packets pass or drop them, in this order."""
+        verdicts = []
+        for each in decided:
+            body = self._head + attribute(2, struct.pack("!II", each.passes, each.id))
+            payload = attribute(_PAYLOAD, each.replacement) if each.replacement else b""
+            verdicts.append((_VERDICT, 0, body + payload))
         for at in range(0, len(verdicts), _VERDICTS_PER_DATAGRAM):
             self.transact(verdicts[at : at + _VERDICTS_PER_DATAGRAM])

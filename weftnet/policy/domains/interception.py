@@ -1,25 +1,26 @@
-"""The tables ``ip weave_npc`` and ``ip6 weave_npc``, which divert DNS responses to a packet queue.
-
-A family's table is added for the first pod that needs it. If this process hangs or dies, its
-heartbeat on the loopback interface stops, and the element of ``alive`` expires, so DNS works
-without it. The heartbeat is a packet, since a transaction would make all programs reread their
-rules. The tables have no owner, since a saved ruleset would not load while the owner runs.
+"""The tables that divert DNS responses to a packet queue, one for each family that needs it.
 
     forward    ip daddr @pods ct direction reply RESOLVER goto responses
     output     ip daddr @pods RESOLVER goto responses
                oif lo udp dport HEARTBEAT update @alive { meta protocol }
-    responses  udp, with answer records: goto hold
-               tcp, ip daddr != @lost: goto hold
+    responses  meta protocol != @alive: accept
+               udp, with answer records: goto names
+               tcp: goto hold
+    names      for each offset in the question: a key of a pattern: goto hold; its end: accept
+               goto hold
     hold       within the pod's limits: queue
-               counter name unread
-               tcp flags syn: update @lost { ip daddr }
+               counter name unread drop
 
-RESOLVER is ``ip saddr . th sport @resolvers meta protocol @alive``. In these hooks the source is
-still the server's own, not that of its Service; port security keeps pods from using it. The hook
-``output`` does not ask conntrack, which node-local DNS turns off.
+RESOLVER is ``ip saddr . th sport @resolvers``. In these hooks the source is still the server's own,
+not that of its Service; port security keeps pods from using it. Also diverted are the responses of
+a Service's backend that this node does not know yet, and those from ``@ports``. The hook ``output``
+does not ask conntrack, which node-local DNS turns off.
 
-A connection whose SYN went unread could be taken for an earlier one with the same ports, and be
-read from the middle of a message. So ``lost`` hides a pod's TCP until the reader has forgotten all.
+The tables outlast this process, and the kernel drops what nobody reads. After a rollback the older
+release reads the same queue. In case no reader ever follows, the element of ``alive`` expires
+without a heartbeat. That is a packet, since a transaction would make all programs reread their
+rules. The sets of ``names`` are anonymous, since old versions of nft cannot list a named set of raw
+bytes in a form that loads.
 """
 
 from __future__ import annotations
@@ -30,13 +31,16 @@ import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import ExitStack, suppress
+from itertools import count
 from typing import Final
 
+import msgspec
+
 from weftnet.base.ip import Family, pack
-from weftnet.host.firewall.ruleset import POLICY_TABLE
+from weftnet.host.firewall.ruleset import DIVERSION_TABLE
 from weftnet.linux.netlink import CREATE, NETFILTER, NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
-from weftnet.linux.packet_filter.nft_events import DELETE_TABLE, NEW_TABLE
+from weftnet.linux.packet_filter.nft_events import DELETE_RULE, DELETE_TABLE, NEW_TABLE
 from weftnet.linux.packet_filter.nft_netlink import (
     EQUAL,
     HOOK_FORWARD,
@@ -58,7 +62,7 @@ from weftnet.linux.packet_filter.nft_netlink import (
     rule,
 )
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, queue_statement, queue_target
-from weftnet.policy.domains.transport import IDLE_S
+from weftnet.policy.domains.name_filter import MASK, keys_of
 from weftnet.policy.rules.addresses import of_family
 
 log = logging.getLogger(__name__)
@@ -67,40 +71,56 @@ QUEUE: Final = 6783
 #: The counter of the packets that were beyond a pod's limits.
 UNREAD: Final = "unread"
 HEARTBEAT_S: Final = 0.5
-ALIVE_S: Final = 3
+#: After so long without a reader, responses pass, so that pods reach the addresses that they had.
+ALIVE_S: Final = 120
 #: The limits of each address of a pod.
-PACKETS_PER_S, PACKETS_BURST = 100, 400
-BYTES_PER_S, BYTES_BURST = 64 << 10, 128 << 10
-#: Room for the bursts of 80 pods at once.
+PACKETS_PER_S, PACKETS_BURST = 2000, 2000
+BYTES_PER_S, BYTES_BURST = 512 << 10, 1 << 20
+#: A response for a longer name is always diverted.
+NAME_LEN_MAX: Final = 96
+_QUESTION_AT: Final = 8 + 12
 _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
-#: After the table "security" (50), and before IPVS (99) and NAT restore the Service's address.
-_PRIORITY: Final = 51
+#: After the table "security" (50) and those of older releases (51), and before IPVS (99) and NAT
+#: restore the Service's address.
+_PRIORITY: Final = 52
+#: The chains that show a flush or a reload; "names" is too long to be read with each heartbeat.
+_CHECKED: Final = ("forward", "output", "responses", "hold")
+_DROP, _ACCEPT, _GOTO = 0, 1, -4
+_PROTOCOL: Final = {Family.IPV4: b"\x08\0", Family.IPV6: b"\x86\xdd"}
+_CT_DADDR: Final = {Family.IPV4: 20, Family.IPV6: 22}
 _PODS_MAX: Final = 4096
 _NEW_SET, _NEW_ELEMENTS, _DELETE_ELEMENTS, _NEW_OBJECT = 9, 12, 14, 18
 #: The types of keys as nft lists them, with their lengths.
 _ADDRESS: Final = {Family.IPV4: (7, 4), Family.IPV6: (8, 16)}
-_PORT, _ETHER_TYPE = (13, 4), (10, 2)
+_PORT, _ETHER_TYPE = (13, 2), (10, 2)
 _META_OIF, _META_PROTOCOL, _META_L4PROTO = 5, 1, 16
 _FIRST_REGISTER: Final = 8
 _LOOPBACK: Final = {Family.IPV4: "127.0.0.1", Family.IPV6: "::1"}
 
 
-class Interception:
-    """The tables, their queue and heartbeats, until :meth:`close`. All but :meth:`beat` blocks.
+class Diverted(msgspec.Struct, frozen=True):
+    """The responses to ``pods`` from ``resolvers``, or from any address with one of ``ports``.
 
-    Raises:
-        OSError: the kernel lacks a feature, or another program has the queue.
+    Over UDP, most of those whose names match none of the ``patterns`` are exempt.
     """
+
+    pods: frozenset[str] = frozenset()
+    resolvers: frozenset[tuple[str, int]] = frozenset()
+    patterns: frozenset[str] = frozenset()
+    ports: frozenset[int] = frozenset()
+
+
+class Diversion:
+    """The tables and their heartbeats, until :meth:`close`. All but :meth:`beat` blocks."""
 
     def __init__(self) -> None:
         self._stack = ExitStack()
-        self.queue = self._stack.enter_context(NfqueueSocket(QUEUE, _QUEUE_PACKETS, _QUEUE_BYTES))
-        self._stack.callback(delete_tables)
         #: The handles in each table, and its heart. Replaced as a whole, for other threads.
         self._tables: dict[Family, tuple[list[int], socket.socket]] = {}
         self._lock = threading.Lock()
-        #: What fills the sets of each table.
-        self._elements: dict[Family, list[Message]] = {}
+        self._wanted = Diverted()
+        #: The patterns in each table.
+        self._patterns: dict[Family, frozenset[str]] = {}
 
     @property
     def families(self) -> Collection[Family]:
@@ -108,7 +128,7 @@ class Interception:
         return self._tables.keys()
 
     def close(self) -> None:
-        """Delete the tables, and drop the packets that still wait."""
+        """End the heartbeats; the tables stay."""
         with self._lock:
             self._tables = {}
             self._stack.close()
@@ -120,27 +140,28 @@ class Interception:
                 heart.send(b"")
                 heart.recv(1)
 
-    def divert(self, pods: Collection[str], resolvers: Collection[tuple[str, int]]) -> None:
-        """Divert the responses to these addresses from these addresses and ports, and no others.
+    def divert(self, wanted: Diverted) -> None:
+        """Divert these responses, and no others.
 
         Raises:
             OSError: the kernel refused.
         """
         with self._lock:
+            self._wanted = wanted
             for family in Family:
-                ours = of_family(pods, family)
-                sources = (
-                    pack(ip) + port.to_bytes(2, "big") + bytes(2)
-                    for ip, port in resolvers
-                    if Family.of(ip) is family
-                )
-                elements = [*_fill("pods", map(pack, ours)), *_fill("resolvers", sources)]
-                self._elements[family] = elements
                 if family in self._tables:
-                    with suppress(FileNotFoundError):  # the next repair has the elements
-                        _change(family, elements)
-                elif ours:
+                    self._update(family)
+                elif of_family(wanted.pods, family):
                     self._add_table(family)
+                else:
+                    delete_tables([family])
+
+    def _update(self, family: Family) -> None:
+        patterns = self._wanted.patterns
+        names = () if patterns == self._patterns[family] else _names(patterns)
+        with suppress(FileNotFoundError):  # the next repair replaces the table
+            _change(family, [*_elements(family, self._wanted), *names])
+            self._patterns[family] = patterns
 
     def repair(self) -> bool:
         """Replace tables that another program has changed; return whether there were any.
@@ -151,7 +172,7 @@ class Interception:
         with self._lock:
             before = self._tables
             for family, (handles, heart) in before.items():
-                if not handles or read_handles(family.nft, POLICY_TABLE) != handles:
+                if not handles or _handles(family) != handles:
                     self._install(family, heart)
             return self._tables is not before
 
@@ -165,27 +186,45 @@ class Interception:
             self._stack.enter_context(stack.pop_all())
 
     def _install(self, family: Family, heart: socket.socket) -> None:
-        port, elements = heart.getsockname()[1], self._elements[family]
+        port, wanted = heart.getsockname()[1], self._wanted
+        variable = [*_elements(family, wanted), *_names(wanted.patterns)]
         try:
-            _change(family, [*_content(family, port, queue_statement(QUEUE)), *elements])
+            _change(family, [*_content(family, port, queue_statement(QUEUE)), *variable])
         except FileNotFoundError:
-            _change(family, [*_content(family, port, queue_target(QUEUE)), *elements])
+            _change(family, [*_content(family, port, queue_target(QUEUE)), *variable])
             log.warning("the kernel lacks nft_queue, so 'nft list ruleset' prints what cannot load")
-        self._tables = {**self._tables, family: (read_handles(family.nft, POLICY_TABLE), heart)}
-        self.beat()
+        self._patterns[family] = wanted.patterns
+        self._tables = {**self._tables, family: (_handles(family), heart)}
 
 
-def delete_tables() -> None:
-    """Delete the tables, also those of a killed process or a saved ruleset. Blocks."""
-    for family in Family:
-        with suppress(OSError):  # without a heartbeat they divert nothing
-            if read_handles(family.nft, POLICY_TABLE):
+class Interception(Diversion):
+    """The tables with their queue. :meth:`close` drops the packets that still wait.
+
+    Raises:
+        OSError: the kernel lacks a feature, or another program has the queue.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.queue = self._stack.enter_context(NfqueueSocket(QUEUE, _QUEUE_PACKETS, _QUEUE_BYTES))
+
+
+def delete_tables(families: Iterable[Family] = Family) -> None:
+    """Delete the tables, also those of an earlier process or a saved ruleset. Blocks."""
+    for family in families:
+        with suppress(OSError):  # without a heartbeat they soon divert nothing
+            if _handles(family):
                 _change(family, [(DELETE_TABLE, 0, b"")])
 
 
+def _handles(family: Family) -> list[int]:
+    return read_handles(family.nft, DIVERSION_TABLE, _CHECKED)
+
+
 def _change(family: Family, messages: Iterable[Message]) -> None:
-    with NetlinkSocket(NETFILTER) as kernel:
-        change_table(kernel, POLICY_TABLE, messages, family)
+    # if the table is missing, each message gets an error
+    with NetlinkSocket(NETFILTER, buffer_bytes=4 << 20) as kernel:
+        change_table(kernel, DIVERSION_TABLE, messages, family)
 
 
 def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[Message]:
@@ -195,39 +234,82 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
     # the two addresses end the header
     saddr, daddr = (load(NETWORK_HEADER, family.header_len - at * length, length) for at in (2, 1))
     yield _set("pods", address)
-    yield _set("resolvers", (kind << 6 | _PORT[0], length + _PORT[1]))
+    yield _set("resolvers", (kind << 6 | _PORT[0], length + 4))  # with padding
     yield _set("alive", _ETHER_TYPE, ALIVE_S)
     yield _set("packet-rate", address, 10)
     yield _set("byte-rate", address, 10)
-    yield _set("lost", address, IDLE_S + 5)
+    yield _set("ports", _PORT)
+    yield from _fill("alive", [_PROTOCOL[family]])
     yield _NEW_OBJECT, CREATE, attribute(2, UNREAD) + number(3, 1) + nested(4)
     yield base_chain("forward", "filter", HOOK_FORWARD, _PRIORITY)
     yield base_chain("output", "filter", HOOK_OUTPUT, _PRIORITY)
-    yield from map(chain, ("responses", "hold"))
+    yield from map(chain, ("responses", "names", "hold"))
 
     to_pod = daddr + _lookup("pods")
     is_reply = expression("ct", number(1, 1), number(2, 1)) + compare(EQUAL, b"\1")
-    source = saddr + load(TRANSPORT_HEADER, 0, 2, register=_FIRST_REGISTER + length // 4)
-    resolver = source + _lookup("resolvers") + _meta(_META_PROTOCOL) + _lookup("alive")
+    asked = expression("ct", number(1, 1), number(2, _CT_DADDR[family]), number(3, 0, 1))
+    with_port = load(TRANSPORT_HEADER, 0, 2, register=_FIRST_REGISTER + length // 4)
+    resolver, service = (each + with_port + _lookup("resolvers") for each in (saddr, asked))
+    anybody = load(TRANSPORT_HEADER, 0, 2) + _lookup("ports")
     udp, tcp = (_meta(_META_L4PROTO) + compare(EQUAL, bytes([each])) for each in (17, 6))
-    yield rule("forward", to_pod, is_reply, resolver, _goto("responses"))
-    yield rule("output", to_pod, resolver, _goto("responses"))
+    for source in (resolver, service, anybody):
+        yield rule("forward", to_pod, is_reply, source, _goto("responses"))
+    for source in (resolver, anybody):
+        yield rule("output", to_pod, source, _goto("responses"))
     loopback = _meta(_META_OIF) + compare(EQUAL, (1).to_bytes(4, sys.byteorder))
     heartbeat = udp + match(TRANSPORT_HEADER, 2, EQUAL, heartbeat_port.to_bytes(2, "big"))
     yield rule("output", loopback, heartbeat, _meta(_META_PROTOCOL), _update("alive"))
 
+    is_abandoned = _meta(_META_PROTOCOL) + _lookup("alive", inverted=True)
+    yield rule("responses", is_abandoned, _verdict(_ACCEPT))
     # most responses have no answer: those for the search path, and for a missing family
     has_answers = match(TRANSPORT_HEADER, 8 + 6, NOT_EQUAL, bytes(2))
-    yield rule("responses", udp, has_answers, _goto("hold"))
-    yield rule("responses", tcp, daddr, _lookup("lost", inverted=True), _goto("hold"))
+    yield rule("responses", udp, has_answers, _goto("names"))
+    yield rule("responses", tcp, _goto("hold"))
 
     packets = _update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
     volume = _update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
     yield rule("hold", daddr, packets, daddr, volume, to_queue)
-    yield rule("hold", expression("objref", number(1, 1), attribute(2, UNREAD)))
-    mask = (number(1, 1), number(2, 1), number(3, 1), data(4, b"\2"), data(5, b"\0"))
-    is_syn = load(TRANSPORT_HEADER, 13, 1) + expression("bitwise", *mask) + compare(EQUAL, b"\2")
-    yield rule("hold", tcp, is_syn, daddr, _update("lost"))
+    yield rule("hold", expression("objref", number(1, 1), attribute(2, UNREAD)), _verdict(_DROP))
+
+
+def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
+    """Yield the messages that replace the elements of the named sets."""
+    sources = (
+        pack(ip) + port.to_bytes(2, "big") + bytes(2)
+        for ip, port in wanted.resolvers
+        if Family.of(ip) is family
+    )
+    yield from _fill("pods", map(pack, of_family(wanted.pods, family)))
+    yield from _fill("resolvers", sources)
+    yield from _fill("ports", (each.to_bytes(2, "big") for each in wanted.ports))
+
+
+def _names(patterns: Collection[str]) -> Iterator[Message]:
+    """Yield the messages that replace the rules of the chain "names"."""
+    yield DELETE_RULE, 0, attribute(2, "names")
+    groups = [(keys, _element_list(keys), _fold_case(len(keys[0]))) for keys in keys_of(patterns)]
+    set_ids, anonymous = count(1), "__set%d"
+    for at in range(_QUESTION_AT, _QUESTION_AT + NAME_LEN_MAX):
+        for keys, elements, folded in groups:
+            length, is_key = len(keys[0]), compare(EQUAL, keys[0])
+            if len(keys) > 1:
+                set_id, name = next(set_ids), attribute(2, anonymous)
+                # anonymous and constant, with integers as keys
+                kind = number(3, 3) + number(4, 4) + number(5, length)
+                size = nested(9, number(1, len(keys)))
+                yield _NEW_SET, CREATE, name + kind + size + number(10, set_id)
+                yield _NEW_ELEMENTS, CREATE, name + elements + number(4, set_id)
+                which = attribute(1, anonymous) + number(4, set_id)
+                is_key = expression("lookup", which, number(2, 1))
+            yield rule("names", load(TRANSPORT_HEADER, at, length), folded, is_key, _goto("hold"))
+        yield rule("names", match(TRANSPORT_HEADER, at, EQUAL, b"\0"), _verdict(_ACCEPT))
+    yield rule("names", _goto("hold"))
+
+
+def _fold_case(length: int) -> bytes:
+    operands = data(4, bytes([MASK]) * length), data(5, bytes(length))
+    return expression("bitwise", number(1, 1), number(2, 1), number(3, length), *operands)
 
 
 def _set(name: str, key: tuple[int, int], timeout_s: int = 0) -> Message:
@@ -241,9 +323,13 @@ def _set(name: str, key: tuple[int, int], timeout_s: int = 0) -> Message:
 
 def _fill(name: str, keys: Iterable[bytes]) -> Iterator[Message]:
     yield _DELETE_ELEMENTS, 0, attribute(2, name)
-    elements = [nested(1, data(1, key)) for key in keys]
-    for at in range(0, len(elements), 2048):  # an attribute holds 64 KiB
-        yield _NEW_ELEMENTS, CREATE, attribute(2, name) + nested(3, *elements[at : at + 2048])
+    listed = list(keys)
+    for at in range(0, len(listed), 1024):  # an attribute holds 64 KiB
+        yield _NEW_ELEMENTS, CREATE, attribute(2, name) + _element_list(listed[at : at + 1024])
+
+
+def _element_list(keys: Iterable[bytes]) -> bytes:
+    return nested(3, *(nested(1, data(1, key)) for key in keys))
 
 
 def _meta(key: int) -> bytes:
@@ -264,5 +350,9 @@ def _limit(per_s: int, burst: int, *, of_bytes: bool) -> bytes:
 
 
 def _goto(name: str) -> bytes:
-    verdict = nested(2, number(1, -4), attribute(2, name))
+    return _verdict(_GOTO, attribute(2, name))
+
+
+def _verdict(code: int, target: bytes = b"") -> bytes:
+    verdict = nested(2, number(1, code), target)
     return expression("immediate", number(1, 0), nested(2, verdict))

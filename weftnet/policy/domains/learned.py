@@ -4,12 +4,17 @@ A pod may reach an address under a peer ``domainNames`` while one of the peer's 
 here. Each pod has its own entries and its own limit, and gains nothing from another's queries.
 Entries outlast a change of the pod's policies, but not the pod. They are kept under the pod's
 address of their own family, whichever family the response came by.
+
+Programs keep addresses for far longer than their TTL. So an entry lasts until its TTL is over and
+the pod has neither resolved nor used it for a minimum time. A pod's limit shortens that time, but
+never the TTL: a pod without room learns nothing new.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -20,12 +25,17 @@ from weftnet.policy.domains.responses import Resolution
 from weftnet.policy.rules.addresses import of_family
 from weftnet.policy.rules.model import Domains
 
-#: A TTL is taken as at least and at most this. Programs cache for longer than short TTLs say.
-TTL_MIN_S, TTL_MAX_S = 30, 86400
-GRACE_S: Final = 30
-#: Pairs of name and address for each pod; the one that was resolved longest ago goes first.
-ENTRIES_MAX: Final = 2000
-#: Each response resets the time of expiry, but a smaller change is not worth a write to disk.
+#: A TTL is taken as at most this, and the grace is added.
+TTL_MAX_S, GRACE_S = 86400, 30
+MINIMUM_S: Final = 3600
+#: Pairs of name and address for each pod: beyond the first number idle ones are evicted. A pod may
+#: have the second number while all pods together have fewer than the third.
+ENTRIES_KEPT, ENTRIES_MAX, TOTAL_MAX = 2000, 10_000, 50_000
+#: An entry that was resolved or used within this time is not idle.
+IDLE_S: Final = 60
+#: A use so long after the TTL, beyond conntrack's TIME_WAIT, shows a client that keeps addresses.
+_CACHED_S: Final = 180
+#: A smaller extension is not worth a write to disk.
 _CHANGE_MIN_S: Final = 5
 
 #: A peer, the address of a pod, and an address that the pod may reach under this peer.
@@ -41,20 +51,26 @@ class Subject(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """An address of a name, for the pod with the address ``pod``; ``until`` 0 deletes it."""
+    """An address of a name, for the pod with the address ``pod``; ``until`` 0 deletes it.
+
+    Its TTL ends at ``valid_until``, and it was last resolved or used at ``seen_at``. Older releases
+    neither write nor read these two.
+    """
 
     pod: str
     identity: str
     name: str
     address: str
     until: float
+    valid_until: float | None = None
+    seen_at: float | None = None
 
 
 @dataclass(slots=True)
 class _Pod:
     subject: Subject
-    #: Name and address → the time of expiry, in the order of their last resolution.
-    entries: dict[tuple[str, str], float] = field(default_factory=dict)
+    #: Name and address → ``valid_until`` and ``seen_at``.
+    entries: dict[tuple[str, str], tuple[float, float]] = field(default_factory=dict)
     #: Peer and address → the number of entries that give this right.
     rights: Counter[tuple[Domains, str]] = field(default_factory=Counter)
 
@@ -65,11 +81,15 @@ class _Pod:
 class LearnedAddresses:
     """The entries of all pods.
 
-    ``saved`` is the journal of the last run. Nobody has seen the responses since then, so each of
-    its entries lasts at least as long as a new one.
+    ``saved`` is the journal of the last run. Nobody has seen the pods' connections since then, so
+    each of its entries lasts at least ``minimum_s`` from ``now``.
     """
 
-    def __init__(self, saved: Iterable[Entry] = (), now: float = 0.0) -> None:
+    def __init__(
+        self, saved: Iterable[Entry] = (), now: float = 0.0, minimum_s: float = MINIMUM_S
+    ) -> None:
+        self._minimum_s = minimum_s
+        self._started_at = now
         self._pods: dict[str, _Pod] = {}
         self._changes: dict[Right, bool] = {}
         self._unsaved: list[Entry] = []
@@ -81,15 +101,18 @@ class LearnedAddresses:
                 pod = self._pods[each.pod] = _Pod(Subject(each.identity))
             pod.entries.pop((each.name, each.address), None)
             if each.until:
-                pod.entries[each.name, each.address] = max(each.until, now + TTL_MIN_S + GRACE_S)
+                pod.entries[each.name, each.address] = (
+                    each.valid_until or each.until,
+                    now if each.seen_at is None else each.seen_at,
+                )
 
     def __len__(self) -> int:
         return sum(len(pod.entries) for pod in self._pods.values())
 
     def __iter__(self) -> Iterator[Entry]:
         for address, pod in self._pods.items():
-            for key, until in pod.entries.items():
-                yield Entry(address, pod.subject.identity, *key, until)
+            for key in pod.entries:
+                yield self._entry(address, key)
 
     def set_subjects(self, subjects: Mapping[str, Subject]) -> None:
         """Set all pods of this host, by their addresses."""
@@ -113,45 +136,72 @@ class LearnedAddresses:
         """Return the identity of the pod with this address; "" if there is none."""
         return self._pods[address].subject.identity if address in self._pods else ""
 
+    def missing(self, address: str, resolution: Resolution) -> set[str]:
+        """Return the addresses in a response to this pod that it should have, and has not."""
+        return {
+            target
+            for each in self._learners(address, resolution)
+            for target in resolution.ttls_s
+            if (resolution.name, target) not in self._pods[each].entries
+        }
+
+    def has_room(self, address: str, resolution: Resolution) -> bool:
+        """Return whether this pod may learn another response."""
+        limit = ENTRIES_MAX if len(self) < TOTAL_MAX else ENTRIES_KEPT + ENTRIES_KEPT // 4
+        learners = self._learners(address, resolution)
+        return all(len(self._pods[each].entries) < limit for each in learners)
+
     def learn(self, address: str, resolution: Resolution, now: float) -> bool:
         """Note a response to the pod with this address; return whether it gave a new entry."""
-        if address not in self._pods:
-            return False
-        sources: tuple[str, ...] = (address,)
-        if resolution.family is not Family.of(address):
-            sources = of_family(self._pods[address].subject.addresses, resolution.family)
-        return sum(self._learn(each, resolution, now) for each in sources) > 0
-
-    def _learn(self, address: str, resolution: Resolution, now: float) -> bool:
-        pod, name, is_new = self._pods[address], resolution.name, False
-        if not (peers := pod.peers_of(name)):
-            return False
-        for target, ttl_s in resolution.ttls_s.items():
-            until = now + min(max(ttl_s, TTL_MIN_S), TTL_MAX_S) + GRACE_S
-            known = pod.entries.pop((name, target), None)
-            if known is None:
-                is_new = True
-                self._count(address, peers, target, 1)
-            if known is None or abs(until - known) >= _CHANGE_MIN_S:
-                self._unsaved.append(Entry(address, pod.subject.identity, name, target, until))
-                known = until
-            pod.entries[name, target] = known
-        while len(pod.entries) > ENTRIES_MAX:
-            self._delete(address, *next(iter(pod.entries)))
-            self.evicted += 1
+        name, is_new = resolution.name, False
+        for each in self._learners(address, resolution):
+            pod = self._pods[each]
+            peers = pod.peers_of(name)
+            for target, ttl_s in resolution.ttls_s.items():
+                if (name, target) not in pod.entries:
+                    is_new = True
+                    self._count(each, peers, target, 1)
+                self._extend(each, (name, target), now + min(ttl_s, TTL_MAX_S) + GRACE_S, now)
         return is_new
 
+    def targets(self) -> set[str]:
+        """Return the addresses that any pod has learned."""
+        return {target for pod in self._pods.values() for _, target in pod.rights}
+
+    def note_use(self, pairs: Container[tuple[str, str]], now: float) -> None:
+        """Note that pods use addresses; each pair has a pod's own address, then the other.
+
+        Only the latest name of an address is extended for each peer, or a busy address of a CDN
+        would keep all the names that it ever had.
+        """
+        for address, pod in self._pods.items():
+            used = (key for key in pod.entries if (address, key[1]) in pairs)
+            latest = {
+                (peer, target): (name, target)
+                for name, target in sorted(used, key=pod.entries.__getitem__)
+                for peer in pod.peers_of(name)
+            }
+            for key in latest.values():
+                self._extend(address, key, 0, now)
+
     def expire(self, now: float) -> bool:
-        """Delete the entries whose time is over; return whether there were any."""
-        over = [
-            (address, *key)
-            for address, pod in self._pods.items()
-            for key, until in pod.entries.items()
-            if until <= now
-        ]
-        for each in over:
-            self._delete(*each)
-        return bool(over)
+        """Delete the entries whose time is over, and evict; return whether there were any."""
+        before = len(self)
+        for address, pod in self._pods.items():
+            for key in [key for key, times in pod.entries.items() if self._until(*times) <= now]:
+                self._delete(address, *key)
+            if (excess := len(pod.entries) - ENTRIES_KEPT) > 0:
+                idle = sorted(
+                    (seen_at - valid_until > _CACHED_S, seen_at, key)
+                    for key, (valid_until, seen_at) in pod.entries.items()
+                    if max(valid_until, seen_at + IDLE_S) <= now
+                )
+                # those that a client keeps go only if they alone exceed the limit
+                kept = min(sum(is_cached for is_cached, _, _ in idle), ENTRIES_KEPT)
+                for _, _, key in idle[: min(excess, len(idle) - kept)]:
+                    self._delete(address, *key)
+                    self.evicted += 1
+        return len(self) < before
 
     def names_of(self, address: str) -> dict[str, tuple[str, ...]]:
         """Return the names that the pod with this address has resolved, by their addresses."""
@@ -169,6 +219,30 @@ class LearnedAddresses:
         """Return the entries that were added, refreshed or deleted since the last call."""
         unsaved, self._unsaved = self._unsaved, []
         return unsaved
+
+    def _learners(self, address: str, resolution: Resolution) -> list[str]:
+        """Return the addresses of a pod under which a response to it is kept."""
+        if address not in self._pods:
+            return []
+        own: tuple[str, ...] = (address,)
+        if resolution.family is not Family.of(address):
+            own = of_family(self._pods[address].subject.addresses, resolution.family)
+        return [each for each in own if self._pods[each].peers_of(resolution.name)]
+
+    def _until(self, valid_until: float, seen_at: float) -> float:
+        return max(valid_until, max(seen_at, self._started_at) + self._minimum_s)
+
+    def _entry(self, address: str, key: tuple[str, str]) -> Entry:
+        pod = self._pods[address]
+        times = pod.entries[key]
+        return Entry(address, pod.subject.identity, *key, self._until(*times), *times)
+
+    def _extend(self, address: str, key: tuple[str, str], valid_until: float, now: float) -> None:
+        entries = self._pods[address].entries
+        known_until, seen_at = entries.get(key, (-math.inf, -math.inf))
+        if max(valid_until - known_until, now - seen_at) >= _CHANGE_MIN_S:
+            entries[key] = max(valid_until, known_until), now
+            self._unsaved.append(self._entry(address, key))
 
     def _delete(self, address: str, name: str, target: str) -> None:
         pod = self._pods[address]

@@ -1,8 +1,12 @@
-"""The order in which queued DNS responses are read, and when each may pass. Sans-IO.
+"""The order in which queued DNS responses are read, and the verdict on each. Sans-IO.
 
     queued ─▶ waiting ─▶ read ─▶ nothing new ────────────────────────▶ passes
-                 │         └───▶ held ─▶ saved, and in the kernel ───▶ passes
-                 └────────────────┴───── too late ───────────────────▶ passes
+       │         │         ├───▶ held ─▶ saved, and in the kernel ───▶ passes
+       └─────────┴─────────┴──────┴───── beyond a limit, or too late ─▶ dropped
+
+A pod repeats a query without a response, but it would cache an address that it cannot reach. So a
+response with new addresses never passes unless they are allowed. If its TCP stream cannot teach
+them, the pod gets a reset, and connects again.
 
 Pods take turns, so that a busy one delays another's response by one of its own.
 """
@@ -13,14 +17,26 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from weftnet.linux.packet_filter.packet_queue import QueuedPacket
-from weftnet.policy.domains.learned import LearnedAddresses
+from weftnet.linux.packet_filter.packet_queue import QueuedPacket, Verdict
+from weftnet.policy.domains.learned import ENTRIES_MAX, LearnedAddresses
 from weftnet.policy.domains.resolvers import Resolvers
-from weftnet.policy.domains.responses import decode_response
-from weftnet.policy.domains.transport import Packet, Reassembler, decode_packet
+from weftnet.policy.domains.responses import Resolution, decode_response
+from weftnet.policy.domains.transport import (
+    Packet,
+    Reassembler,
+    decode_packet,
+    encode_reset,
+    whole_messages,
+)
 
-#: A response passes after this time, even if it was not read or its addresses are not allowed yet.
-HOLD_S: Final = 2.0
+#: A response that cannot pass within this time is dropped. Most resolvers have given up by then.
+HOLD_S: Final = 5.0
+#: The packets without a verdict that each pod may have; the share applies while all pods together
+#: have CROWDED, so that the kernel's queue keeps room for the others.
+QUEUED_MAX, QUEUED_SHARE, CROWDED = 1024, 32, 16384
+
+#: A packet's ID, and the time at which it is dropped.
+_Ticket = tuple[int, float]
 
 
 class ResponseReader:
@@ -33,23 +49,29 @@ class ResponseReader:
         self._learned = learned
         self._namespace_at = namespace_at
         self.resolvers = Resolvers()
-        #: By the address of a pod: its streams, and its packets with their IDs and deadlines.
+        #: By the address of a pod: its streams, its unread packets with whether this host sends
+        #: them, and the packets that wait for the commit with a number.
         self._streams: dict[str, Reassembler] = {}
-        self._waiting: dict[str, deque[tuple[int, float, Packet]]] = {}
-        #: The packets that wait for a commit: its number, their IDs and deadlines.
-        self._held: list[tuple[int, int, float]] = []
-        #: The number of the next commit, and of the one with the latest entries of each identity.
+        self._waiting: dict[str, deque[tuple[_Ticket, Packet, bool]]] = {}
+        self._held: dict[str, deque[tuple[_Ticket, int]]] = {}
+        #: The number of the next commit.
         self._commit = 0
-        self._needs: dict[str, int] = {}
-        self._passing: list[int] = []
-        #: The packets that were read, and those that passed because their time was over.
-        self.read = 0
-        self.late = 0
+        #: By a pod's identity, the names and addresses that wait for a commit, with its number.
+        self._pending: dict[str, dict[tuple[str, str], int]] = {}
+        self._is_commit_due = False
+        self._verdicts: list[Verdict] = []
+        #: The packets that were read, and those that were dropped for a limit or for their age.
+        self.read = self.over_limit = self.late = 0
 
     @property
     def is_busy(self) -> bool:
         """True while packets wait for their turn."""
         return bool(self._waiting)
+
+    @property
+    def has_pending(self) -> bool:
+        """True while the kernel may lack addresses that were learned."""
+        return bool(self._pending)
 
     def keep(self, pods: Collection[str]) -> None:
         """Forget the streams of all pods but those with these addresses."""
@@ -57,43 +79,77 @@ class ResponseReader:
 
     def add(self, packets: Iterable[QueuedPacket], now: float) -> None:
         """Take packets from the kernel's queue."""
+        total = sum(map(len, self._waiting.values())) + sum(map(len, self._held.values()))
         for each in packets:
-            packet = decode_packet(each.data)
-            if packet is not None and self.resolvers.trusts(
-                packet.source, self._namespace_at(packet.source[0]), is_local=each.is_local
-            ):
-                waiting = self._waiting.setdefault(packet.destination[0], deque())
-                waiting.append((each.id, now + HOLD_S, packet))
-            else:
-                self._passing.append(each.id)
+            if (packet := decode_packet(each.data)) is None:
+                self._verdicts.append(Verdict(each.id, passes=False))
+                continue
+            pod = packet.destination[0]
+            own = len(self._waiting.get(pod, ())) + len(self._held.get(pod, ()))
+            if own >= (QUEUED_MAX if total < CROWDED else QUEUED_SHARE):
+                self._verdicts.append(Verdict(each.id, passes=False))
+                self.over_limit += 1
+                continue
+            total += 1
+            waiting = self._waiting.setdefault(pod, deque())
+            waiting.append(((each.id, now + HOLD_S), packet, each.is_local))
 
     def take_turn(self, now: float) -> bool:
         """Read one packet of each pod; return whether a commit is needed."""
-        is_new = False
+        self._is_commit_due = False
+        for queues in (self._waiting, self._held):
+            for queue in queues.values():
+                while queue and queue[0][0][1] <= now:
+                    self._verdicts.append(Verdict(queue.popleft()[0][0], passes=False))
+                    self.late += 1
         for pod, waiting in list(self._waiting.items()):
-            streams = self._streams.setdefault(pod, Reassembler())
-            while waiting and waiting[0][1] <= now:
-                packet_id, _, packet = waiting.popleft()
-                streams.skip(packet)
-                self._pass_late(packet_id)
             if waiting:
-                packet_id, deadline, packet = waiting.popleft()
                 self.read += 1
-                identity = self._learned.identity_at(pod)
-                for found in filter(None, map(decode_response, streams.handle(packet, now))):
-                    if self._learned.learn(pod, found, now):
-                        self._needs[identity], is_new = self._commit, True
-                if identity in self._needs:  # also a repetition of a response that is still held
-                    self._held.append((self._needs[identity], packet_id, deadline))
-                else:
-                    self._passing.append(packet_id)
+                self._read(*waiting.popleft(), now)
             if not waiting:
                 del self._waiting[pod]
-        for _, packet_id, deadline in self._held:
-            if deadline <= now:
-                self._pass_late(packet_id)
-        self._held = [each for each in self._held if each[2] > now]
-        return is_new
+        return self._is_commit_due
+
+    def _read(self, ticket: _Ticket, packet: Packet, is_local: bool, now: float) -> None:
+        pod, source, is_tcp = packet.destination[0], packet.source, packet.sequence is not None
+        streams = self._streams.setdefault(pod, Reassembler())
+        counts = self.resolvers.trusts(source, self._namespace_at(source[0]), is_local=is_local)
+        counts = counts and streams.follows(packet, now)
+        messages = streams.handle(packet, now) if counts else whole_messages(packet)
+        found = list(filter(None, map(decode_response, messages or ())))
+        if messages is None or not all(
+            self._learn(pod, each, now) if counts else not self._learned.missing(pod, each)
+            for each in found
+        ):
+            streams.forget(packet)
+            self._verdicts.append(
+                Verdict(ticket[0], is_tcp, encode_reset(packet) if is_tcp else b"")
+            )
+            return
+        pending = self._pending.get(self._learned.identity_at(pod), {})
+        if is_tcp and packet.payload:  # it may repeat a segment that was read, and then dropped
+            needed = max(pending.values(), default=-1)
+        else:
+            keys = ((each.name, address) for each in found for address in each.ttls_s)
+            needed = max((pending.get(key, -1) for key in keys), default=-1)
+        if needed < 0:
+            self._verdicts.append(Verdict(ticket[0]))
+        else:
+            self._held.setdefault(pod, deque()).append((ticket, needed))
+
+    def _learn(self, pod: str, found: Resolution, now: float) -> bool:
+        """Note a response; return False if the pod has no room for its addresses."""
+        if new := self._learned.missing(pod, found):
+            identity = self._learned.identity_at(pod)
+            is_stuck = len(self._pending.get(identity, ())) >= ENTRIES_MAX
+            if is_stuck or not self._learned.has_room(pod, found):
+                self.over_limit += 1
+                return False
+            pending = self._pending.setdefault(identity, {})
+            pending.update(((found.name, each), self._commit) for each in new)
+            self._is_commit_due = True
+        self._learned.learn(pod, found, now)
+        return True
 
     def begin_commit(self) -> int:
         """Note that all that was learned until now is being committed; return the number."""
@@ -101,23 +157,25 @@ class ResponseReader:
         return self._commit - 1
 
     def end_commit(self, number: int) -> None:
-        """Note that a commit is saved and in the kernel."""
-        self._needs = {pod: needed for pod, needed in self._needs.items() if needed > number}
-        self._passing += [packet_id for needed, packet_id, _ in self._held if needed <= number]
-        self._held = [each for each in self._held if each[0] > number]
+        """Note that a commit, and so each earlier one, is saved and in the kernel."""
+        self._pending = {
+            identity: later
+            for identity, pending in self._pending.items()
+            if (later := {key: needed for key, needed in pending.items() if needed > number})
+        }
+        before, self._held = self._held, {}
+        for pod, held in before.items():
+            self._verdicts += [Verdict(ticket[0]) for ticket, needed in held if needed <= number]
+            if rest := deque(each for each in held if each[1] > number):
+                self._held[pod] = rest
 
-    def take_passing(self) -> list[int]:
-        """Return the IDs of the packets that may pass now."""
-        passing, self._passing = self._passing, []
-        return passing
+    def take_verdicts(self) -> list[Verdict]:
+        """Return the verdicts that were reached since the last call."""
+        verdicts, self._verdicts = self._verdicts, []
+        return verdicts
 
-    def abandon(self) -> list[int]:
-        """Return the IDs of all packets that have not passed, and forget them."""
-        held = [packet_id for _, packet_id, _ in self._held]
-        waiting = [packet_id for each in self._waiting.values() for packet_id, _, _ in each]
-        self._held, self._waiting, self._streams = [], {}, {}
-        return [*self.take_passing(), *held, *waiting]
-
-    def _pass_late(self, packet_id: int) -> None:
-        self._passing.append(packet_id)
-        self.late += 1
+    def release(self) -> None:
+        """Let all packets pass, since no rule has domain names any more."""
+        for queues in (self._held, self._waiting):
+            self._verdicts += [Verdict(each[0][0]) for queue in queues.values() for each in queue]
+        self._held, self._waiting, self._streams = {}, {}, {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from http import HTTPStatus
 from typing import Final
 
 import anyio
@@ -21,7 +22,7 @@ class ResolverCache:
     """The resolvers, kept up to date once they are needed.
 
     Those ``saved`` by the last run are used until the lists are complete. ``on_change`` is called
-    when :attr:`current` has changed.
+    when :attr:`current` or :attr:`is_awaited` has changed.
     """
 
     def __init__(
@@ -38,6 +39,7 @@ class ResolverCache:
         self.current = Resolvers(
             saved.backends, fixed.configured, saved.node_local | fixed.node_local
         )
+        self._announced = self.current, self.is_awaited
 
     async def run(self) -> None:
         """Watch the API from the first :meth:`require` on, until cancelled."""
@@ -53,6 +55,16 @@ class ResolverCache:
             with anyio.move_on_after(0 if self.current.backends else _FIRST_LIST_S):
                 await self._synced.wait()
 
+    @property
+    def is_awaited(self) -> bool:
+        """True while no resolvers of the cluster are known, and their lists may still arrive."""
+        return not (self.current.backends or self._synced.is_set() or self.is_forbidden)
+
+    @property
+    def is_forbidden(self) -> bool:
+        """True while the API server refuses this account the lists."""
+        return HTTPStatus.FORBIDDEN in (self._services.failure_status, self._slices.failure_status)
+
     def problem(self) -> str:
         """Return why the resolvers may be stale; "" if they are not."""
         return self._services.problem or self._slices.problem
@@ -61,6 +73,7 @@ class ResolverCache:
         if self._services.synced and self._slices.synced:
             self._synced.set()
             services, slices = self._services.items.values(), self._slices.items.values()
-            if (found := find_resolvers(services, slices, self._configured)) != self.current:
-                self.current = found
-                self._on_change()
+            self.current = find_resolvers(services, slices, self._configured)
+        if (self.current, self.is_awaited) != self._announced:
+            self._announced = self.current, self.is_awaited
+            self._on_change()

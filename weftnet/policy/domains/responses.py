@@ -21,9 +21,10 @@ import msgspec
 
 from weftnet.base.ip import Family, unpack
 
-#: Records of the answer section after these are ignored.
-RECORDS_MAX: Final = 256
-ALIASES_MAX: Final = 16
+#: Resolvers give up on much shorter chains.
+ALIASES_MAX: Final = 64
+#: A response with more spellings of owner names is malformed; each takes long to decode.
+_OWNERS_MAX: Final = 256
 #: Flags, and the numbers of questions and answers.
 _HEADER: Final = struct.Struct("!2xHHH4x")
 #: The bits of QR, opcode and RCODE, and their values in a successful response to a query.
@@ -72,7 +73,7 @@ def _decode(message: bytes) -> Resolution | None:
         return None
     aliases: dict[_Name, tuple[_Name, int]] = {}
     addresses: dict[_Name, dict[str, int]] = {}
-    for owner, kind, ttl_s, start, length in _records(message, at + 4, min(answers, RECORDS_MAX)):
+    for owner, kind, ttl_s, start, length in _records(message, at + 4, answers):
         if kind == _CNAME and len(aliases) < ALIASES_MAX:
             aliases[owner] = _name(message, start)[0], ttl_s
         elif kind == wanted and length == _ADDRESS_LENS[wanted]:
@@ -87,14 +88,17 @@ def _decode(message: bytes) -> Resolution | None:
 
 def _records(message: bytes, at: int, count: int) -> Iterator[tuple[_Name, int, int, int, int]]:
     """Yield owner, type, TTL, and start and length of the data for the records of class IN."""
-    pointers: dict[bytes, _Name] = {}
+    owners: dict[bytes, _Name] = {}
     for _ in range(count):
-        if message[at] < _POINTER:
-            owner, at = _name(message, at)
-        else:
-            if (pointer := message[at : at + 2]) not in pointers:
-                pointers[pointer] = _name(message, at)[0]
-            owner, at = pointers[pointer], at + 2
+        end = at
+        while 0 < message[end] < _POINTER:
+            end += 1 + message[end]
+        end += 2 if message[end] else 1
+        if (spelled := message[at:end]) not in owners:
+            if len(owners) == _OWNERS_MAX:
+                raise dns.exception.FormError
+            owners[spelled] = _name(message, at)[0]
+        owner, at = owners[spelled], end
         kind, record_class, ttl_s, length = _RECORD.unpack_from(message, at)
         at += _RECORD.size + length
         if at > len(message):

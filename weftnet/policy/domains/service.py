@@ -24,12 +24,13 @@ from weftnet.base.readiness import Readiness
 from weftnet.base.trigger import Trigger
 from weftnet.cluster.api import Api
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.firewall.ruleset import POLICY_TABLE
+from weftnet.host.firewall.ruleset import DIVERSION_TABLE
 from weftnet.linux.packet_filter.nft_counters import read_counters
 from weftnet.policy.domains.interception import (
     HEARTBEAT_S,
     QUEUE,
     UNREAD,
+    Diverted,
     Interception,
     delete_tables,
 )
@@ -37,16 +38,20 @@ from weftnet.policy.domains.journal import Journal
 from weftnet.policy.domains.learned import LearnedAddresses
 from weftnet.policy.domains.reader import HOLD_S, ResponseReader
 from weftnet.policy.domains.resolver_cache import ResolverCache
-from weftnet.policy.domains.resolvers import NAMESPACE, Endpoint
+from weftnet.policy.domains.resolvers import NAMESPACE
 from weftnet.policy.domains.sets import DomainSets
+from weftnet.policy.domains.usage import read_usage
 from weftnet.policy.rules.model import Resolved
 from weftnet.policy.status import DomainCounts
 
 log = logging.getLogger(__name__)
 
-#: Interval at which entries expire, extensions are saved, and a failed diversion is tried again.
-_SWEEP_S: Final = 5.0
-_NOTHING: Final = (frozenset[str](), frozenset[Endpoint]())
+#: Interval at which extensions are saved, and a failed diversion is tried again.
+_RETRY_S: Final = 5.0
+#: Interval at which the use of addresses is read, and entries expire. The kernel's set of used
+#: addresses has a longer timeout.
+SWEEP_S: Final = 30.0
+_DNS_PORT: Final = 53
 
 
 class Enforcement(msgspec.Struct, frozen=True):
@@ -64,67 +69,84 @@ class Enforcement(msgspec.Struct, frozen=True):
 class DomainService:
     """The addresses that pods may reach by their names. The construction blocks for a moment.
 
-    Each round updates ``sets`` while it computes the tables, and then calls :meth:`intercept`.
-    ``resolvers`` are the addresses of further DNS servers whose responses count.
+    Each round updates ``sets`` while it computes the tables, calls :meth:`divert` before it
+    installs them, and :meth:`intercept` afterwards. ``resolvers`` are the addresses of further DNS
+    servers whose responses count. An address stays allowed for ``minimum_s`` after its last use.
     """
 
     def __init__(
-        self, api: Api, state: Path, resolvers: Collection[str], policy: Enforcement
+        self,
+        api: Api,
+        state: Path,
+        resolvers: Collection[str],
+        policy: Enforcement,
+        minimum_s: float,
     ) -> None:
         self._policy = policy
-        delete_tables()
         self._journal = Journal(state)
         saved, entries = self._journal.load()
         self._resolvers = ResolverCache(api, resolvers, saved, policy.request)
-        self._learned = LearnedAddresses(entries, time.monotonic())
+        self._learned = LearnedAddresses(entries, time.monotonic(), minimum_s)
         self.sets = DomainSets(self._learned)
         self._reader = ResponseReader(self._learned, policy.namespace_at)
         self._interception: Interception | None = None
-        self._diverted = _NOTHING
+        #: None while the tables of an earlier process may be in the kernel.
+        self._diverted: Diverted | None = None
+        #: Held while the tables are changed, opened or closed.
+        self._changing = anyio.Lock()
         self._opened = Trigger()
         self._beaten = Trigger()
         self._unsaved = Trigger()
-        self._is_awaited = False
         self._over_limit = 0
         self._problem = ""
 
     async def run(self) -> None:
         """Read DNS responses until cancelled."""
         async with anyio.create_task_group() as tasks:
-            for task in (self._resolvers.run, self._serve, self._repair, self._commit, self._sweep):
+            tasks.start_soon(self._resolvers.run)
+            for task in (self._serve, self._check, self._commit, self._retry, self._sweep):
                 tasks.start_soon(task)
 
     # --- for the rounds --------------------------------------------------------------------------
 
     async def intercept(self) -> None:
-        """Divert the DNS responses to the pods that need it. A failure becomes a warning."""
-        if pods := self.sets.pods:
+        """Wait briefly for the resolvers if they are needed, and divert their responses."""
+        if self.sets.pods:
             await self._resolvers.require()
-        self._reader.resolvers = self._resolvers.current
-        wanted = (pods, self._resolvers.current.all) if pods else _NOTHING
-        if wanted == self._diverted and not self._problem:
-            return
-        self._reader.keep(pods)
-        try:
-            await self._divert(wanted)
-        except OSError as err:
-            if (problem := err.strerror or str(err)) != self._problem:
-                log.error("cannot divert DNS responses", extra=kv(err=problem))
-            self._problem = problem
-        else:
-            self._problem = ""
+        await self.divert(False)
 
-    async def _divert(self, wanted: tuple[frozenset[str], frozenset[Endpoint]]) -> None:
-        if wanted != _NOTHING:
-            self._diverted = wanted  # first, so that the reader does not close the table meanwhile
-            if self._interception is None:
-                self._interception = await anyio.to_thread.run_sync(Interception)
-                self._opened.set()
-        try:
-            if self._interception is not None:
-                await anyio.to_thread.run_sync(self._interception.divert, *wanted)
-        finally:
-            self._diverted = wanted
+    async def divert(self, may_be_damaged: bool) -> None:
+        """Divert the DNS responses to the pods that need it. A failure becomes a warning."""
+        if self._wanted() == self._diverted and not (self._problem or may_be_damaged):
+            return
+        async with self._changing:
+            wanted = self._diverted = self._wanted()
+            self._reader.keep(wanted.pods)
+            try:
+                if wanted.pods and self._interception is None:
+                    self._interception = await anyio.to_thread.run_sync(Interception)
+                    self._opened.set()
+                if self._interception is None:
+                    await anyio.to_thread.run_sync(delete_tables)
+                else:
+                    await anyio.to_thread.run_sync(self._interception.divert, wanted)
+                    await self._repair(self._interception)
+            except OSError as err:
+                if (problem := err.strerror or str(err)) != self._problem:
+                    log.error("cannot divert DNS responses", extra=kv(err=problem))
+                self._problem = problem
+            else:
+                self._problem = ""
+
+    def _wanted(self) -> Diverted:
+        if not self.sets.pods:
+            return Diverted()
+        ports = frozenset([_DNS_PORT] if self._resolvers.is_awaited else [])
+        return Diverted(self.sets.pods, self._resolvers.current.all, self.sets.patterns, ports)
+
+    async def _repair(self, interception: Interception) -> None:
+        if await anyio.to_thread.run_sync(interception.repair):
+            self._reader.keep(())  # parts of their streams may have passed unread
 
     # --- for operators ---------------------------------------------------------------------------
 
@@ -138,7 +160,9 @@ class DomainService:
         with self.sets.lock:
             entries, evicted = len(self._learned), self._learned.evicted
         read, late = self._reader.read, self._reader.late
-        return DomainCounts(entries, evicted, read, self._over_limit, late)
+        return DomainCounts(
+            entries, evicted, read, self._over_limit + self._reader.over_limit, late
+        )
 
     async def read_counter(self) -> None:
         """Update the number that the kernel counts.
@@ -148,7 +172,7 @@ class DomainService:
         """
         if self._interception is not None:
             tables = self._interception.families
-            found = [await read_counters(each.nft, POLICY_TABLE) for each in tables]
+            found = [await read_counters(each.nft, DIVERSION_TABLE) for each in tables]
             self._over_limit = sum(each.get(UNREAD, 0) for each in found)
 
     def warnings(self) -> Iterator[NodeWarning]:
@@ -161,7 +185,11 @@ class DomainService:
             remedy = "use Linux 5.12 or newer with nfnetlink_queue and nft_queue"
         elif problem := self._resolvers.problem():
             text = f"changes of the cluster's DNS servers do not arrive: {problem}"
-            remedy = f"let the account list and watch services and endpointslices in {NAMESPACE}"
+            remedy = "check that this node reaches the API server"
+            if self._resolvers.is_forbidden:
+                remedy = (
+                    f"let the account list and watch services and endpointslices in {NAMESPACE}"
+                )
         elif not (known.backends or known.configured):
             text = f"the Service {NAMESPACE}/kube-dns is missing, or has no endpoints"
             remedy = "name the cluster's DNS servers in POLICY_RESOLVERS"
@@ -180,17 +208,25 @@ class DomainService:
             interception = self._interception
             assert interception is not None
             try:
-                await self._read(interception)
-            finally:
-                queued = [each.id for each in interception.queue.packets()]
-                interception.queue.accept([*self._reader.abandon(), *queued])
-                interception.close()
+                while self._interception is interception:
+                    await self._read(interception)
+                    async with self._changing:
+                        if self._diverted == Diverted():
+                            self._reader.add(interception.queue.packets(), 0)
+                            self._reader.release()
+                            interception.queue.decide(self._reader.take_verdicts())
+                            self._interception = None
+                            interception.close()
+                            await anyio.to_thread.run_sync(delete_tables)
+            finally:  # if cancelled, the tables stay for the next process
                 self._interception = None
+                interception.close()
 
     async def _read(self, interception: Interception) -> None:
         reader, queue, beat_at = self._reader, interception.queue, 0.0
         with Readiness(queue.fileno()) as readiness:
-            while self._diverted != _NOTHING:
+            while self._diverted != Diverted():
+                reader.resolvers = self._resolvers.current
                 if (now := time.monotonic()) >= beat_at:
                     interception.beat()
                     self._beaten.set()
@@ -198,24 +234,22 @@ class DomainService:
                 reader.add(queue.packets(), now)
                 with self.sets.lock:
                     if reader.take_turn(now):
-                        self._is_awaited = True
                         self._unsaved.set()
-                queue.accept(reader.take_passing())
+                queue.decide(reader.take_verdicts())
                 if reader.is_busy:  # leave half of the time to all other tasks
                     await anyio.sleep(time.monotonic() - now)
                 else:
                     with anyio.move_on_after(beat_at - now):
                         await anyio.wait_readable(readiness.fileno())
 
-    async def _repair(self) -> None:
+    async def _check(self) -> None:
         """Restore the tables after a flush or a reload of the host's ruleset."""
         while True:
             await self._beaten.wait()
             if self._interception is None:
                 continue
             try:
-                if await anyio.to_thread.run_sync(self._interception.repair):
-                    self._reader.keep(())  # parts of their streams may have passed unread
+                await self._repair(self._interception)
             except OSError as err:
                 self._problem = err.strerror or str(err)
 
@@ -223,18 +257,17 @@ class DomainService:
         """Save what was learned, have it enforced, and let the responses pass."""
         while True:
             await self._unsaved.wait()
-            number, is_awaited, self._is_awaited = (
-                self._reader.begin_commit(),
-                self._is_awaited,
-                False,
-            )
+            number, is_awaited = self._reader.begin_commit(), self._reader.has_pending
             await self._save()
-            if is_awaited:
-                with anyio.move_on_after(HOLD_S):
-                    await self._policy.enforce()
-            self._reader.end_commit(number)
-            if self._interception is not None:
-                self._interception.queue.accept(self._reader.take_passing())
+            if not is_awaited:
+                continue
+            with anyio.move_on_after(HOLD_S) as waiting:
+                await self._policy.enforce()
+                self._reader.end_commit(number)
+            if waiting.cancelled_caught:
+                self._unsaved.set()
+            elif self._interception is not None:
+                self._interception.queue.decide(self._reader.take_verdicts())
 
     async def _save(self) -> None:
         resolvers = self._resolvers.current
@@ -246,12 +279,29 @@ class DomainService:
             header = resolvers if is_whole else None
             await anyio.to_thread.run_sync(self._journal.write, entries, header)
 
-    async def _sweep(self) -> None:
+    async def _retry(self) -> None:
         while True:
-            await anyio.sleep(_SWEEP_S)
-            with self.sets.lock:
-                has_expired = self._learned.expire(time.monotonic())
-            if has_expired or self.sets.pods:
+            await anyio.sleep(_RETRY_S)
+            if self.sets.pods:
                 self._unsaved.set()
-            if has_expired or self._problem:
+            if self._problem:
+                self._policy.request()
+
+    async def _sweep(self) -> None:
+        """Extend the entries that pods use, and only then let others expire."""
+        while True:
+            await anyio.sleep(SWEEP_S)
+            with self.sets.lock:
+                targets = self._learned.targets()
+            used = set[tuple[str, str]]()
+            try:
+                if targets:
+                    used = await anyio.to_thread.run_sync(read_usage, self.sets.pods, targets)
+            except OSError as err:
+                log.warning("cannot read which learned addresses are used", extra=kv(err=str(err)))
+            with self.sets.lock:
+                self._learned.note_use(used, time.monotonic())
+                has_expired = self._learned.expire(time.monotonic())
+            if has_expired:
+                self._unsaved.set()
                 self._policy.request()

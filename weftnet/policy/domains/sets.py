@@ -20,6 +20,8 @@ class DomainSets:
         self._sets: dict[tuple[Domains, Family], LiveSet] = {}
         #: The addresses of the pods that are under rules with domain names.
         self.pods = frozenset[str]()
+        #: The patterns of those rules.
+        self.patterns = frozenset[str]()
 
     def __getitem__(self, key: tuple[Domains, Family]) -> LiveSet:
         return self._sets[key]
@@ -30,6 +32,7 @@ class DomainSets:
             self.learned.set_subjects(subjects)
         self.pods = frozenset(address for address, each in subjects.items() if each.peers)
         keys = {(peer, Family.of(pod)) for pod, each in subjects.items() for peer in each.peers}
+        self.patterns = frozenset(each for peer, _ in keys for each in peer.patterns)
         self._sets = {key: self._sets.get(key) or LiveSet() for key in keys}
         self.update()
 

@@ -16,14 +16,16 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.ip import pack
 from weftnet.linux.packet_filter.ip_header import decode_header
 
-#: A stream without a segment for this long is forgotten.
-IDLE_S: Final = 30
-#: The limits of each pod; the stream that was idle for longest is forgotten first.
-STREAMS_MAX: Final = 64
+#: A stream without a segment for this long is forgotten, before any can have passed unread.
+IDLE_S: Final = 100
+#: The limits of each pod; ended streams are forgotten first, then the one idle for longest.
+STREAMS_MAX: Final = 256
 BUFFERED_LEN_MAX: Final = 128 << 10
 _EARLY_SEGMENTS_MAX: Final = 64
+_DNS_HEADER_LEN: Final = 12
 _SEQUENCES: Final = 1 << 32
 _FIN, _SYN, _RST = 1, 2, 4
 #: Ports, sequence number, header length, flags.
@@ -61,11 +63,39 @@ def decode_packet(data: bytes) -> Packet | None:
     return Packet(*ends, body[start:], sequence, flags)
 
 
+def whole_messages(packet: Packet) -> list[bytes] | None:
+    """Return the messages that a packet seems to consist of; None if it has a part of one."""
+    if packet.sequence is None:
+        return [packet.payload]
+    stream = _Stream(0, 0, data=bytearray(packet.payload))
+    found = list(stream.messages())
+    return None if stream.data or any(len(each) < _DNS_HEADER_LEN for each in found) else found
+
+
+def encode_reset(packet: Packet) -> bytes:
+    """Return an IP packet that takes the place of a TCP segment, and resets its receiver."""
+    (source, source_port), (destination, port) = packet.source, packet.destination
+    ends = pack(source) + pack(destination)
+    tcp = _TCP.pack(source_port, port, packet.sequence, 5 << 4, _RST) + bytes(2)
+    tcp += _checksum(ends + struct.pack("!HH", socket.IPPROTO_TCP, 20) + tcp) + bytes(2)
+    if ":" in source:
+        return struct.pack("!B3xHBB", 0x60, 20, socket.IPPROTO_TCP, 64) + ends + tcp
+    header = struct.pack("!BxH4xBB", 0x45, 40, 64, socket.IPPROTO_TCP)
+    return header + _checksum(header + ends) + ends + tcp
+
+
+def _checksum(words: bytes) -> bytes:
+    return (-int.from_bytes(words, "big") % 0xFFFF).to_bytes(2, "big")
+
+
 @dataclass(slots=True)
 class _Stream:
-    #: The sequence number of the next byte.
+    #: The sequence numbers of the first byte, and of the next.
+    first: int
     expected: int
     seen_at: float = 0.0
+    #: A stream is kept after its FIN, since its segments may be retransmitted.
+    has_ended: bool = False
     data: bytearray = field(default_factory=bytearray)
     #: The segments after a gap, by their sequence numbers.
     early: dict[int, bytes] = field(default_factory=dict)
@@ -96,6 +126,13 @@ class Reassembler:
     def __init__(self) -> None:
         self._streams: dict[tuple[tuple[str, int], int], _Stream] = {}
 
+    def follows(self, packet: Packet, now: float) -> bool:
+        """Return whether the place of a packet's bytes in their messages is known."""
+        if packet.sequence is None or packet.flags & _SYN:
+            return True
+        stream = self._streams.get((packet.source, packet.destination[1]))
+        return stream is not None and now - stream.seen_at <= IDLE_S
+
     def handle(self, packet: Packet, now: float) -> list[bytes]:
         """Return the messages that a packet completes."""
         if packet.sequence is None:
@@ -104,22 +141,25 @@ class Reassembler:
         stream = self._streams.pop(key, None)
         if packet.flags & _SYN:
             sequence = (sequence + 1) % _SEQUENCES
-            stream = _Stream(sequence, now)
+            if stream is None or stream.first != sequence:  # else it is a retransmission
+                stream = _Stream(sequence, sequence, now)
         if stream is None or now - stream.seen_at > IDLE_S or packet.flags & _RST:
             return []
         stream.seen_at = now
-        stream.add(sequence, packet.payload)
-        found = list(stream.messages())
-        is_over = packet.flags & _FIN and stream.expected == (
-            (sequence + len(packet.payload)) % _SEQUENCES
-        )
-        if not is_over and len(stream.early) <= _EARLY_SEGMENTS_MAX:
-            self._streams[key] = stream
-        streams = self._streams
-        while len(streams) > STREAMS_MAX or sum(map(len, streams.values())) > BUFFERED_LEN_MAX:
-            del streams[next(iter(streams))]
+        if not stream.has_ended:
+            stream.add(sequence, packet.payload)
+            end = (sequence + len(packet.payload)) % _SEQUENCES
+            stream.has_ended = bool(packet.flags & _FIN) and stream.expected == end
+        found, streams = list(stream.messages()), self._streams
+        if len(stream.early) <= _EARLY_SEGMENTS_MAX:
+            streams[key] = stream
+        if len(streams) > STREAMS_MAX:
+            ended = (each for each in streams if streams[each].has_ended)
+            del streams[next(ended, next(iter(streams)))]
+        while len(stream) and sum(map(len, streams.values())) > BUFFERED_LEN_MAX:
+            del streams[next(each for each in streams if len(streams[each]))]
         return found
 
-    def skip(self, packet: Packet) -> None:
-        """Forget the stream of a packet that is not read."""
+    def forget(self, packet: Packet) -> None:
+        """Forget the stream of a packet."""
         self._streams.pop((packet.source, packet.destination[1]), None)

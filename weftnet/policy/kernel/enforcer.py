@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack
 from typing import Final
 
@@ -43,9 +43,13 @@ _CONFLICT_PAUSE_S: Final = 5.0
 
 
 class Enforcer:
-    """The owner of the two tables; they are not touched before the first :meth:`apply`."""
+    """The owner of the two tables; they are not touched before the first :meth:`apply`.
 
-    def __init__(self) -> None:
+    ``prepare`` is awaited before each transaction, with True if that replaces the tables.
+    """
+
+    def __init__(self, prepare: Callable[[bool], Awaitable[None]] | None = None) -> None:
+        self._prepare = prepare
         self._lock = anyio.Lock()
         self._wanted: Tables | None = None
         #: The tables in the kernel, None if these are not known.
@@ -164,6 +168,8 @@ class Enforcer:
     # --- under the lock --------------------------------------------------------------------------
 
     async def _install(self) -> None:
+        if self._prepare is not None:
+            await self._prepare(self._present is None)
         try:
             await self._replace_or_change()
         except NftError as err:

@@ -26,6 +26,7 @@ from weftnet.policy.kernel.tables import (
     BLOCKS,
     PORT_NUMBERS,
     SERVICES,
+    USED_PAIRS,
     Element,
     SetOf,
     name_for,
@@ -50,6 +51,8 @@ from weftnet.policy.rules.nodes import DNS_PORT, judge_own_host
 Match = list[Command]
 _T = TypeVar("_T")
 
+#: The set with the pods and learned addresses of recent connections.
+USED_SET: Final = "used"
 SADDR: Final = {each: payload(each.nft, "saddr") for each in Family}
 DADDR: Final = {each: payload(each.nft, "daddr") for each in Family}
 _PROTOCOL: Final[Command] = {"meta": {"key": "l4proto"}}
@@ -141,7 +144,10 @@ class Matcher:
             yield [match(self._peer, f"@{name}")]
         for domains in dict.fromkeys(each for each in rule.peers if isinstance(each, Domains)):
             name = self._follow(self._parts.domains, "d", domains)
-            yield [match({"concat": [self._saddr, self._daddr]}, f"@{name}")]
+            ends, used = {"concat": [self._saddr, self._daddr]}, name_in(self._family, USED_SET)
+            self._parts.sets[used] = USED_PAIRS[self._family], frozenset()
+            note_use = {"set": {"op": "update", "elem": ends, "set": f"@{used}"}}
+            yield [match(ends, f"@{name}"), note_use]
         if blocks := [each for each in rule.peers if isinstance(each, Block)]:
             self.uses_hosts = True
             is_own = self._path is Path.TO_NODE and self._hosts.own

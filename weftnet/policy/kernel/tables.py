@@ -31,18 +31,19 @@ _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 class SetOf(msgspec.Struct, frozen=True):
     """The type of a set's elements; with ``interval`` these are ranges (first, last).
 
-    With ``timeout_s``, rules add the elements, which expire after this time.
+    With ``timeout_s``, rules add up to ``size`` elements, which expire after this time.
     """
 
     parts: tuple[str, ...]
     interval: bool = False
     timeout_s: int = 0
+    size: int = _DYNAMIC_MAX
 
     def command(self) -> Command:
         """Return the part of the command that adds such a set."""
         made: Command = {"type": self.parts[0] if len(self.parts) == 1 else list(self.parts)}
         if self.timeout_s:
-            return made | {"flags": ["timeout"], "timeout": self.timeout_s, "size": _DYNAMIC_MAX}
+            return made | {"flags": ["timeout"], "timeout": self.timeout_s, "size": self.size}
         return made | ({"flags": ["interval"]} if self.interval else {})
 
     def encode(self, element: Element) -> Any:
@@ -80,6 +81,8 @@ BLOCKS: Final = _by_family("addr", interval=True)
 SENDERS: Final = _by_family("addr", timeout_s=10)
 SERVICES: Final = _by_family("addr", "inet_proto", "inet_service")
 PAIRS: Final = _by_family("addr", "addr")
+#: More than all pods can learn, since a rule does not match if it finds its set full.
+USED_PAIRS: Final = _by_family("addr", "addr", timeout_s=50, size=1 << 22)
 PORT_ADDRESSES: Final = _by_family("ifname", "addr")
 PORT_NUMBERS: Final = SetOf(("inet_service",), interval=True)
 PORTS: Final = SetOf(("ifname",))

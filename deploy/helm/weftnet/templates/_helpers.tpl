@@ -130,6 +130,7 @@ securityContext:
 {{- if eq (toString (.Values.policy).ownNode) "true" }}{{ $_ := set $set "POLICY_OWN_NODE" 1 }}{{ end }}
 {{- if eq (toString (.Values.policy).endConnections) "true" }}{{ $_ := set $set "POLICY_END_CONNECTIONS" 1 }}{{ end }}
 {{- if (.Values.policy).resolvers }}{{ $_ := set $set "POLICY_RESOLVERS" (join "," (.Values.policy).resolvers) }}{{ end }}
+{{- if not (kindIs "invalid" (.Values.policy).domainMinTTL) }}{{ $_ := set $set "POLICY_DOMAIN_MIN_TTL" (int (.Values.policy).domainMinTTL) }}{{ end }}
 {{- if and (not (kindIs "invalid" .Values.mtu)) (ne (int .Values.mtu) 0) }}{{ $_ := set $set "WEAVE_MTU" (int .Values.mtu) }}{{ end }}
 {{- if eq (toString .Values.flowCache) "false" }}{{ $_ := set $set "WEFT_NO_FLOW_CACHE" 1 }}{{ end }}
 {{- if .Values.allowedPeers }}{{ $_ := set $set "ALLOWED_PEERS" (join " " .Values.allowedPeers) }}{{ end }}
