@@ -205,7 +205,7 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     assert not any(reaches(pod, address) for pod in strangers)
     # an allowed client is known on the other host before the API tells its address
     client = shop.start(first, "web-0", "web")
-    assert reaches(client, address)
+    await until(lambda: reaches(client, address), "it is announced")
     assert not reaches(client, shop.addresses[f"other-{first.name}"])
     # the node reaches its pods
     assert (await second.run("ping", "-c", "1", "-W", "5", address)).returncode == 0

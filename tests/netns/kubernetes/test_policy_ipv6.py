@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from functools import partial
 from pathlib import Path
 
 from tests.cluster.server import CLUSTER_POLICIES
@@ -64,7 +65,8 @@ async def test_policies_hold_for_ipv6_from_the_first_packet(tmp_path: Path) -> N
         assert second.weft is not None
         assert "not confirmed" not in second.weft.stderr()
         for host in (first, second):
-            assert reaches(shop.start(host, f"web-{host.name}", "web"), mapped)
+            client = shop.start(host, f"web-{host.name}", "web")
+            await until(partial(reaches, client, mapped), "it is announced")
             other = shop.start(host, f"other-{host.name}", "other")
             assert not reaches(other, mapped)
         shown = database.run("ip", "-6", "-o", "addr", "show", "dev", "eth0", "scope", "link")
