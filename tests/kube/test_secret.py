@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import time
 from pathlib import Path
@@ -121,6 +122,13 @@ def test_a_broken_secret_leaves_the_last_password(tmp_path: Path, keys: dict[str
     assert [each.code for each in pod.stored.warnings] == ["secret-not-applied"]
     pod.sees({NEW: b"second"})
     assert not pod.stored.warnings
+
+
+def test_a_long_standby_revives_no_password(tmp_path: Path) -> None:
+    pod = Container(tmp_path, {NEW: b"first"})
+    mounted(tmp_path, {NEW: b"second"})
+    os.utime(tmp_path, (0, time.time() - GRACE_S - 1))
+    assert pod.restart() == (b"second", None)
 
 
 def test_a_first_password_waits_for_the_next_pod(tmp_path: Path) -> None:

@@ -121,8 +121,11 @@ async def test_no_connection_breaks_and_no_denied_one_passes() -> None:
             await cluster.kubectl("annotate", SYSTEM, "pods", PODS, "refresh=volumes")
             for words in ("AddressRefused", "password is gone", "started: CONN_LIMIT"):
                 await has_event(words)
-            if os.environ.get("WEFT_ROLL_BACK"):
-                await helm(cluster, "rollback", "weftnet")
         print(silence)
         assert silence.lost < 10, "a router that stops and starts loses hundreds"
         assert "podIP" not in (await cluster.get("pod/rival"))["status"]
+        if os.environ.get("WEFT_ROLL_BACK"):
+            async with enforced(cluster, servers), flowing(cluster, servers) as silence:
+                await helm(cluster, "rollback", "weftnet")
+            print(silence)
+            assert silence.lost < 10

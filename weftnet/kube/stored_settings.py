@@ -105,6 +105,9 @@ class StoredSettings:
                 self._passwords = msgspec.msgpack.decode(content, type=Passwords)
         self._saved = self._passwords
         self.warnings: tuple[NodeWarning, ...] = ()
+        with suppress(KeyError, OSError):  # the Secret may have changed early in a long standby
+            age_s = time.time() - Path(environ[DIRECTORY_VARIABLE]).stat().st_mtime
+            self.check(time.monotonic() - max(age_s, 0))
         self.check(time.monotonic())
         if self._box is not None:
             environ.update(self._passwords.variables())
