@@ -115,6 +115,7 @@ nav:
           - design/liveness.md
           - design/cluster.md
           - design/watches.md
+          - design/address-leases.md
           - design/lab.md
       - Protocols:
           - protocol/mesh.md

@@ -279,6 +279,9 @@ def add_ipam(figures: Figures, result: IpamResult) -> None:
     figures.put("merge_1000_ms", statistics.median(merging.news), merging.news)
     figures.put("merge_1000_same_ms", statistics.median(merging.same), merging.same)
     figures.put("encode_1000_ms", statistics.median(merging.encode), merging.encode)
+    if result.donation is not None:
+        figures.put("donation_5000_kb", result.donation.size / 1000)
+        figures.put("donation_5000_merge_ms", result.donation.merge_ms)
     if result.full_range is not None:
         figures.put("full_range_s", result.full_range.seconds)
         figures.put("full_range_rss_mb", result.full_range.rss_mb)

@@ -241,6 +241,15 @@ GOALS = (
         unit="MB",
     ),
     Goal(
+        "donation_5000_kb",
+        "gossip for one donation of addresses among 5,000 peers",
+        reach=2,
+        aim=1,
+        at_least=False,
+        digits=2,
+        unit="kB",
+    ),
+    Goal(
         "merge_1000_ms",
         "CPU to decode and merge a ring of 1,000 peers (about 3,000 tokens)",
         reach=50,

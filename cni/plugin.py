@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Network
 from typing import Protocol
 
@@ -63,11 +64,8 @@ class Plugin(Protocol):
         """Check that an ADD could be served now (STATUS)."""
 
 
-class Attach(Protocol):
-    """A callable that attaches the pod of a call."""
-
-    async def __call__(self, spec: AddressSpec, *, owner_is_dead: bool = False) -> Attachment:
-        """Attach with this address; see :class:`weftnet.containers.attaching.AttachRequest`."""
+#: Attaches the pod of a call with an address.
+Attach = Callable[[AddressSpec], Awaitable[Attachment]]
 
 
 class PodAddressing(Protocol):

@@ -256,10 +256,8 @@ class WeaveNet:
     ) -> Attachment | None:
         """Attach a pod whose address the cluster chooses; see :class:`PodAddressing`."""
 
-        async def attach(spec: AddressSpec, *, owner_is_dead: bool = False) -> Attachment:
-            return await self._attach(
-                call, config, netns, plan, addresses=(spec,), owner_is_dead=owner_is_dead
-            )
+        async def attach(spec: AddressSpec) -> Attachment:
+            return await self._attach(call, config, netns, plan, addresses=(spec,))
 
         return None if self._addressing is None else await self._addressing(call, network, attach)
 
@@ -304,7 +302,6 @@ class WeaveNet:
         gateways: dict[str, str] | None = None,
         dns: Any = None,
         cni_record: CniRecord | None = None,
-        owner_is_dead: bool = False,
     ) -> Attachment:
         args = call.environment.args
         cni_record = replace(
@@ -341,7 +338,6 @@ class WeaveNet:
                 label=_label(call),
                 memo=msgspec.json.encode(cni_record).decode(),
                 timeout_s=allocation_timeout(config.timeout_s),
-                owner_is_dead=owner_is_dead,
                 arrived_at=call.arrived_at,
                 may_get_qdisc=may_get_qdisc,
             )

@@ -27,6 +27,8 @@ from bench import environment
 from bench.ipam.core import Merging
 from bench.ipam.disk import Disk
 from bench.ipam.disk import measure as measure_disk
+from bench.ipam.donation import Donation
+from bench.ipam.donation import measure as measure_donation
 from bench.ipam.full_range import FullRange
 from bench.system import usage
 from bench.system.load import build_tool
@@ -56,6 +58,7 @@ class IpamResult(msgspec.Struct):
     control_rss_mb: float
     merging: Merging
     full_range: FullRange | None = None
+    donation: Donation | None = None
 
 
 def run(build: Path, rounds: int = 5, seconds: float = 2.0, *, full: bool = True) -> IpamResult:
@@ -76,6 +79,7 @@ def run(build: Path, rounds: int = 5, seconds: float = 2.0, *, full: bool = True
             result.control_rss_mb = usage.rss_peak_mb(process.pid)
         if full:
             result.full_range = _full_range(Path(directory))
+    result.donation = measure_donation()
     return result
 
 

@@ -28,7 +28,8 @@ async def test_only_the_current_version_is_changed(tmp_path: Path) -> None:
         assert await leases.write(first) is None
         assert not await leases.delete(first)
         assert await leases.write(Lease("weft-b"))
-        assert await leases.select("weft/x") == [second] == [await leases.get("weft-a")]
+        assert [page async for page in leases.pages("weft/x")] == [[second]]
+        assert await leases.get("weft-a") == second
         assert await leases.delete(second)
         assert await leases.write(second) is None
         assert await leases.get("weft-a") is None

@@ -8,6 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from tests.fuzz.core import NAMES, Op
 from tests.fuzz.dns import ipv6_seeds, one_message
 from tests.fuzz.networks import seeds as network_seeds
@@ -19,6 +21,7 @@ from weftnet.contract import ipc
 from weftnet.control.ping import frames as ping_frames
 from weftnet.crypto.tcp import TcpSealer
 from weftnet.ipam.allocator import outside
+from weftnet.kube.addressing.owners import Query, Response
 from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.topology import encode_update
@@ -126,6 +129,12 @@ def from_vectors() -> None:
         outside.encode(outside.Listed(7, number, frozenset({0x0A090001}))) for number in (1, 2)
     ]
     lists.append(outside.encode(outside.Listed(7, 2, frozenset({0xFD << 120}), outside.FORM_IPV6)))
+    for peer in (1, 3):
+        kept = "0a280000 000000000002 00000001 00000100 0a2c0000"
+        given = f"0a2c0000 {peer:012x} 00000000 00000100 0a200000"
+        write("ipam_delta", f"donation_to_{peer}", block(bytes.fromhex(kept + given)))
+    write("lease_messages", "query", msgspec.msgpack.encode(Query(7, 0x0A280001)))
+    write("lease_messages", "response", msgspec.msgpack.encode(Response(7, True, (1, 2), (3,))))
     write("ipam_peer", "outside_lists", b"".join(b"\3" + block(one) for one in lists))
     for index, item in enumerate(load("peer_names")["peer_name_strings"]):
         write("names", f"weave_{index}", item["input"].encode())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.fuzz import core, dns, networks, packet_filters, text, wire
+from tests.fuzz import addresses, core, dns, networks, packet_filters, text, wire
 
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "control_link": wire.control_link,
@@ -24,8 +24,10 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "frames": wire.frames,
     "gob": wire.gob_stream,
     "intro": wire.intro,
+    "ipam_delta": addresses.ipam_delta,
     "ipam_peer": wire.ipam_peer,
     "ipam_state": wire.ipam_state,
+    "lease_messages": addresses.lease_messages,
     "iptables_table": packet_filters.iptables_table,
     "stream_ticket": wire.stream_ticket,
     "key_renewal": wire.key_renewal,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from weftnet.base.names import PeerName
+from weftnet.ipam.address import Range
 from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 
 
@@ -16,6 +17,7 @@ class MemoryStore:
         self._holdings: dict[int, Allocation] = {}
         self._drained = False
         self._fixed: tuple[int, ...] | None = None
+        self._resting: tuple[Range, ...] = ()
 
     def load(self) -> Stored:
         """Return a copy of the stored state."""
@@ -26,6 +28,7 @@ class MemoryStore:
             tuple(self._holdings.values()),
             self._drained,
             self._fixed,
+            self._resting,
         )
 
     def commit(self, change: Change) -> None:
@@ -48,3 +51,5 @@ class MemoryStore:
             self._fixed = change.fixed
         if change.drained is not None:
             self._drained = change.drained
+        if change.resting is not None:
+            self._resting = change.resting

@@ -1,4 +1,4 @@
-"""Tests of the rules for pods' addresses, and of the leases of StatefulSets."""
+"""Tests of the rules for pods' addresses."""
 
 from __future__ import annotations
 
@@ -12,17 +12,13 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError
 from weftnet.ipam.address import Cidr, format_address, parse_address
 from weftnet.kube.addressing.annotations import (
-    EXCLUSIVE_S,
     IPS,
-    RESERVED_S,
     STATEFUL_LABEL,
-    VACANT_MAX,
     Annotations,
-    Lease,
     Pod,
     Rules,
-    read_fixed_pod,
-    renew,
+    fixed_address,
+    read_pod,
     reserved_by,
 )
 
@@ -117,12 +113,6 @@ def test_a_refusal_in_ipv6(ips: str, subnet: str, cause: str) -> None:
         choose_mapped(ips, subnet)
 
 
-def test_a_pod_that_shows_its_mapped_address_has_the_lease() -> None:
-    pods = {"a/db-0": Pod("uid", Annotations("10.33.0.1"), 0, "fd00:32::a21:1")}
-    held = renew({}, pods, 0, parse_plan("fd00:32::/56"))
-    assert held == {parse_address("10.33.0.1"): Lease("a/db-0")}
-
-
 def test_any_text_is_refused_or_stays_in_the_namespace() -> None:
     rng = random.Random(1)
     words = ["10.40.1.", "10.40.2.", "0", "7", "255", "-", ",", "/", "28", " ", "²", "\0", "::"]
@@ -135,32 +125,11 @@ def test_any_text_is_refused_or_stays_in_the_namespace() -> None:
     assert all(each.startswith("10.40.1.") for each in granted)
 
 
-def test_a_lease_begins_with_the_address_and_outlasts_the_pod() -> None:
-    addr, asks = parse_address("10.33.0.2"), Annotations("10.33.0.1-10.33.0.2")
-    pending = {"a/db-1": Pod("new", asks, 1)}
-    assert renew({}, pending, 0) == {}
-    held = renew({}, {"a/db-1": Pod("old", asks, 1, "10.33.0.2")}, 0)
-    assert held == renew(held, pending, 1e9) == {addr: Lease("a/db-1")}
-    vacant = renew(held, {}, 100)
-    assert vacant[addr].excludes("a/rival", 101)
-    assert not vacant[addr].excludes("a/db-1", 101)
-    assert not vacant[addr].excludes("a/rival", 100 + EXCLUSIVE_S)
-    assert renew(vacant, {}, 99 + RESERVED_S) == vacant
-    assert renew(vacant, {}, 100 + RESERVED_S) == {}
-    assert renew(vacant, pending, 200) == held
-    assert renew(held, {"a/db-1": Pod("new", Annotations("10.34.0.1-10.34.0.2"), 1)}, 0) == {}
+def test_only_a_stateful_pod_with_an_entry_has_a_fixed_address() -> None:
+    def fixed(name: str, ips: str, label: str = STATEFUL_LABEL) -> int | None:
+        shape = {"metadata": {"name": name, "labels": {label: ""}, "annotations": {IPS: ips}}}
+        return fixed_address(read_pod(json.dumps(shape).encode()), parse_plan("fd00:32::/56"))
 
-
-def test_a_namespace_keeps_only_its_newest_vacant_leases() -> None:
-    many = {number: Lease(f"a/db-{number}", number) for number in range(1, 1000)}
-    kept = renew(many | {0: Lease("b/db-0", 0)}, {}, 1000)
-    assert kept.keys() == {0, *range(1000 - VACANT_MAX, 1000)}
-
-
-def test_pods_without_a_fixed_address_are_not_kept() -> None:
-    items = [
-        {"metadata": {"name": f"db-{n}", "labels": {STATEFUL_LABEL: ""}, "annotations": notes}}
-        for n, notes in enumerate([{}, {IPS: "10.33.0.1"}])
-    ]
-    found = [read_fixed_pod(json.dumps(each).encode()) for each in items]
-    assert found == [None, Pod("", Annotations("10.33.0.1"), 1)]
+    assert fixed("db-1", "10.33.0.9,fd00:32::a21:1") == parse_address("10.33.0.1")
+    assert fixed("db-1", "10.33.0.9") is fixed("db-0", "") is fixed("db-0", "typo") is None
+    assert fixed("db-0", "10.33.0.9", "app") is None

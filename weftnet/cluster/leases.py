@@ -12,7 +12,7 @@ Source of truth: Kubernetes API reference, "Lease" (coordination.k8s.io/v1).
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
@@ -28,7 +28,7 @@ PATH: Final = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases"
 #: The label of all our Leases, by which an operator lists or deletes them.
 _APP, _OURS = "app.kubernetes.io/name", "weftnet"
 _CONFLICT: Final = 409
-_PAGE_ITEMS: Final = 500
+_PAGE_ITEMS: Final = 2000
 
 
 class Lease(msgspec.Struct, frozen=True):
@@ -133,16 +133,15 @@ class Leases:
         body = await self._request("GET", f"{PATH}/{name}", None, NOT_FOUND)
         return None if body is None else _decode(body, _Object).lease()
 
-    async def select(self, labels: str) -> list[Lease]:
-        """List the Leases that match a label selector, as they are now."""
-        found: list[Lease] = []
+    async def pages(self, labels: str) -> AsyncIterator[list[Lease]]:
+        """Yield the Leases that match a label selector, as they are now."""
         query = {"labelSelector": labels, "limit": str(_PAGE_ITEMS)}
         while True:
             body = await self._api.request("GET", PATH, query=query, timeout_s=self._timeout_s)
             page = _decode(body, _List)
-            found += (each.lease() for each in page.items or ())
+            yield [each.lease() for each in page.items or ()]
             if not page.metadata.token:
-                return found
+                return
             query["continue"] = page.metadata.token
 
     async def write(self, lease: Lease) -> Lease | None:

@@ -58,9 +58,8 @@ class AttachRequest(msgspec.Struct, frozen=True):
     were allocated beforehand. ``addresses`` are in the order in which the container gets them,
     each with its mapped address unless the request ``restores`` an earlier attachment as it was.
     ``fixed`` are further addresses, which this node does not allocate. ``timeout_s`` limits the
-    wait for each address; None means no limit. With ``owner_is_dead`` a claim does not wait for an
-    unreachable owner. ``arrived_at`` is the monotonic time of the call behind the request, by which
-    attaches are ordered. For the other fields see
+    wait for each address; None means no limit. ``arrived_at`` is the monotonic time of the call
+    behind the request, by which attaches are ordered. For the other fields see
     :class:`weftnet.containers.records.Attachment` and
     :class:`weftnet.containers.interfaces.DesiredInterface`.
     """
@@ -81,7 +80,6 @@ class AttachRequest(msgspec.Struct, frozen=True):
     memo: str = ""
     timeout_s: float | None = None
     ident: str = ""
-    owner_is_dead: bool = False
     arrived_at: float | None = None
     restores: bool = False
     may_get_qdisc: bool = False
@@ -284,12 +282,7 @@ class Attaching:
             check_length(each, (*there, *self.obtained))
         if allocator is not None and number is not None:
             with _claiming(asked, number):
-                await allocator.claim(
-                    self.ident,
-                    number,
-                    no_error_on_unknown=self._request.owner_is_dead,
-                    timeout_s=self._request.timeout_s,
-                )
+                await allocator.claim(self.ident, number, timeout_s=self._request.timeout_s)
         elif allocator is not None and (holder := self._holder_of(asked)):
             raise ClaimConflictError(f"address {asked} is already owned by {holder}")
         self.obtained += given

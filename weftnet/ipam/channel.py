@@ -1,4 +1,4 @@
-"""IPAM's two gossip channels on the mesh, one for the ring and one for addresses outside it.
+"""IPAM's gossip channels on the mesh: for the ring, for its deltas, and for addresses outside it.
 
 A message that the allocator causes is sent only after its cause is durable. So another peer's
 broadcast is forwarded later, by :meth:`MeshChannel.broadcast`. State is encoded when a connection
@@ -10,6 +10,7 @@ Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#goss
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 import msgspec
 
@@ -17,8 +18,13 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.outside import OUTSIDE_CHANNEL, OutsideLists
 from weftnet.ipam.options import CHANNEL, KnownPeer
-from weftnet.mesh.gossip.gossip import Blobs, GossipData
+from weftnet.ipam.ring.delta import DELTA_CHANNEL, FORM
+from weftnet.ipam.wire import encode_ring_update
+from weftnet.mesh.gossip.gossip import Blobs, GossipData, UnicastOnly
 from weftnet.mesh.interface import Mesh
+
+#: A delta is broadcast if at most so many peers, and one in so many, need the whole ring instead.
+_OLD_PEERS_MAX: Final = 16
 
 
 class CurrentState(msgspec.Struct, frozen=True):
@@ -63,6 +69,25 @@ class OutsideChannel:
         return None
 
 
+class DeltaChannel(UnicastOnly):
+    """The mesh's handler for deltas. They are durable at their source, and go on at once."""
+
+    def __init__(self, allocator: Allocator, wake: Callable[[], None]) -> None:
+        self._allocator = allocator
+        self._wake = wake
+
+    def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
+        """Merge the response to a request for space."""
+        self._allocator.on_delta(source, data, now, is_unicast=True)
+        self._wake()
+
+    def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
+        """Merge a delta, and forward it even if it cannot be merged."""
+        self._allocator.on_delta(source, data, now, is_unicast=False)
+        self._wake()
+        return Blobs((data,))
+
+
 class MeshChannel:
     """The connection between the mesh and the allocator.
 
@@ -82,19 +107,45 @@ class MeshChannel:
         self._outside_channel = mesh.channel(
             OUTSIDE_CHANNEL, OutsideChannel(allocator.outside, wake)
         )
+        self._delta_channel = mesh.channel(DELTA_CHANNEL, DeltaChannel(allocator, wake))
+        allocator.reads_deltas = self._reads_deltas
+        if (own := mesh.own_info()) is not None:
+            mesh.describe(features=(*own.features, DELTA_CHANNEL))
 
     # --- to the mesh -----------------------------------------------------------------------------
 
     def send(self, peer: PeerName, data: bytes) -> bool:
         """Send a message to one peer; return False if the peer is unreachable."""
-        return self._ring_channel.send(peer, data)
+        channel = self._delta_channel if data.startswith(FORM) else self._ring_channel
+        return channel.send(peer, data)
 
-    def broadcast(self, source: PeerName | None) -> None:
-        """Send our state to every peer, or along the route of the broadcasts of ``source``."""
-        if source is None:
-            self._ring_channel.broadcast(self._state)
-        else:
+    def broadcast(self, source: PeerName | None, delta: bytes = b"") -> None:
+        """Send our state or a delta to every peer, or our state along the route of ``source``."""
+        if source is not None:
             self._ring_channel.relay(source, self._state)
+        elif delta and (old := self._few_old_peers()) is not None:
+            self._delta_channel.broadcast(Blobs((delta,)))
+            for peer in old:
+                self.send(peer, encode_ring_update(self._allocator.encode_state()))
+        else:
+            self._ring_channel.broadcast(self._state)
+
+    def _reads_deltas(self, peer: PeerName) -> bool:
+        info = self._mesh.peer_info(peer)
+        return info is not None and DELTA_CHANNEL in info.features
+
+    def _few_old_peers(self) -> list[PeerName] | None:
+        """List the peers that are known not to read deltas; None if too many may not.
+
+        A peer whose record is still on its way has just got the ring from its neighbours.
+        """
+        mesh = self._mesh
+        peers = mesh.peers.reachable() - {mesh.options.name}
+        lacking = sorted(peer for peer in peers if not self._reads_deltas(peer))
+        silent = set(mesh.old_routers())
+        old = [peer for peer in lacking if peer in silent or mesh.peer_info(peer) is not None]
+        is_few = len(old) <= _OLD_PEERS_MAX and len(lacking) * _OLD_PEERS_MAX <= len(peers)
+        return old if is_few else None
 
     def announce_outside(self) -> None:
         """Send the list of our addresses outside the range to every peer."""

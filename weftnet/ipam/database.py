@@ -19,7 +19,7 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.ipam.address import Cidr
+from weftnet.ipam.address import ADDRESS_MAX, Cidr, Range
 from weftnet.ipam.store import Allocation, Change, Entry, Identity, Stored
 from weftnet.state.store import SET_SETTING, StateStore
 
@@ -27,6 +27,7 @@ _NAME: Final = "ipam_name"
 _RANGE: Final = "ipam_range"
 _DRAINED: Final = "ipam_drained"
 _FIXED: Final = "ipam_fixed"
+_RESTING: Final = "ipam_resting"
 
 # All rows of a change go in as one JSON parameter. executemany would take the GIL once per row, and
 # each time wait for the event loop, which is busy with the next requests. (The operator ->> is
@@ -103,7 +104,15 @@ class IpamStore:
             ),
             drained=state.setting(_DRAINED) is not None,
             fixed=self._fixed(),
+            resting=self._resting(),
         )
+
+    def _resting(self) -> tuple[Range, ...]:
+        try:
+            found = msgspec.json.decode(self._state.setting(_RESTING) or "", type=list[Range])
+        except msgspec.DecodeError:
+            return ()  # the list is only a hint
+        return tuple(one for one in found if 0 <= one.start < one.end <= ADDRESS_MAX)
 
     def _fixed(self) -> tuple[int, ...] | None:
         try:
@@ -156,8 +165,8 @@ class IpamStore:
             if change.reset:
                 for table in ("ipam_ring", "ipam_seed", "ipam_owned"):
                     connection.execute(f"DELETE FROM {table}")
-                keys = (_NAME, _RANGE, _DRAINED, _FIXED)
-                connection.execute("DELETE FROM setting WHERE key IN (?, ?, ?, ?)", keys)
+                keys = (_NAME, _RANGE, _DRAINED, _FIXED, _RESTING)
+                connection.execute("DELETE FROM setting WHERE key IN (?, ?, ?, ?, ?)", keys)
             if change.identity is not None:
                 _set_identity(connection, change.identity)
             if change.seeds is not None:
@@ -177,9 +186,9 @@ class IpamStore:
                 connection.execute(SET_SETTING, (_DRAINED, "yes"))
             elif change.drained is False:
                 connection.execute("DELETE FROM setting WHERE key = ?", (_DRAINED,))
-            if change.fixed is not None:
-                listed = msgspec.json.encode(change.fixed).decode()
-                connection.execute(SET_SETTING, (_FIXED, listed))
+            for key, listed in ((_FIXED, change.fixed), (_RESTING, change.resting)):
+                if listed is not None:
+                    connection.execute(SET_SETTING, (key, msgspec.json.encode(listed).decode()))
             write_more(connection)
         self._position = position + len(change.allocations)
 

@@ -45,10 +45,12 @@ class Broadcast(msgspec.Struct, frozen=True):
     """A request to send our state, as ``Allocator.encode_state`` returns it at the time of sending.
 
     Without a ``source`` the state goes to every peer as our own broadcast. With a ``source`` it
-    follows the broadcast route of that peer, whose broadcast we relay.
+    follows the broadcast route of that peer, whose broadcast we relay. Peers that read deltas may
+    get ``delta`` in place of the state, unless it is empty.
     """
 
     source: PeerName | None = None
+    delta: bytes = b""
 
 
 class AnnounceOutside(msgspec.Struct, frozen=True):

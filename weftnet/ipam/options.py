@@ -54,6 +54,8 @@ class AllocatorOptions(msgspec.Struct, frozen=True):
     alone_delay_s: float = 30.0
     stale_s: float = 8.0
     boot_delay_s: float = 0.0
+    #: The node runs on Kubernetes, where freed addresses rest.
+    in_cluster: bool = False
 
 
 class KnownPeer(msgspec.Struct, frozen=True):

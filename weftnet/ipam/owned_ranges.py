@@ -13,6 +13,7 @@ from collections.abc import Iterable
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, merge_adjacent
+from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Change, Entry
 
 
@@ -23,7 +24,9 @@ class OwnedTokens:
         self._ourself = int(ourself)
         self._universe = universe
         self._ours: dict[int, bool] = {}
+        self._owned = RangeSet()
         self._note(entries)
+        self._owned = RangeSet(self.ranges())
 
     def apply(self, change: Change) -> bool:
         """Apply a durable change; return whether :meth:`ranges` may have changed."""
@@ -32,7 +35,9 @@ class OwnedTokens:
             self._ours.clear()
         for token in change.tokens_gone:
             moved |= self._ours.pop(token, None) is not None
-        return self._note(change.entries) or moved
+        if moved := self._note(change.entries) or moved:
+            self._owned = RangeSet(self.ranges())
+        return moved
 
     def _note(self, entries: Iterable[Entry]) -> bool:
         moved = False
@@ -40,7 +45,7 @@ class OwnedTokens:
             ours = entry.peer == self._ourself
             if self._ours.get(entry.token) is not ours:
                 self._ours[entry.token] = ours
-                moved = True
+                moved |= ours or entry.token in self._owned
         return moved
 
     def ranges(self) -> list[Range]:

@@ -27,7 +27,7 @@ def make_status(
     claims = [(one.ident, one.cidr) for one in requests.claims.values() if one.cidr is not None]
     claims += [
         (held.ident, Cidr(held.addr, held.prefix_len))
-        for addr in context.state.unconfirmed
+        for addr in context.state.to_claim()
         if (held := context.state.allocations.at(addr)) is not None
     ]
     return IpamStatus(

@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from ipaddress import IPv6Address
 from typing import Final
@@ -136,6 +136,9 @@ class IpamService:
         self.peer_removed = Signal[[str]]()
         #: This node begins to leave the network (True), or takes part again (False).
         self.leaving = Signal[[bool]]()
+        #: Awaited before an allocation (with None), and before the claim of an address that is not
+        #: in use yet. It may refuse by an AllocationError.
+        self.guard: Callable[[int | None], Awaitable[None]] | None = None
         self._requests: dict[int, _Request] = {}
         #: Set when there are requests for :meth:`_watch_waits`.
         self._requested = Trigger()
@@ -158,6 +161,11 @@ class IpamService:
         self.allocator.set_duplicate_name(time.monotonic(), exists=exists)
         self._work.set()
 
+    def set_leased(self, leased: Mapping[int, bool]) -> None:
+        """See :meth:`weftnet.ipam.allocator.allocator.Allocator.set_leased`."""
+        self.allocator.set_leased(leased, time.monotonic())
+        self._work.set()
+
     def set_fixed_ipv6(self, idents: Mapping[IPv6Address, str]) -> None:
         """Set this host's IPv6 addresses that are not mapped, so that duplicates are reported."""
         if idents != self._fixed_ipv6:
@@ -176,6 +184,8 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> Cidr:
         """Allocate an address; see :meth:`weftnet.ipam.addresses.Addresses.allocate`."""
+        if self.guard is not None and not self.allocator.held(ident):
+            await self.guard(None)
         self.requested.emit(ident)
         value = await self._submit(
             partial(
@@ -200,6 +210,8 @@ class IpamService:
         timeout_s: float | None = None,
     ) -> None:
         """Claim a certain address; see :meth:`weftnet.ipam.addresses.Addresses.claim`."""
+        if self.guard and not no_error_on_unknown and self.allocator.holder(cidr.addr) is None:
+            await self.guard(cidr.addr)
         self.requested.emit(ident)
         await self._submit(
             partial(
@@ -441,9 +453,9 @@ class IpamService:
                         request.done.set()
                 case events.SendUnicast(peer, data):
                     self._send(peer, data)
-                case events.Broadcast(source):
+                case events.Broadcast(source, delta):
                     if self._channel is not None:
-                        self._channel.broadcast(source)
+                        self._channel.broadcast(source, delta)
                 case events.AnnounceOutside():
                     if self._channel is not None:
                         self._channel.announce_outside()

@@ -38,6 +38,7 @@ class IpamSettings(msgspec.Struct, frozen=True):
     mode: Mode = Mode.CONSENSUS
     expected: int = 0
     seeds: tuple[PeerName, ...] = ()
+    in_cluster: bool = False
 
     def mapping(self, plan: AddressPlan) -> AddressMapping:
         """Return the translation between addresses and this range's numbers."""
@@ -60,6 +61,7 @@ class IpamSettings(msgspec.Struct, frozen=True):
             seeds=self.seeds,
             unix_now=int(time.time()),
             boot_delay_s=_BOOT_DELAY_S if _uptime_s() < _BOOTED_S else 0.0,
+            in_cluster=self.in_cluster,
         )
 
 
@@ -77,7 +79,7 @@ def parse_allocation(
     plan = parse_plan(options.ipalloc_range6, options.ip_families)
     if settings is None and plan.prefix is not None:
         raise OptionError("--ipalloc-range6", "needs a range; give --ipalloc-range, too")
-    return settings, plan
+    return settings and msgspec.structs.replace(settings, in_cluster=in_cluster), plan
 
 
 def parse_ipam(range_text: str, subnet_text: str, init_text: str) -> IpamSettings | None:

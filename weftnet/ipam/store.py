@@ -61,7 +61,8 @@ class Stored(msgspec.Struct, frozen=True):
 
     ``allocations`` come in the order in which they were first committed, and can be read only once.
     ``drained``: the node allocates no addresses until it is resumed. ``fixed`` are the addresses
-    that were last claimed, the oldest first; None if no list has been stored.
+    that were last claimed, the oldest first; None if no list has been stored. ``resting`` are the
+    ranges that rested at the last commit.
     """
 
     identity: Identity | None = None
@@ -70,13 +71,14 @@ class Stored(msgspec.Struct, frozen=True):
     allocations: Iterable[Allocation] = ()
     drained: bool = False
     fixed: tuple[int, ...] | None = None
+    resting: tuple[Range, ...] = ()
 
 
 class Change(msgspec.Struct, frozen=True):
     """The content of one transaction, applied in the order of the fields.
 
     - ``reset``: delete everything first.
-    - ``identity``, ``seeds``, ``drained``, ``fixed``: set each unless it is None.
+    - ``identity``, ``seeds``, ``drained``, ``fixed``, ``resting``: set each unless it is None.
     - ``tokens_gone``: delete these entries. ``entries``: insert or replace these.
     - ``addrs_gone``: delete the allocations of these. ``allocations``: insert or replace these.
     """
@@ -90,6 +92,7 @@ class Change(msgspec.Struct, frozen=True):
     allocations: tuple[Allocation, ...] = ()
     drained: bool | None = None
     fixed: tuple[int, ...] | None = None
+    resting: tuple[Range, ...] | None = None
 
 
 class Store(Protocol):

@@ -73,7 +73,13 @@ class KubeControl(MeshControl):
         if self.ipam is not None:
             kube, state = self._kube, Path(options.db_prefix).parent
             self._annotated = AnnotatedPods(
-                kube.api, kube.node, kube.nodes, self.ipam, self.plan, state
+                kube.api,
+                kube.node_cache,
+                mesh,
+                self.ipam,
+                self.containers.attachments,
+                self.plan,
+                state,
             )
 
     def parts(self, api: Part) -> list[Part]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from tests.ipam.cluster import Cluster, alone
 from weftnet.ipam.address import Cidr, parse_address
-from weftnet.ipam.allocator.reservations import AddressState
 
 
 def test_a_reserved_range_serves_only_claims_and_requests_inside_it() -> None:
@@ -45,10 +44,44 @@ def test_the_state_of_an_address_names_who_may_use_it() -> None:
         host.ask("prime")
     cluster.pass_time(10)
     addr = parse_address(third.allocate("a").partition("/")[0])
-    assert first.core.address_state(addr) == AddressState()
+    assert first.core.address_state(addr, cluster.now).user is None
+    assert third.core.address_state(addr, cluster.now).used == [addr]
     cluster.lose(third.number)
     second.claim("b", str(Cidr(addr, 26)), no_error_on_unknown=True)
     cluster.pass_time(5)
-    assert first.core.address_state(addr) == AddressState(
-        f"host{third.number}", f"host{second.number}"
-    )
+    state = first.core.address_state(addr, cluster.now)
+    assert (state.nick, state.user) == ("host3", "host2")
+
+
+def test_leased_addresses_stay_out_of_the_ring_until_old_peers_need_them() -> None:
+    cluster = Cluster(2, in_cluster=True)
+    first, second = cluster.hosts
+    first.ask("prime")
+    cluster.pass_time(10)
+    second.core.set_reserved([Cidr.parse("10.32.0.48/28").range], exclusive=True)
+    assert first.allocate("unaware", "10.32.0.48/28") == ""
+    first.core.cancel(first.last(), cluster.now)
+    cluster.messages.clear()
+    addr = parse_address("10.32.0.50")
+    first.core.set_leased({addr: False}, cluster.now)
+    assert first.claim("a", "10.32.0.50/26") == "ok"
+    cluster.pass_time(10)
+    assert not cluster.messages
+    first.core.set_leased({addr: True}, cluster.now)
+    cluster.settle()
+    assert first.core.owns(addr)
+
+
+def test_a_wait_in_a_cluster_counts_no_reserved_addresses() -> None:
+    cluster = Cluster(2, in_cluster=True)
+    first = cluster.hosts[0]
+    first.ask("prime")
+    cluster.pass_time(10)
+    first.core.set_reserved([Cidr.parse("10.32.0.48/29").range], exclusive=True)
+    first.allocate("a", "10.32.0.48/29")
+    assert first.core.waiting()[0].cause.endswith("reserved by annotations")
+    cluster.lose(2)
+    first.allocate("b", "10.32.0.48/28")
+    cause = first.core.waiting()[1].cause
+    assert "; 7 of them belong to" in cause
+    assert cause.endswith("delete its Node")

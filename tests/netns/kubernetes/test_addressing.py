@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 
 import pytest
 
-from tests.cluster.server import NAMESPACES, PODS
+from tests.cluster.server import LEASES, NAMESPACES, PODS, Object
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
+from tests.releases import built
 from tests.waiting import until
+from weftnet.base.names import PeerName
+from weftnet.cluster.leases import _body
 from weftnet.cni.codes import Code
 from weftnet.kube.addressing.annotations import IPS, SUBNET
-from weftnet.kube.addressing.cache import FILE
+from weftnet.kube.addressing.cache import FILE, _load
+from weftnet.kube.addressing.claims import BLOCK, UNRESERVED, Claim
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()
+
+BUSY = PeerName.from_int(7)
 
 
 class Workloads:
@@ -59,6 +65,26 @@ async def saved(host: Host, text: str) -> None:
     await until(lambda: path.exists() and text.encode() in path.read_bytes(), f"{text} is saved")
 
 
+def holders(cluster: Cluster) -> dict[str, str | None]:
+    """Return the Node that holds each address's Lease; None for a vacant one."""
+    return {
+        key.removeprefix("kube-public/weft-"): each["spec"]["holderIdentity"]
+        for key, each in dict(cluster.api.collections[LEASES].objects).items()
+        if BLOCK in each["metadata"]["labels"]
+    }
+
+
+def taken(address: IPv4Address) -> Object:
+    """Return the Lease of a pod on the Node ``busy``."""
+    shape = _body(Claim(int(address), BUSY, "busy", "shop/other", is_reserved=True).lease())
+    shape["metadata"]["namespace"] = "kube-public"
+    return shape
+
+
+async def ring(host: Host) -> list[str]:
+    return [each["Token"] for each in (await host.report())["IPAM"]["Entries"]]
+
+
 @pytest.mark.smoke
 async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Workloads) -> None:
     ips = "10.32.7.1-10.32.7.2"
@@ -91,6 +117,7 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
             client.reaches("10.32.7.2")
 
             # the node dies, and the pod is deleted by force
+            notes = cluster.api.nodes[third.name]["metadata"]["annotations"]
             cluster.api.add_node(
                 third.name, third.address, conditions=[{"type": "Ready", "status": "True"}]
             )
@@ -105,7 +132,8 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
             db = pod(second, "default/db-1", ips)
             assert "still Ready" in db.refusal(Code.ADDRESS_IN_USE)
             cluster.api.add_node(third.name, third.address)
-            assert "unreachable" in thief.refusal(Code.ADDRESS_IN_USE)
+            cluster.api.annotate(third.name, notes)
+            assert f"the Node {third.name}" in thief.refusal(Code.ADDRESS_IN_USE)
             assert db.start() == "10.32.7.2"
             client.reaches("10.32.7.2")
             rival.refusal(Code.ADDRESS_IN_USE)
@@ -116,7 +144,7 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
             client.reaches("10.32.7.2")
 
 
-async def test_a_namespace_has_its_subnet_without_policy_watch_or_api(
+async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
     tmp_path: Path, pod: Workloads
 ) -> None:
     subnet = IPv4Network("10.32.0.0/24")  # where dynamic addresses would come from
@@ -131,7 +159,8 @@ async def test_a_namespace_has_its_subnet_without_policy_watch_or_api(
             pods.lags = namespaces.lags = True
             namespaces.put({"metadata": {"name": "shop", "annotations": {SUBNET: str(subnet)}}})
             inside = pod(host, "shop/a")
-            assert IPv4Address(inside.start()) in subnet
+            leased = inside.start()
+            assert IPv4Address(leased) in subnet
             assert "allows 10.32.0.0/24" in pod(host, "shop/b", "10.33.0.9").refusal(
                 Code.INVALID_CONFIG
             )
@@ -149,10 +178,142 @@ async def test_a_namespace_has_its_subnet_without_policy_watch_or_api(
             cluster.start(host, "--expect-npc")
             await until(lambda: not fixed.call("STATUS", statusGrace=0).status, "it serves")
             fixed.call("DEL").nothing()
-            assert fixed.start() == "10.33.0.2"
-            assert IPv4Address(pod(host, "shop/d").start()) in subnet
+            for each in (fixed, pod(host, "shop/d")):
+                assert each.call("ADD").code == Code.TRY_AGAIN
             assert IPv4Address(pod(host, "default/plain").start()) not in subnet
             assert pod(host, "unknown/e").call("ADD").code == Code.TRY_AGAIN
             passed = {"io.kubernetes.cri.pod-annotations": {IPS: "10.33.0.5"}}
             unseen = pod(host, "default/f", "10.33.0.5")
             assert unseen.call("ADD", runtimeConfig=passed).code == Code.TRY_AGAIN
+
+            # the DEL during the outage takes effect, and a Lease that is deleted comes back
+            cluster.api.collections[LEASES].remove("kube-public/weft-10.33.0.3")
+            cluster.api.refuses = 0
+            await until(lambda: holders(cluster).get("10.33.0.2") is None, "the Lease is vacant")
+            await until(lambda: holders(cluster).get("10.33.0.3"), "the Lease is restored")
+            assert fixed.start() == "10.33.0.2"
+
+            def labels() -> dict[str, str]:
+                lease = cluster.api.collections[LEASES].objects[f"kube-public/weft-{leased}"]
+                return dict(lease["metadata"]["labels"])
+
+            assert UNRESERVED not in labels()
+            namespaces.put({"metadata": {"name": "shop"}})
+            await until(lambda: UNRESERVED in labels(), "all nodes watch the Lease")
+
+
+async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workloads) -> None:
+    async with Lab(2) as lab:
+        first, second = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            await pod.serve(cluster, "--expect-npc")
+            api, leases = cluster.api, cluster.api.collections[LEASES]
+            pieces = await ring(first)
+
+            # neither the API's pods nor the owner's watch show these addresses
+            leases.lags = True
+            plain = pod(second, "default/plain").call("ADD").result["ips"][0]["address"]
+            used = IPv4Interface(plain).ip
+            thief = pod(first, "default/thief", str(used))
+            assert f"in use on {second.name}" in thief.refusal(Code.ADDRESS_IN_USE)
+            assert pod(first, "default/next", f"{used}-{used + 5}").start() == str(used + 1)
+            assert pod(second, "default/later").start() == str(used + 2)
+            assert holders(cluster) == {str(used + 1): first.name}
+            leases.lags = False
+            asker = pod(second, "default/asker")
+            asked = asker.call("ADD", runtimeConfig={"ips": [f"{used + 1}/12"]})
+            assert asked.code == Code.ADDRESS_IN_USE
+
+            # a subnet in the part of a node that is down, with two free addresses
+            subnet = IPv4Network((used + 4096, 22), strict=False)
+            notes = {SUBNET: str(subnet)}
+            api.collections[NAMESPACES].put({"metadata": {"name": "shop", "annotations": notes}})
+            fixed = str(used + 1000)
+            old = pod(second, "default/db-0", fixed)
+            old.start()
+            await until(lambda: _load(second.run_path / FILE).holdings, "the holding is saved")
+            await saved(first, str(subnet))
+            await cluster.kill(second)
+            free = {str(subnet[7]), str(subnet[900])}
+            api.add_node("busy")
+            api.annotate("busy", {"weft/peer": str(BUSY)})
+            leases.preload(taken(each) for each in subnet.hosts() if str(each) not in free)
+            api.requests.clear()
+            one = pod(first, "shop/one")
+            freed = one.start()
+            assert sum("leases" in path for _, path in api.requests) < 10
+            one.delete()
+            assert {freed, pod(first, "shop/two").start()} == free
+            assert pod(first, "shop/three").start() == freed
+            assert "is free" in pod(first, "shop/four").refusal(Code.POOL_EXHAUSTED)
+            assert "may be in use" in thief.refusal(Code.ADDRESS_IN_USE)
+            assert await ring(first) == pieces
+
+            # the node returns with a pod whose address has moved
+            assert pod(first, "default/db-0", fixed).start() == fixed
+            cluster.start(second, "--expect-npc")
+            await until(lambda: old.sandbox.links() == {"lo"}, "the old pod is detached")
+            old.call("DEL").nothing()
+            assert holders(cluster)[fixed] == first.name
+
+            # the Leases of a node that is gone for good
+            pod(second, "default/last", str(used + 1001)).start()
+            await cluster.kill(second)
+            api.delete_node(second.name)
+            await first.ask_weft("rmpeer", second.name)
+            await until(lambda: second.name not in holders(cluster).values(), "they are vacant")
+
+
+async def test_addresses_stay_unique_through_update_and_rollback(
+    tmp_path: Path, pod: Workloads
+) -> None:
+    async with Lab(2) as lab:
+        first, second = lab.hosts
+        current, released = first.code, await built("133686b")
+
+        async def replace(host: Host, code: Path | None) -> None:
+            await host.stop_weft()
+            host.code = code
+            cluster.start(host, "--expect-npc")
+            probe = pod(host, "default/probe")
+            await until(lambda: not probe.call("STATUS", statusGrace=0).status, "it serves")
+            await host.wait_established(1)
+
+        with Cluster(lab, tmp_path) as cluster:
+            second.code = released
+            await pod.serve(cluster, "--expect-npc")
+            ips = "10.33.0.1-10.33.0.2"
+            pod(second, "default/db-0", ips).start()
+            gone = pod(second, "default/db-1", ips)
+            gone.start()
+            pod(first, "default/rival", "10.33.0.1").refusal(Code.ADDRESS_IN_USE)
+            pod(first, "default/new", "10.46.0.1").start()
+            pod(second, "default/rival", "10.46.0.1").refusal(Code.ADDRESS_IN_USE)
+            await until(lambda: len(_load(second.run_path / FILE).leases) == 2, "both are kept")
+            gone.delete()
+
+            await replace(second, current)
+            wanted = {"10.33.0.1": second.name, "10.33.0.2": None, "10.46.0.1": first.name}
+            await until(lambda: holders(cluster) == wanted, "the addresses have Leases")
+            assert "db-1" in pod(first, "default/rival", "10.33.0.2").refusal(Code.ADDRESS_IN_USE)
+            leased = {
+                "10.34.0.1": first,
+                "10.45.0.1": first,
+                "10.34.0.9": second,
+                "10.45.0.9": second,
+            }
+            for address, host in leased.items():
+                pod(host, f"default/at-{address}", address).start()
+
+            cluster.api.forbids_leases = True
+            assert leased.keys().isdisjoint(await ring(first))
+            await replace(second, released)
+
+            async def is_in_ring() -> bool:
+                return len(leased.keys() & await ring(second)) == 2
+
+            await until(is_in_ring, "each node has claimed its address in the other's half")
+            for address, host in leased.items():
+                other = second if host is first else first
+                pod(other, "default/rival", address).refusal(Code.ADDRESS_IN_USE)
+            assert pod(first, "default/late", "10.35.0.1").start() == "10.35.0.1"

@@ -20,6 +20,7 @@ from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.events import AnnounceOutside, Broadcast, RequestResult, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
+from weftnet.ipam.ring.delta import FORM
 from weftnet.ipam.store import Allocation, Change, Entry, Stored
 
 if TYPE_CHECKING:
@@ -174,6 +175,7 @@ class Node:
             self.name, f"host{self.number}", self.uid, self.net.universe, **self.options
         )
         self.allocator = Allocator(options, self.now, random.Random(rng.getrandbits(63)))
+        self.core.reads_deltas = lambda peer: self._speaks_deltas(self.net.by_name[peer])
         stored: Stored = self.store.load()
         size = self.net.universe.prefix_len
         in_use = [Allocation(addr, size, ident, True) for ident, addr in self.promised.items()]
@@ -264,7 +266,11 @@ class Node:
         elif isinstance(event, Broadcast):
             if event.source is None:  # in a full mesh nobody passes others' broadcasts on
                 for other in self.net.reachable(self):
-                    self.net.send(self, other, "broadcast", self.state())
+                    state = self.state()
+                    if event.delta and self._speaks_deltas(other):
+                        self.net.send(self, other, "delta", event.delta)
+                    else:
+                        self.net.send(self, other, "broadcast", state)
         elif isinstance(event, AnnounceOutside):
             for other in self.net.reachable(self):
                 for message in self.core.outside.messages():
@@ -281,6 +287,10 @@ class Node:
                 self.on_left = None
             elif kind == "delete" and isinstance(event.error, NotStoredError):
                 self.net.later(1.0, self.delete, ident)
+
+    def _speaks_deltas(self, other: Node) -> bool:
+        """Return whether both nodes have deltas; every fourth is of a release without them."""
+        return all(type(one) is Node and one.number % 4 for one in (self, other))
 
     def _arm(self) -> None:
         if self.allocator is None:
@@ -302,7 +312,9 @@ class Node:
             return
         before = self._in_use()
         try:
-            if kind == "unicast":
+            if kind == "delta" or (kind == "unicast" and data.startswith(FORM)):
+                self.allocator.on_delta(sender, data, self.now, is_unicast=kind == "unicast")
+            elif kind == "unicast":
                 self.allocator.on_unicast(sender, data, self.now)
             elif kind == "broadcast":
                 self.allocator.on_broadcast(sender, data, self.now)

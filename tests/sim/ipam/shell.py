@@ -54,8 +54,8 @@ class Shell:
             match event:
                 case SendUnicast(peer, data):
                     self.channel.send(peer, data)
-                case Broadcast(source):
-                    self.channel.broadcast(source)
+                case Broadcast(source, delta):
+                    self.channel.broadcast(source, delta)
                 case AnnounceOutside():
                     self.channel.announce_outside()
                 case RequestResult():

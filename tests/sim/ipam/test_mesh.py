@@ -13,7 +13,8 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.allocator.outside import KEEP_S, OUTSIDE_CHANNEL
 from weftnet.ipam.options import CHANNEL, Mode
-from weftnet.mesh.gossip.gossip import GossipData, Gossiper
+from weftnet.ipam.ring.delta import DELTA_CHANNEL
+from weftnet.mesh.gossip.gossip import GossipData, Gossiper, Surrogate
 
 pytestmark = pytest.mark.sim
 
@@ -165,3 +166,28 @@ def test_lists_stay_valid_while_they_are_announced(line: tuple[Net, list[Host]])
     shells[0].held = True
     net.run(KEEP_S + 70)
     assert shells[2].allocator.status().conflicts == ()
+
+
+@pytest.mark.parametrize(("has_old", "few"), [(False, 16), (True, 16), (True, 1)])
+def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
+    line: tuple[Net, list[Host]], monkeypatch: pytest.MonkeyPatch, has_old: bool, few: int
+) -> None:
+    net, hosts = line
+    monkeypatch.setattr("weftnet.ipam.channel._OLD_PEERS_MAX", few)
+    for host in hosts:
+        host.mesh.describe()
+    one, two, three = shells = _shells(net, hosts, mode=Mode.SEED, seeds=(hosts[0].name,))
+    if has_old:
+        two.host.mesh.describe(features=())
+        two.core.register(DELTA_CHANNEL, Surrogate())
+    net.run(3.0)
+    whole, deltas = _listen(three), _listen(three, DELTA_CHANNEL)
+    three.allocator.allocate(1, "c", None, net.now)
+    three.wake()
+    net.run(1.0)
+    assert three.allocator.held("c")
+    owners = {tuple(entry.peer for entry in each.allocator.durable_ring) for each in shells}
+    assert owners == {(int(one.host.name), int(three.host.name))}
+    assert (len(whole.received), len(deltas.received)) == (
+        (1, 0) if has_old and few > 1 else (0, 1)
+    )

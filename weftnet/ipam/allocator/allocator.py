@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
@@ -24,7 +24,7 @@ from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.allocation_table import cidr_of
-from weftnet.ipam.allocator.context import Context
+from weftnet.ipam.allocator.context import AddressState, Context
 from weftnet.ipam.allocator.donations import Donations
 from weftnet.ipam.allocator.election import Election
 from weftnet.ipam.allocator.event_buffer import EventBuffer
@@ -34,14 +34,16 @@ from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.peer_states import PeerStates
 from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.requests import AddressRequest, Requests
-from weftnet.ipam.allocator.reservations import AddressState, Reservations, address_state
+from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.allocator.shares import Shares
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.allocator.subnets import NamedSubnets
 from weftnet.ipam.allocator.waiting import list_waiting
-from weftnet.ipam.events import Event
+from weftnet.ipam.events import Broadcast, Event, SendUnicast
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status, state_of
+from weftnet.ipam.ring.delta import Delta
+from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.status import IpamStatus, State, Waiting, WaitReason
 from weftnet.ipam.store import Allocation, Change, Entry, Stored
 from weftnet.ipam.wire import GossipState, RingState
@@ -63,8 +65,10 @@ class Allocator:
         self._now = self._started = now
         peers = PeerRegistry(int(options.name), options.nick, options.uid)
         universe = options.universe.range
-        self._out = EventBuffer(lambda: wire.encode_ring_update(self.encode_state()))
-        state = LocalState(options.name, universe, options.reuse_delay_s)
+        self._out = EventBuffer(self._state_event)
+        #: Returns whether a peer reads deltas.
+        self.reads_deltas: Callable[[PeerName], bool] = lambda _: False
+        state = LocalState(options.name, universe, options.reuse_delay_s, rests=options.in_cluster)
         #: Addresses in use, here and on other hosts, that their host does not own in the ring.
         self.outside = OutsideLists(
             state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
@@ -107,6 +111,7 @@ class Allocator:
         """
         state = self._context.state
         notices = [state.load(stored), *map(state.adopt, in_use)]
+        state.resting.begin(stored.resting, now)
         self._context.stopped = stored.drained and notices[0] is None
         notices += [state.adopt(one) for one in on_bridge if state.allocations.at(one.addr) is None]
         for notice in notices:
@@ -283,9 +288,18 @@ class Allocator:
         self._context.peers.targets = count
         self._context.election.targets_changed(now)
 
-    def set_reserved(self, ranges: Iterable[Range]) -> None:
-        """Replace the reserved ranges; waiting requests notice that at the next tick."""
-        self._requests.reservations = Reservations(ranges)
+    def set_reserved(self, ranges: Iterable[Range], *, exclusive: bool = False) -> None:
+        """Replace the :class:`Reservations`; waiting requests notice that at the next tick."""
+        self._context.reservations = Reservations(ranges, exclusive=exclusive)
+
+    def set_leased(self, leased: Mapping[int, bool], now: float) -> None:
+        """Set the addresses whose claims need no owner's consent, since a Lease makes them ours.
+
+        Those that map to True are requested from their owners afterwards, for peers without Leases.
+        """
+        if leased != self._context.state.leased:
+            self._context.state.leased = leased
+            self._retry(now)
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Replace the named networks; waiting requests notice that at the next tick."""
@@ -354,11 +368,15 @@ class Allocator:
             RemoteProtocolError: the broadcast is malformed, or contradicts what this node owns.
         """
         self._retry_if(self._peer_states.on_state(data, source, now), now)
-        self._out.broadcast(source)
+        self._out.relay(source)
 
     def on_gossip(self, data: bytes, now: float) -> None:
         """Handle a neighbour's state. Raises RemoteProtocolError as for a broadcast."""
         self._retry_if(self._peer_states.on_state(data, None, now), now)
+
+    def on_delta(self, source: PeerName, data: bytes, now: float, *, is_unicast: bool) -> None:
+        """Handle a delta that ``source`` has sent or broadcast."""
+        self._retry_if(self._peer_states.on_delta(data, source, now, is_unicast=is_unicast), now)
 
     def encode_state(self) -> bytes:
         """Return our state as a gossip payload, as of the last commit; the result is cached."""
@@ -380,7 +398,7 @@ class Allocator:
         ]
         if not self._context.stopped:
             moments.append(self._context.election.next_at)
-            if self._requests.waiting or self._context.state.unconfirmed or self.shares.wanted:
+            if self._requests.waiting or self._context.state.to_claim() or self.shares.wanted:
                 moments.append(self._tick_at)
         return min((moment for moment in moments if moment is not None), default=None)
 
@@ -475,6 +493,11 @@ class Allocator:
         """List all addresses that an ident holds, inside the range or not, oldest first."""
         return tuple(map(cidr_of, self._context.state.allocations.of(ident)))
 
+    def holder(self, addr: int) -> str | None:
+        """Return the ident that has an address on this host."""
+        held = self._context.state.allocations.at(addr)
+        return None if held is None else held.ident
+
     def refused(self, ident: str) -> list[Cidr]:
         """List the addresses that an ident holds although their owner has denied the claim."""
         ring, denied = self._context.state.ring, self._donations.denied
@@ -492,9 +515,9 @@ class Allocator:
         """Return whether this node owns an address in the ring, allocated or free."""
         return self._context.state.is_mine(addr)
 
-    def address_state(self, addr: int) -> AddressState:
-        """Return what speaks against the claim of an address inside the range."""
-        return address_state(self._context, addr)
+    def address_state(self, addr: int, now: float) -> AddressState:
+        """Return what this node knows of an address inside the range; it needs a ring."""
+        return self._context.address_state(addr, now)
 
     def waiting(self, request: int | None = None) -> tuple[Waiting, ...]:
         """List what requests wait for: all waiting requests, or only ``request`` if it waits."""
@@ -515,6 +538,15 @@ class Allocator:
 
     def _gossip_changed(self) -> None:
         self._encoded = None
+
+    def _state_event(self, peer: PeerName | None, ranges: list[Range] | None) -> Event:
+        state, delta = self._context.state, b""
+        if ranges is not None and (peer is None or self.reads_deltas(peer)):
+            shown = Ring(state.universe, state.peer, state.shown.entries, state.shown.seeds)
+            delta = Delta.of(shown, ranges).encode()
+        if peer is None:
+            return Broadcast(None, delta)
+        return SendUnicast(peer, delta or wire.encode_ring_update(self.encode_state()))
 
     def _gossip_state(self) -> GossipState:
         context = self._context

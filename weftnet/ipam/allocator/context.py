@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -13,10 +14,27 @@ from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import NEW_RING_S, HoldDown
 from weftnet.ipam.allocator.outside import OutsideLists
 from weftnet.ipam.allocator.peers import PeerRegistry
+from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.allocator.subnets import NamedSubnets
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.rangeset import RangeSet
+
+
+class AddressState(NamedTuple):
+    """What a node knows of an address: its ``piece`` of the ring, with ``owner`` and ``nick``.
+
+    ``user`` is the nickname of a reachable peer that uses the address without owning it. ``used``
+    and ``resting`` are this node's such addresses in the same /24.
+    """
+
+    piece: Range
+    owner: int
+    nick: str
+    user: str | None
+    is_held_down: bool
+    used: list[int]
+    resting: list[int]
 
 
 class Context(msgspec.Struct):
@@ -37,6 +55,21 @@ class Context(msgspec.Struct):
     gossip_changed: Callable[[], None]
     stopped: bool = False
     subnets: NamedSubnets = msgspec.field(default_factory=NamedSubnets)
+    reservations: Reservations = msgspec.field(default_factory=Reservations)
+
+    def address_state(self, addr: int, now: float) -> AddressState:
+        """Return the state of an address inside the range; the ring must not be empty."""
+        state, peers, near = self.state, self.peers, Range(addr & ~0xFF, (addr | 0xFF) + 1)
+        owner = state.ring.owner(addr)
+        return AddressState(
+            next(one for one in state.ring.pieces(state.ring.index_of(addr)) if one.contains(addr)),
+            owner,
+            peers.nick(owner),
+            next(map(peers.nick, filter(peers.reachable, self.outside.users(addr))), None),
+            self.hold_down.covers(Range(addr, addr + 1)),
+            state.space.used_in(near),
+            [each for run in state.resting.at(now).clipped(near) for each in range(*run)],
+        )
 
     def excluded_from(self, subnet: Range) -> RangeSet:
         """Return what is never allocated in a subnet: edges, gateways and other networks."""
@@ -46,8 +79,11 @@ class Context(msgspec.Struct):
         )
 
     def usable_in(self, subnet: Range) -> int:
-        """Count this node's free addresses of a subnet that are neither excluded nor fixed."""
+        """Count this node's free addresses of a subnet that are not excluded, fixed or resting."""
         avoided = self.excluded_from(subnet).joined(self.state.fixed.ranges.clipped(subnet))
+        avoided = avoided.joined(
+            (*self.state.resting.ranges, *self.reservations.skipped_in(subnet))
+        )
         free_in = self.state.space.free_in
         return free_in(subnet) - sum(map(free_in, avoided.clipped(subnet)))
 
@@ -56,7 +92,8 @@ class Context(msgspec.Struct):
 
         The ring has one count for each piece, so for a part of a piece this is an upper limit.
         """
-        ring, excluded = self.state.ring, self.excluded_from(subnet)
+        ring = self.state.ring
+        excluded = self.reservations.skipped_in(subnet).joined(self.excluded_from(subnet))
         others = self.subnets.others_in(subnet)
         found: dict[int, int] = {}
         for index in ring.touching(subnet):

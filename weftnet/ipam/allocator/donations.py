@@ -33,6 +33,8 @@ LOG_INTERVAL_S: Final = 60.0
 RESERVE: Final = 4
 #: A peer that repeats a denied request within this time has found no other donor.
 _REPEAT_S: Final = 3 * REQUEST_TIMEOUT_S
+#: If a requested range has more entries, a denial comes with only ours.
+_DENIAL_ENTRIES_MAX: Final = 64
 
 
 class _SpaceRequest(msgspec.Struct):
@@ -186,7 +188,7 @@ class Donations:
         chunk = None
         if wanted.start < wanted.end:
             if wanted.size == 1 and state.ring.owner(wanted.start) == source:
-                out.send_state(name)  # a duplicate request
+                out.send_state(name, [wanted])  # a duplicate request
                 return
             # a host may create hundreds of networks at once
             is_small = wanted.size == 1 or context.subnets.around(wanted) is not None
@@ -197,10 +199,18 @@ class Donations:
                 return
         if chunk is None:
             out.send(name, wire.encode_denial(where))
+            out.send_state(name, self._reasons_to_deny(wanted))
         else:
             state.grant(chunk, source)
-            out.broadcast()
-        out.send_state(name)
+            out.broadcast([chunk])
+            out.send_state(name, [chunk])
+
+    def _reasons_to_deny(self, wanted: Range) -> list[Range]:
+        """Return the parts of the ring that correct the view of a peer whose request is denied."""
+        ring = self._context.state.ring
+        if wanted.start < wanted.end and len(ring.touching(wanted)) <= _DENIAL_ENTRIES_MAX:
+            return [wanted]
+        return [one for one in ring.owned(ring.peer) if one.overlaps(wanted)]
 
     def _chunk_for(self, source: int, wanted: Range, now: float) -> Range | None:
         """Return the range to donate to a peer, or None.
@@ -217,10 +227,14 @@ class Donations:
         return context.state.chunk_for(source, wanted)
 
     def _block_for(self, source: int, wanted: Range, now: float) -> Range | None:
-        """Choose a donation outside of other networks; fixed addresses and the reserve go last."""
+        """Choose a donation outside of other networks and reserved ranges.
+
+        Fixed and resting addresses and the reserve go last.
+        """
         context, state = self._context, self._context.state
         others, network = context.subnets.others_in(wanted), context.subnets.around(wanted)
-        kept = others.joined(state.fixed.ranges.clipped(wanted))
+        others = context.reservations.skipped_in(wanted).joined(others)
+        kept = others.joined((*state.fixed.ranges.clipped(wanted), *state.resting.at(now)))
         is_member = network is not None and state.name in network.hosts
         if network is not None and not is_member and state.space.first_used([wanted]) is None:
             # whole pieces need no new tokens when a subnet is used again, by other hosts

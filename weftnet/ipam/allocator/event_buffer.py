@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from weftnet.base.errors import AllocationError, NotStoredError
 from weftnet.base.names import PeerName
+from weftnet.ipam.address import Range
 from weftnet.ipam.events import (
     AnnounceOutside,
     Broadcast,
@@ -26,12 +27,13 @@ Redo = Callable[[], RequestResult | None]
 
 
 class _StateFor:
-    """A unicast of our state, which is encoded at the release."""
+    """Our state for ``peer``, or for all; with ``ranges`` only their part of the ring is needed."""
 
-    __slots__ = ("peer",)
+    __slots__ = ("peer", "ranges")
 
-    def __init__(self, peer: PeerName) -> None:
+    def __init__(self, peer: PeerName | None) -> None:
         self.peer = peer
+        self.ranges: list[Range] | None = []
 
 
 class _Batch:
@@ -41,18 +43,18 @@ class _Batch:
         self.events: list[Event | _StateFor] = []
         self.redos: dict[int, Redo] = {}
         self.recorded: dict[int, int] = {}
-        self.sources: set[PeerName | None] = set()
-        self.states: set[PeerName] = set()
+        self.sources: set[PeerName] = set()
+        self.states: dict[PeerName | None, _StateFor] = {}
 
 
 class EventBuffer:
     """The events that wait to be released.
 
-    ``encode_update`` returns the unicast that contains our committed state.
+    ``state_event`` returns the event that sends our committed state; see :meth:`send_state`.
     """
 
-    def __init__(self, encode_update: Callable[[], bytes]) -> None:
-        self._encode_update = encode_update
+    def __init__(self, state_event: Callable[[PeerName | None, list[Range] | None], Event]) -> None:
+        self._state_event = state_event
         self._open = _Batch()
         self._sealed: _Batch | None = None
         self._released: list[Event] = []
@@ -91,14 +93,22 @@ class EventBuffer:
         """Send a unicast that does not contain our state."""
         self._open.events.append(SendUnicast(peer, data))
 
-    def send_state(self, peer: PeerName) -> None:
-        """Send our state to one peer, at most once in a batch."""
-        if peer not in self._open.states:
-            self._open.states.add(peer)
-            self._open.events.append(_StateFor(peer))
+    def send_state(self, peer: PeerName | None, ranges: list[Range] | None = None) -> None:
+        """Send our state to one peer or to all, at most once in a batch.
 
-    def broadcast(self, source: PeerName | None = None) -> None:
-        """Broadcast our state, at most once in a batch for each source."""
+        With ``ranges``, peers that read deltas get only these parts of the ring.
+        """
+        if (one := self._open.states.get(peer)) is None:
+            one = self._open.states[peer] = _StateFor(peer)
+            self._open.events.append(one)
+        one.ranges = None if ranges is None or one.ranges is None else one.ranges + ranges
+
+    def broadcast(self, ranges: list[Range] | None = None) -> None:
+        """Send our state to all peers; ``ranges`` are the parts of the ring that have changed."""
+        self.send_state(None, ranges)
+
+    def relay(self, source: PeerName) -> None:
+        """Send our state on the broadcast route of ``source``, at most once in a batch."""
         if source not in self._open.sources:
             self._open.sources.add(source)
             self._open.events.append(Broadcast(source))
@@ -138,7 +148,7 @@ class EventBuffer:
         if self._sealed is not None:
             for event in self._sealed.events:
                 self._released.append(
-                    SendUnicast(event.peer, self._encode_update())
+                    self._state_event(event.peer, event.ranges)
                     if isinstance(event, _StateFor)
                     else event
                 )

@@ -203,13 +203,14 @@ class Lifecycle:
             return
         free_before = context.state.space.free_in(context.state.universe)
         gained = context.state.take_over(peer)
+        context.state.resting.begin(gained, now)
         if len(context.state.ring.peers()) > 1 or context.peers.known or context.hold_down:
             context.hold_down.begin(gained, now + HOLD_DOWN_S)
         if not context.peers.reachable(peer):
             context.peers.forget([PeerName.from_int(peer)], set())
             context.outside.forget(peer)
         context.gossip_changed()
-        context.out.broadcast()
+        context.out.broadcast(gained)
         free = context.state.space.free_in(context.state.universe)
         context.out.respond(request, free - free_before)
         self._requests.retry_waiting(now)
@@ -262,13 +263,13 @@ class Lifecycle:
     def _hand_over(self, now: float) -> None:
         context = self._context
         state = context.state
-        if not state.ring.owned(state.peer):
+        if not (owned := state.ring.owned(state.peer)):
             return
         heir = context.peers.heir(state.ring.heir, self._heirs)
         if heir:
             self._heirs.add(heir)  # if the space comes back from there, that peer has left, too
             state.hand_over(heir, now)
-            context.out.broadcast()
+            context.out.broadcast(owned)
             if context.peers.reachable(heir):
                 context.out.send_state(PeerName.from_int(heir))
 

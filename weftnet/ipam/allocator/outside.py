@@ -195,7 +195,7 @@ class OutsideLists:
         return self._ours_ipv4().union(self._ipv6 or ())
 
     def _ours_ipv4(self) -> frozenset[int]:
-        return frozenset(self._state.outside.keys() | self._state.unconfirmed.keys())
+        return frozenset(self._state.outside.keys() | self._state.to_claim())
 
     def rolled_back(self, now: float) -> None:
         """Send the list again after a rollback."""

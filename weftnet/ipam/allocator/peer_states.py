@@ -22,16 +22,20 @@ from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
 from weftnet.ipam.allocator.refusals import Refusals
 from weftnet.ipam.allocator.separate_rings import Reaction, SeparateRings
 from weftnet.ipam.allocator.shares import Shares
+from weftnet.ipam.ring.delta import Delta
 from weftnet.ipam.ring.merge import (
     MergeConflictError,
     Outcome,
     gained_unasked,
     merge,
+    merge_foreign,
     seed_mismatch,
 )
 from weftnet.ipam.ring.ring import RingError, check_entries
 from weftnet.ipam.wire import GossipState, RingState
 
+#: The least time between two requests for a whole ring that deltas cause.
+_INQUIRY_PAUSE_S: Final = 0.5
 #: The remedy if neither of two clusters can yield by itself.
 _REMEDY: Final = (
     "; to join them, on each host of one side run 'weft stop', remove the state file "
@@ -55,6 +59,7 @@ class PeerStates:
         self.separate_rings = SeparateRings(context.state.peer)
         #: The time from which a peer that has to adopt our ring may get our ring again.
         self._resend_at: dict[int, float] = {}
+        self._inquire_at = 0.0
 
     def on_state(self, data: bytes, source: PeerName | None, now: float) -> bool:
         """Process a peer's state; return whether the ring changed.
@@ -76,9 +81,32 @@ class PeerStates:
             return False
         return self._elect(state, source, now)
 
+    def on_delta(self, data: bytes, source: PeerName, now: float, *, is_unicast: bool) -> bool:
+        """Process a peer's delta; return whether the ring changed.
+
+        A bad one is only counted: the peer that forwarded it is not at fault.
+        """
+        ring = self._context.state.ring
+        try:
+            delta = Delta.decode(data)
+            is_ours = not delta.is_of(ring) or delta.concerns(ring)
+            if delta.is_of(ring) and delta.fits(ring):
+                if not is_ours:
+                    return merge_foreign(ring, delta.entries)
+                theirs = RingState(ring.universe, int(source), delta.entries)
+                return self._apply(self._outcome(theirs), now)
+        except RingError:
+            self._counters["deltas refused"] += 1
+            return False
+        self._counters["deltas after a gap"] += 1
+        # bystanders wait for the periodic gossip, since thousands may have the same gap
+        if (is_ours or is_unicast) and now >= self._inquire_at:
+            self._inquire_at = now + _INQUIRY_PAUSE_S
+            self._donations.inquire(int(source))
+        return False
+
     def _merge(self, theirs: RingState, now: float) -> bool:
         context = self._context
-        state = context.state
         try:
             if self._has_other_seeds(theirs):
                 return self._resolve_separate_ring(theirs, now)
@@ -92,6 +120,11 @@ class PeerStates:
         self.separate_rings.agreed(theirs.peer)
         if theirs.entries:
             context.hold_down.ring_received(now)
+        return self._apply(outcome, now)
+
+    def _apply(self, outcome: Outcome, now: float) -> bool:
+        context = self._context
+        state = context.state
         if not outcome.changed and outcome.seeds == state.ring.seeds:
             return False
         is_first = not state.ring
@@ -99,6 +132,7 @@ class PeerStates:
         state.apply_outcome(outcome)
         if left:
             context.hold_down.begin(left, now + HOLD_DOWN_S)
+            state.resting.begin(left, now)
         if is_first:
             context.hold_down_new_ring(now)
         if outcome.lost:

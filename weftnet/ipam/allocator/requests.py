@@ -34,17 +34,21 @@ from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import REQUEST_TIMEOUT_S, Donations
 from weftnet.ipam.allocator.event_buffer import Redo
 from weftnet.ipam.allocator.previous_addresses import PreviousAddresses
-from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.allocator.subnets import subnet_of, unlikely_fixed
 from weftnet.ipam.events import RequestResult
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
+from weftnet.ipam.wire import ENTRIES_MAX
 
 #: The ident of anonymous requests; these are recorded with the address as their ident.
 ANONYMOUS: Final = "_"
 #: After this many attempts, REQUEST_TIMEOUT_S apart, a claim on an address of an unreachable owner
 #: fails.
 _TRIES_MAX: Final = 5
+#: A request that could have a resting address waits for donors until its first retry after this.
+_DONOR_WAIT_S: Final = 1.0
+#: In a larger ring, leased addresses are only announced: each claim may add two entries for ever.
+_LEASED_ENTRIES_MAX: Final = ENTRIES_MAX // 2
 
 
 class AddressRequest(msgspec.Struct):
@@ -62,6 +66,8 @@ class AddressRequest(msgspec.Struct):
     counts_from: float = -math.inf
     #: The time from which a claim is recorded, whoever owns its address; None: never.
     record_at: float | None = None
+    #: The time at which an allocation first found no address.
+    waits_since: float = math.inf
 
     def __str__(self) -> str:
         if self.cidr is None:
@@ -81,7 +87,6 @@ class Requests:
         self.claims: dict[int, AddressRequest] = {}
         self.allocates: dict[int, AddressRequest] = {}
         self.dead: dict[str, float] = {}
-        self.reservations = Reservations()
         self.container_at: Callable[[PeerName, int], str] = lambda _peer, _addr: ""
         self._deadlines: list[tuple[float, int]] = []
         self._previous = PreviousAddresses()
@@ -132,14 +137,20 @@ class Requests:
         if not state.ring:
             one.waits_for = "the ring to be initialised"
             return False
-        reserved = self.reservations.skipped_in(subnet.range)
+        reserved = self._context.reservations.skipped_in(subnet.range)
         if others := self._context.subnets.others_in(subnet.range):
             reserved = others.joined(reserved)
         skipped = reserved
         if gateways := self._context.subnets.gateways:
             skipped = reserved.joined(gateways.clipped(subnet.range))
-        addr = self._take_free(one.ident, subnet, skipped, now)
+        resting = state.resting.at(now)
+        addr = self._take_free(
+            one.ident, subnet, skipped.joined(resting) if resting else skipped, now
+        )
+        if addr is None and resting and now >= one.waits_since + _DONOR_WAIT_S:
+            addr = self._take_free(one.ident, subnet, skipped, now)
         if addr is None:
+            one.waits_since = min(one.waits_since, now)
             one.waits_for = f"a free address in {subnet}"
             if self._context.hold_down.covers(subnet.range):
                 one.waits_for += ": the free ones are in hold-down for a few seconds"
@@ -147,7 +158,8 @@ class Requests:
             parts = subtract([subnet.host_range], reserved) if reserved else [subnet.range]
             if self._donations.request_space(parts, now):
                 return False
-            if (addr := self._take_fixed(subnet, skipped, now)) is None:
+            addr = self._take_free(one.ident, subnet, skipped, now) if resting else None
+            if addr is None and (addr := self._take_fixed(subnet, skipped, now)) is None:
                 self._donations.log_no_donor(subnet.range, now)
                 return False
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
@@ -216,7 +228,7 @@ class Requests:
             )
             self._fail(one, ClaimConflictError(text))
             return True
-        if not inside or state.is_mine(cidr.addr):
+        if not inside or state.is_mine(cidr.addr) or cidr.addr in state.leased:
             self._record(one, cidr)
             return True
         if not state.ring:
@@ -418,10 +430,11 @@ class Requests:
             if state.unconfirmed:
                 self._context.establish(now)
             return
-        for addr in list(state.unconfirmed)[:limit]:
+        for addr in state.to_claim()[:limit]:
             # moved to the end, so that each address has its turn
             state.unconfirmed[addr] = state.unconfirmed.pop(addr)
-            self._donations.request_address(addr, state.ring.owner(addr), now)
+            if addr not in state.leased or len(state.ring.entries) < _LEASED_ENTRIES_MAX:
+                self._donations.request_address(addr, state.ring.owner(addr), now)
 
     def cancel(self, request: int, now: float) -> None:
         """Cancel a request whose caller has left."""

@@ -13,7 +13,7 @@ Source of truth: docs/protocol/addresses.md#free-and-used-addresses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Final
 
@@ -24,6 +24,7 @@ from weftnet.ipam.address import Range, format_address
 from weftnet.ipam.allocator.allocation_table import AllocationTable
 from weftnet.ipam.allocator.fixed_addresses import FixedAddresses
 from weftnet.ipam.allocator.journal import Journal
+from weftnet.ipam.allocator.resting import Resting
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.merge import Outcome
@@ -47,7 +48,9 @@ class Shown(msgspec.Struct, frozen=True):
 class LocalState:
     """The ring, space and allocations of this node."""
 
-    def __init__(self, name: PeerName, universe: Range, reuse_delay_s: float) -> None:
+    def __init__(
+        self, name: PeerName, universe: Range, reuse_delay_s: float, *, rests: bool = False
+    ) -> None:
         self.name = name
         self.universe = universe
         self.peer = int(name)
@@ -57,6 +60,9 @@ class LocalState:
         self.space = Space(self._journal)
         self.allocations = AllocationTable(self._journal)
         self.fixed = FixedAddresses()
+        self.resting = Resting(is_enabled=rests)
+        #: See :meth:`weftnet.ipam.allocator.allocator.Allocator.set_leased`.
+        self.leased: Mapping[int, bool] = {}
         #: Addresses of the range that are in use here but not ours; the order is irrelevant.
         self.unconfirmed: dict[int, None] = {}
         #: Addresses in use outside the range.
@@ -144,6 +150,10 @@ class LocalState:
         """Return whether the ring assigns ``addr`` to this node."""
         return self.space.is_free(addr) or self.space.is_ours(addr)
 
+    def to_claim(self) -> list[int]:
+        """List the unconfirmed addresses that are announced, and requested from their owners."""
+        return [addr for addr in self.unconfirmed if self.leased.get(addr, True)]
+
     def allocate(
         self,
         where: Range,
@@ -169,7 +179,7 @@ class LocalState:
 
     def hold(self, allocation: Allocation) -> None:
         """Record the claim of an address that has no allocation on this host, ours or not."""
-        if self.universe.contains(allocation.addr):
+        if self.universe.contains(allocation.addr) and allocation.addr not in self.leased:
             self.fixed.add(allocation.addr, allocation.ident, self.space.is_ours)
         if self.space.is_free(allocation.addr):
             self._touch(allocation.addr, -1)
@@ -191,6 +201,8 @@ class LocalState:
         held = self.allocations.remove(addr)
         if held is None:
             return None
+        if self.universe.contains(addr):
+            self.resting.begin([Range(addr, addr + 1)], now)
         if self.space.is_ours(addr):
             self.space.free(addr, now + self._reuse_delay_s, now)
             self._touch(addr, 1)
@@ -339,7 +351,7 @@ class LocalState:
         ring, dirty = self.ring, self.ring.dirty
         entries: tuple[Entry, ...] = ()
         if dirty:
-            entries = tuple(e for e in ring.entries if e.token in dirty)
+            entries = tuple(map(ring.entry_at, sorted(dirty)))
             ring.dirty = set()
         tokens_gone, ring.gone = tuple(ring.gone), set()
         gone: list[int] = []
@@ -370,6 +382,9 @@ class LocalState:
         if not self.fixed.is_stored:
             change = msgspec.structs.replace(change, fixed=tuple(self.fixed.by_age))
             self.fixed.is_stored = True
+        if not self.resting.is_stored:
+            change = msgspec.structs.replace(change, resting=tuple(self.resting.ranges))
+            self.resting.is_stored = True
         self._sealed = Shown(tuple(ring.entries), ring.seeds) if entries or seeds else self.shown
         return change
 
@@ -387,6 +402,7 @@ class LocalState:
         """Return to the state of the last commit."""
         self._journal.rollback()
         self.fixed.is_stored = False
+        self.resting.is_stored = not self.resting.ranges
         self.ring = Ring(self.universe, self.peer, self.shown.entries, self.shown.seeds)
         self._sealed = None
         self.allocations.touched.clear()

@@ -103,16 +103,21 @@ def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
             f"{names(context, sorted(free))} has some and has not responded yet",
             WaitReason.RESPONSE,
         )
+    if context.options.in_cluster:
+        return "all are in use, or reserved by annotations", WaitReason.EXHAUSTED
     return "all are in use: detach containers, or use another subnet", WaitReason.EXHAUSTED
 
 
 def _lost(context: Context, peers: list[int]) -> str:
-    """Name unreachable owners, and the command that removes those that never come back."""
+    """Name unreachable owners, and the way to remove those that never come back."""
     words = " ".join(_word(context, peer) for peer in peers[:NAMES_MAX])
     one = len(peers) == 1
+    remedy = f"weft rmpeer {words}"
+    if context.options.in_cluster:
+        remedy = "delete its Node" if one else "delete their Nodes"
     return (
         f"{names(context, peers)}, which {'is' if one else 'are'} unreachable; "
-        f"if {'it never comes' if one else 'they never come'} back: weft rmpeer {words}"
+        f"if {'it never comes' if one else 'they never come'} back: {remedy}"
     )
 
 

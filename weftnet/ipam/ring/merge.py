@@ -108,6 +108,18 @@ def merge(
     return outcome
 
 
+def merge_foreign(ours: Ring, theirs: Sequence[Entry]) -> bool:
+    """Merge entries that do not concern this node's pieces into ``ours``, without reading all.
+
+    Return whether the ring has changed. Raises RingError.
+    """
+    check_entries(ours.universe, theirs)
+    known = sorted({ours.entry_at(entry.token) for entry in theirs})
+    outcome = _walk(Ring(ours.universe, ours.peer, known), theirs)
+    ours.update([entry for entry in outcome.entries if entry.token in outcome.changed])
+    return bool(outcome.changed)
+
+
 def gained_unasked(ours: Ring, outcome: Outcome) -> list[Range]:
     """List the pieces that ``outcome`` makes ours although this node did not request them.
 

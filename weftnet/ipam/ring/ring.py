@@ -116,6 +116,10 @@ class Ring:
         """
         return (bisect_right(self.entries, addr, key=_token) or len(self.entries)) - 1
 
+    def entry_at(self, addr: int) -> Entry:
+        """Return the entry whose piece holds ``addr``; the ring must not be empty."""
+        return self.entries[self.index_of(addr)]
+
     def owner(self, addr: int) -> int:
         """Return the number of the peer that owns ``addr``, 0 in an empty ring.
 
@@ -124,7 +128,7 @@ class Ring:
         """
         if not self.universe.contains(addr):
             raise LocalProtocolError(f"{format_address(addr)} is not in the ring's range")
-        return self.entries[self.index_of(addr)].peer if self.entries else 0
+        return self.entry_at(addr).peer if self.entries else 0
 
     def pieces(self, index: int) -> list[Range]:
         """Return the piece of an entry; if it wraps, two ranges, the one at the start first."""
@@ -201,6 +205,20 @@ class Ring:
         self.entries, self.seeds = entries, seeds
         self.dirty |= changed
         self.gone -= changed
+
+    def update(self, entries: Sequence[Entry]) -> None:
+        """Replace or insert entries, and limit the free counts of the pieces that they split."""
+        for entry in entries:
+            index = bisect_right(self.entries, entry.token, key=_token)
+            if self.entries[index - 1].token == entry.token:
+                self._put(index - 1, entry)
+            else:
+                self._insert(index, entry)
+        for entry in entries:
+            for index in map(self.index_of, (entry.token - 1, entry.token)):
+                size = sum(piece.size for piece in self.pieces(index))
+                if self.entries[index].free > size:
+                    self._put(index, self.entries[index]._replace(free=size))
 
     def join(self, entries: Iterable[Entry], seeds: tuple[int, ...]) -> None:
         """Replace this ring with a separately seeded one."""

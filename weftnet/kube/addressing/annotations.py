@@ -1,19 +1,13 @@
-"""The annotations that choose pods' addresses: their values, their rules, and leases. Sans-IO.
+"""The annotations that choose pods' addresses: their values and their rules. Sans-IO.
 
 An address and its mapped IPv6 address are two spellings of one number of the ring.
 
 A namespace's annotations are the administrator's: they confine its pods, and keep all others out. A
 pod's annotations are the tenant's: they only choose among what the namespace may use.
-
-A *lease* keeps the fixed address of a StatefulSet's pod while the pod moves. A lease begins when
-the API shows a pod with the address that it asks for. So an annotation alone reserves nothing, and
-a lease proves that the address is no bridge's or host's. The lease lasts while a pod of that name
-asks for the address, and for some time afterwards.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
@@ -41,13 +35,6 @@ _STATIC_UID: Final = "kubernetes.io/config.hash"
 _ENDED: Final = ("Succeeded", "Failed")
 
 _POD: Final = "the pod"
-
-#: For this long after its pod has gone, no other pod gets the address by asking for it.
-EXCLUSIVE_S: Final = 60.0
-#: For this long after its pod has gone, the allocator skips the address.
-RESERVED_S: Final = 3600.0
-#: The limit of leases without a pod in one namespace, since no quota counts such leases.
-VACANT_MAX: Final = 256
 
 
 class Annotations(msgspec.Struct, frozen=True):
@@ -85,8 +72,13 @@ class _Status(msgspec.Struct):
     address: str = msgspec.field(name="podIP", default="")
 
 
+class _Spec(msgspec.Struct, rename="camel"):
+    host_network: bool = False
+
+
 class _Object(msgspec.Struct):
     metadata: _Meta
+    spec: _Spec = msgspec.field(default_factory=_Spec)
     status: _Status = msgspec.field(default_factory=_Status)
 
 
@@ -105,7 +97,16 @@ def read_namespace(raw: msgspec.Raw | bytes) -> Annotations:
 
 def read_pod(raw: msgspec.Raw | bytes) -> Pod:
     """Read a Pod's JSON. Raises msgspec.DecodeError."""
+    return _pod(_objects.decode(raw))
+
+
+def read_running_pod(raw: msgspec.Raw | bytes) -> Pod | None:
+    """Read a Pod's JSON; return None if it has ended, or uses its host's network."""
     found = _objects.decode(raw)
+    return None if found.spec.host_network or found.status.phase in _ENDED else _pod(found)
+
+
+def _pod(found: _Object) -> Pod:
     meta, status = found.metadata, found.status
     annotations = meta.annotations or {}
     suffix = meta.name.rpartition("-")[2]
@@ -117,12 +118,6 @@ def read_pod(raw: msgspec.Raw | bytes) -> Pod:
         "" if status.phase in _ENDED else status.address,
         annotations.get(_STATIC_UID, "")[:64],
     )
-
-
-def read_fixed_pod(raw: msgspec.Raw | bytes) -> Pod | None:
-    """Read a Pod's JSON; return None unless it has a fixed address in a StatefulSet."""
-    pod = read_pod(raw)
-    return pod if pod.annotations.ips and pod.ordinal is not None else None
 
 
 @lru_cache(maxsize=256)
@@ -332,46 +327,17 @@ def _by_ordinal(addresses: list[int], ordinal: int | None) -> list[int]:
     return [addresses[ordinal]]
 
 
-class Lease(msgspec.Struct, frozen=True):
-    """The lease of ``pod``, as namespace/name. ``vacant_since`` is Unix time, None with a pod."""
-
-    pod: str
-    vacant_since: float | None = None
-
-    def excludes(self, pod: str, now: float) -> bool:
-        """Return whether ``pod`` may not have the address."""
-        since = self.vacant_since
-        return pod != self.pod and (since is None or now - since < EXCLUSIVE_S)
-
-
-def renew(
-    leases: Mapping[int, Lease], pods: Mapping[str, Pod], now: float, plan: AddressPlan = IPV4_ONLY
-) -> dict[int, Lease]:
-    """Return the leases by address, given all pods of StatefulSets that ask for an address."""
-    asked = {key: _asked(pod, plan) for key, pod in pods.items()}
-    renewed: dict[int, Lease] = {}
-    vacant: list[tuple[float, int, str]] = []
-    for addr, lease in leases.items():
-        if lease.pod not in asked:
-            since = now if lease.vacant_since is None else lease.vacant_since
-            vacant.append((since, addr, lease.pod))
-        elif asked[lease.pod] == addr:
-            renewed[addr] = Lease(lease.pod)
-    counts: Counter[str] = Counter()
-    for since, addr, key in sorted(vacant, reverse=True):
-        counts[namespace := key.partition("/")[0]] += 1
-        if now - since < RESERVED_S and counts[namespace] <= VACANT_MAX:
-            renewed[addr] = Lease(key, since)
-    for key, wanted in asked.items():
-        if wanted is not None and pods[key].address in spellings(wanted, plan):
-            renewed[wanted] = Lease(key)
-    return renewed
-
-
-def _asked(pod: Pod, plan: AddressPlan) -> int | None:
+def fixed_address(pod: Pod, plan: AddressPlan = IPV4_ONLY) -> int | None:
+    """Return the address that a StatefulSet's pod asks for; None for other pods."""
+    if pod.ordinal is None or not pod.annotations.ips:
+        return None
     try:
-        addresses = addresses_of(parse_ips(pod.annotations.ips, "", plan))
+        return _by_ordinal(addresses_of(parse_ips(pod.annotations.ips, "", plan)), pod.ordinal)[0]
     except CniError:
         return None
-    ordinal = pod.ordinal or 0
-    return addresses[ordinal] if ordinal < len(addresses) else None
+
+
+def asks_for(pod: Pod, addr: int, network: Range, plan: AddressPlan) -> bool:
+    """Return whether a pod's own annotations name an address, other than as all of ``network``."""
+    ranges = reserved_by({"": pod.annotations}, plan)
+    return any(one.contains(addr) and not one.covers(network) for one, _ in ranges)

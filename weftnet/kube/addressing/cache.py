@@ -1,8 +1,8 @@
-"""What a node knows of the annotations in its cluster.
+"""What a node knows of the annotations in its cluster, and which addresses its allocator skips.
 
-It watches the namespaces, its own pods, and the pods of StatefulSets, of which it keeps only those
-with a fixed address. An object that a watch has not delivered yet is requested. What is annotated
-is also saved, for a start while the API server is unreachable.
+It watches the namespaces, its own pods, and the Leases of addresses that no namespace reserves. An
+object that a watch has not delivered yet is requested. What is annotated is also saved, for a start
+while the API server is unreachable.
 """
 
 from __future__ import annotations
@@ -17,31 +17,31 @@ from urllib.parse import quote
 import anyio
 import anyio.to_thread
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
+from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
-from weftnet.cluster import store
+from weftnet.cluster import leases, store
 from weftnet.cluster.api import Api
 from weftnet.cluster.errors import NOT_FOUND, ApiError
-from weftnet.cluster.nodes import PATH as NODES
-from weftnet.cluster.store import Store
-from weftnet.cluster.watching import reflect
+from weftnet.cluster.store import Source, Store
+from weftnet.cluster.watching import list_once, reflect
 from weftnet.ipam.address import Range
+from weftnet.ipam.allocator.reservations import Reservations
+from weftnet.ipam.rangeset import RangeSet
 from weftnet.kube.addressing.annotations import (
     NONE,
-    STATEFUL_LABEL,
     Annotations,
-    Lease,
     Pod,
-    read_fixed_pod,
     read_namespace,
     read_pod,
-    renew,
+    read_running_pod,
     reserved_by,
 )
-from weftnet.policy.rules.objects import NAMESPACES, PODS
+from weftnet.kube.addressing.claims import UNRESERVED, name_of, read_claim
 
 log = logging.getLogger(__name__)
 
@@ -49,23 +49,40 @@ T = TypeVar("T")
 
 FILE: Final = "annotations.state"
 #: How long a pod's start waits for the API server.
-_TIMEOUT_S: Final = 3.0
+TIMEOUT_S: Final = 3.0
 #: After a failed request, pods do not wait for the API server for this long, unless a watch works.
 _RETRY_S: Final = 30.0
-#: The pause in which further changes are collected.
+#: The pause in which further changes are collected, and what each reserved range adds to it.
 _PAUSE_S: Final = 0.2
-_EXPIRE_S: Final = 60.0
+_PAUSE_PER_RANGE_S: Final = 0.0005
+#: The time within which a watch delivers a Lease, or is found to be broken.
+_INTERIM_S: Final = 60.0
+_INTERIM_MAX: Final = 4096
+
+
+class Hold(msgspec.Struct, frozen=True):
+    """An address that is kept for ``pod``; Weftnet 0.3 reads it after a rollback."""
+
+    pod: str
+    vacant_since: float | None = None
+
+
+class Holding(msgspec.Struct, frozen=True):
+    """A leased address on this node. ``is_confirmed``: its owner in the ring knows of it."""
+
+    ident: str
+    pod: str
+    uid: str
+    is_fixed: bool
+    is_confirmed: bool
 
 
 class _Saved(msgspec.Struct, frozen=True):
     pods: dict[str, Pod] = {}
     namespaces: dict[str, Annotations] = {}
-    leases: dict[int, Lease] = {}
-
-
-class _Name(msgspec.Struct):
-    name: str = ""
-    namespace: str = ""
+    leases: dict[int, Hold] = {}
+    #: Unset in a file of Weftnet 0.3.
+    holdings: dict[int, Holding] | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Condition(msgspec.Struct):
@@ -77,89 +94,169 @@ class _Status(msgspec.Struct):
     conditions: list[_Condition] | None = None
 
 
-class _Object(msgspec.Struct):
-    metadata: _Name
+class _Node(msgspec.Struct):
     status: _Status = msgspec.field(default_factory=_Status)
 
 
-class _List(msgspec.Struct):
-    items: list[msgspec.Raw] | None = None
+def _read_hold(raw: msgspec.Raw) -> tuple[int, Hold] | None:
+    if (claim := read_claim(raw)) is None:
+        return None
+    return claim.addr, Hold(claim.pod, None if claim.node else claim.since)
+
+
+def _encoded(value: object) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(value))
 
 
 class AnnotationCache:
     """The annotations that concern the Node ``node``. The constructor blocks.
 
-    ``on_reserved`` receives all reserved ranges, at once and after each change.
+    ``network`` is the subnet of all pods, which no namespace can reserve.
     """
 
     def __init__(
-        self,
-        api: Api,
-        node: str,
-        directory: Path,
-        plan: AddressPlan,
-        on_reserved: Callable[[list[Range]], None],
+        self, api: Api, node: str, directory: Path, plan: AddressPlan, network: Range
     ) -> None:
         self._api = api
         self._plan = plan
+        self._network = network
         self._path = directory / FILE
-        self._on_reserved = on_reserved
         self._changed = Trigger()
-        self._namespaces = Store(store.NAMESPACES, read_namespace)
-        self._own = Store(store.pods_on(node), read_pod)
-        self._fixed = Store(store.pods(labels=STATEFUL_LABEL), read_fixed_pod)
+        self._saving = anyio.Lock()
         self._failure: tuple[float, ApiError] | None = None
-        self._saved = _load(self._path)
-        self._own.items = dict(self._saved.pods)
-        self._namespaces.items = dict(self._saved.namespaces)
-        #: The leases of StatefulSets' pods, by address.
-        self.leases = self._saved.leases
+        self._namespaces = Store(store.NAMESPACES, read_namespace, journal=True)
+        self._own = Store(store.pods_on(node), read_pod)
+        self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_hold, journal=True)
+        #: Set once ``skipped`` comes from the API server.
+        self.synced = anyio.Event()
+        #: The pods of this node or ``reserved`` have changed; ``skipped`` has.
+        self.pods_changed, self.skipped_changed = Signal[[]](), Signal[[]]()
+        #: No namespace reserves this range any longer.
+        self.range_released = Signal[[Range]]()
         #: The ranges of namespaces, each with its namespace.
-        self.reserved = reserved_by(self._namespaces.items, plan)
-        self._report()
+        self.reserved: list[tuple[Range, str]] = []
+        self.reservations = Reservations()
+        #: All ranges that the allocator has to skip.
+        self.skipped: list[Range] = []
+        self._annotated: dict[str, Annotations] = {}
+        self._in_namespaces = RangeSet()
+        self._holds: dict[int, Hold] = {}
+        #: Ranges with Leases that the watch may not show yet, each with the end of that time.
+        self._interim: dict[Range, float] = {}
+        #: The file's content, in parts that are encoded when they change.
+        self._parts = dict.fromkeys(_Saved.__struct_fields__, _encoded({}))
+        self._written = {} if self._path.exists() else dict(self._parts)
+
+        saved = _load(self._path)
+        #: The leased addresses of this node's pods; call :meth:`save_soon` after a change.
+        self.holdings = {} if saved.holdings is msgspec.UNSET else saved.holdings
+        #: The fixed addresses that Weftnet 0.3 has kept without Leases.
+        self.inherited = saved.leases if saved.holdings is msgspec.UNSET else {}
+        self._own.replace_items(saved.pods)
+        self._namespaces.replace_items(saved.namespaces)
+        self._unreserved.replace_items(
+            {f"{leases.NAMESPACE}/{name_of(each[0])}": each for each in saved.leases.items()}
+        )
+        self._update()
 
     async def run(self) -> None:
         """Watch the API until cancelled."""
+        self.pods_changed.connect(self.save_soon)
         async with anyio.create_task_group() as tasks:
-            for cache in (self._namespaces, self._own, self._fixed):
-                tasks.start_soon(reflect, self._api, cache, self._changed.set)
+            tasks.start_soon(reflect, self._api, self._own, self.pods_changed.emit)
+            for each in (self._namespaces, self._unreserved):
+                tasks.start_soon(reflect, self._api, each, self._watched)
             while True:
-                await self._changed.wait(_EXPIRE_S if self.leases else None)
+                await self._changed.wait(_INTERIM_S / 4 if self._interim else None)
                 self._update()
-                await self._save()
-                await anyio.sleep(_PAUSE_S)
+                await self.save()
+                await anyio.sleep(_PAUSE_S + _PAUSE_PER_RANGE_S * len(self.skipped))
+
+    # --- reservations ----------------------------------------------------------------------------
+
+    def is_reserved(self, addr: int) -> bool:
+        """Return whether an address lies in the range of a namespace."""
+        return addr in self._in_namespaces
+
+    def withhold(self, addr: int) -> bool:
+        """Skip an address that has just been leased; return False if there are too many."""
+        if not self.is_reserved(addr):
+            if len(self._interim) >= _INTERIM_MAX:
+                return False
+            self._interim[Range(addr, addr + 1)] = time.monotonic() + _INTERIM_S
+            self._list_skipped()
+            self.save_soon()
+        return True
+
+    def _watched(self) -> None:
+        self._changed.set()
+        if not self.synced.is_set() and self._namespaces.synced and self._unreserved.synced:
+            self._update()
+            self.synced.set()
 
     def _update(self) -> None:
-        before = self.reserved, self.leases.keys()
-        self.reserved = reserved_by(self._namespaces.items, self._plan)
-        if self._fixed.synced:
-            self.leases = renew(self.leases, self._fixed.items, time.time(), self._plan)
-        if (self.reserved, self.leases.keys()) != before:
-            self._report()
+        now, count = time.monotonic(), len(self._interim)
+        if not self.synced.is_set() or self._namespaces.problem or self._unreserved.problem:
+            self._interim = dict.fromkeys(self._interim, now + _INTERIM_S)
+        self._interim = {one: until for one, until in self._interim.items() if until > now}
+        has_expired = len(self._interim) != count
+        if any((self._update_namespaces(now), self._unreserved.take_changes(), has_expired)):
+            self._list_skipped()
 
-    def _report(self) -> None:
-        leased = (Range(addr, addr + 1) for addr in self.leases)
-        self._on_reserved([*(one for one, _ in self.reserved), *leased])
+    def _update_namespaces(self, now: float) -> bool:
+        """Follow the namespaces; return whether their annotations have changed."""
+        if not (changes := self._namespaces.take_changes()):
+            return False
+        has_changed = False
+        for name, values in changes.items():
+            has_changed |= self._annotated.pop(name, NONE) != (values or NONE)
+            if values:
+                self._annotated[name] = values
+        self._parts["namespaces"] = _encoded(self._namespaces.items if self._annotated else {})
+        if has_changed:
+            found = reserved_by(self._annotated, self._plan)
+            self.reserved = [each for each in found if not each[0].covers(self._network)]
+            self.reservations = Reservations(one for one, _ in self.reserved)
+            before = self._in_namespaces
+            self._in_namespaces = RangeSet(one for one, _ in self.reserved)
+            for released in before.clipped_except(self._network, self._in_namespaces):
+                self._interim[released] = now + _INTERIM_S
+                self.range_released.emit(released)
+            self.pods_changed.emit()
+        return has_changed
 
-    async def _save(self) -> None:
-        state = _Saved(
-            {key: pod for key, pod in self._own.items.items() if pod.annotations},
-            dict(self._namespaces.items) if self._confines else {},
-            self.leases,
-        )
-        if state == self._saved:
-            return
-        try:
-            await anyio.to_thread.run_sync(replace_file, self._path, msgspec.msgpack.encode(state))
-        except OSError as err:
-            log.warning("cannot save the annotations", extra=kv(file=self._path, err=err))
-        else:
-            self._saved = state
+    def _list_skipped(self) -> None:
+        holds = dict(self._unreserved.items.values())
+        for addr in self._holds.keys() - holds.keys():
+            if self._holds[addr].vacant_since is None:  # relabelled, or deleted by hand
+                self._interim[Range(addr, addr + 1)] = time.monotonic() + _INTERIM_S
+        self._holds = holds
+        singles = (Range(addr, addr + 1) for addr in holds)
+        self.skipped = [*(one for one, _ in self.reserved), *singles, *self._interim]
+        promised = {one.start: Hold("", 0.0) for one in self._interim if one.size == 1}
+        self._parts["leases"] = _encoded(promised | holds)
+        self.skipped_changed.emit()
 
-    @property
-    def _confines(self) -> bool:
-        """True if any namespace has an annotation."""
-        return any(self._namespaces.items.values())
+    def save_soon(self) -> None:
+        """Have the file written."""
+        self._changed.set()
+
+    async def save(self) -> bool:
+        """Write the file if its content has changed; return whether it is up to date."""
+        async with self._saving:
+            pods = {key: pod for key, pod in self._own.items.items() if pod.annotations}
+            parts = self._parts | {"pods": _encoded(pods), "holdings": _encoded(self.holdings)}
+            if parts != self._written:
+                content = msgspec.msgpack.encode(parts)
+                try:
+                    await anyio.to_thread.run_sync(replace_file, self._path, content)
+                except OSError as err:
+                    log.warning("cannot save the annotations", extra=kv(file=self._path, err=err))
+                    return False
+                self._written = parts
+            return True
+
+    # --- objects ---------------------------------------------------------------------------------
 
     async def namespace(self, name: str) -> Annotations:
         """Return the annotations of a namespace.
@@ -170,9 +267,10 @@ class AnnotationCache:
         if (known := self._namespaces.items.get(name)) is not None:
             return known
         try:
-            found = await self._list(NAMESPACES, f"metadata.name={name}", read_namespace)
+            source = replace(store.NAMESPACES, fields=f"metadata.name={name}")
+            found = await self._list(source, read_namespace)
         except ApiError:
-            if self._confines:
+            if self._annotated:
                 raise
             return NONE
         return found.get(name, NONE)
@@ -182,27 +280,23 @@ class AnnotationCache:
         pod = self._own.items.get(key)
         return pod if pod is not None and uid and uid in (pod.uid, pod.static_uid) else None
 
-    async def request_pod(self, key: str, uid: str) -> Pod | None:
+    async def request_pod(self, key: str, uid: str = "") -> Pod | None:
         """Request a pod; return None if the API has none with this UID. Raises ApiError."""
         namespace, _, name = key.partition("/")
-        path = f"{NAMESPACES}/{quote(namespace, safe='')}/pods"
-        pod = (await self._list(path, f"metadata.name={name}", read_pod)).get(key)
+        source = store.pods(namespace, fields=f"metadata.name={name}")
+        pod = (await self._list(source, read_pod)).get(key)
         return pod if pod is not None and uid in ("", pod.uid, pod.static_uid) else None
 
-    async def holders(self, addresses: list[str]) -> list[str]:
-        """Request the pods whose first address in the API is one of these. Raises ApiError."""
-        found: dict[str, Pod] = {}
-        for address in addresses:
-            found |= await self._list(PODS, f"status.podIP={address}", read_pod)
-        return [key for key, pod in found.items() if pod.address in addresses]
+    async def request_pods(self, source: Source) -> dict[str, Pod]:
+        """Request the pods that have or need an address of the pod network. Raises ApiError."""
+        return await self._list(source, read_running_pod)
 
     async def is_ready(self, node: str) -> bool:
         """Request whether a Node exists and is Ready. Raises ApiError."""
         try:
-            body = await self._api.request(
-                "GET", f"{NODES}/{quote(node, safe='')}", timeout_s=_TIMEOUT_S
-            )
-            conditions = msgspec.json.decode(body, type=_Object).status.conditions
+            path = f"{store.NODES.path}/{quote(node, safe='')}"
+            body = await self._api.request("GET", path, timeout_s=TIMEOUT_S)
+            conditions = msgspec.json.decode(body, type=_Node).status.conditions
         except msgspec.DecodeError as err:
             raise ApiError(f"the Node {node} cannot be parsed: {err}") from err
         except ApiError as err:
@@ -211,27 +305,17 @@ class AnnotationCache:
             return False
         return _Condition("Ready", "True") in (conditions or ())
 
-    async def _list(
-        self, path: str, selector: str, read: Callable[[msgspec.Raw], T]
-    ) -> dict[str, T]:
-        """Request the objects that match a field selector, which needs no right to ``get``."""
+    async def _list(self, source: Source, read: Callable[[msgspec.Raw], T | None]) -> dict[str, T]:
+        """Request objects as they are now, which needs no right to ``get``."""
         if self._failure is not None and (self._own.problem or not self._own.synced):
             failed_at, error = self._failure
             if anyio.current_time() - failed_at < _RETRY_S:
                 raise error.with_traceback(None)
-        found: dict[str, T] = {}
         try:
-            query = {"fieldSelector": selector}
-            body = await self._api.request("GET", path, query=query, timeout_s=_TIMEOUT_S)
-            for raw in msgspec.json.decode(body, type=_List).items or ():
-                meta = msgspec.json.decode(raw, type=_Object).metadata
-                found[f"{meta.namespace}/{meta.name}".lstrip("/")] = read(raw)
-        except msgspec.DecodeError as err:
-            raise ApiError(f"the API server's list cannot be parsed: {err}") from err
+            return await list_once(self._api, replace(source, cached=False), read, TIMEOUT_S)
         except ApiError as err:
             self._failure = anyio.current_time(), err
             raise
-        return found
 
 
 def _load(path: Path) -> _Saved:

@@ -1,0 +1,74 @@
+"""The gossip for one donation in a large ring, between real allocators.
+
+A node without space allocates an address. Its request, the donor's response and one copy of the
+donor's broadcast are counted, each in its envelope, as one link would forward them.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+
+import msgspec
+
+from bench.ipam.core import NAME, UNIVERSE, big_ring
+from weftnet.base.errors import WeftError
+from weftnet.base.names import PeerName
+from weftnet.ipam.allocator.allocator import Allocator
+from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
+from weftnet.ipam.options import CHANNEL, AllocatorOptions, KnownPeer, Mode
+from weftnet.ipam.ring.delta import DELTA_CHANNEL
+from weftnet.ipam.store import Identity, Stored
+from weftnet.mesh.connection.protocol import Envelope, encode_envelope
+
+
+class Donation(msgspec.Struct, frozen=True):
+    """The bytes of the messages, and the CPU time in which a third node merges the broadcast."""
+
+    size: int
+    merge_ms: float
+
+
+def _step(core: Allocator) -> list[Event]:
+    if core.take_change() is not None:
+        core.committed()
+    return core.take_events()
+
+
+def measure(peers: int = 5000) -> Donation:
+    """Measure one donation. Raises WeftError if it does not take effect."""
+    entries = tuple(big_ring(peers).entries)
+    names = [PeerName.from_int(int(NAME) + index) for index in range(peers + 1)]
+    known = [KnownPeer(name, f"host{index}", 7) for index, name in enumerate(names)]
+
+    def node(name: PeerName) -> Allocator:
+        options = AllocatorOptions(
+            name, "host", 7, UNIVERSE, mode=Mode.OBSERVER, stale_s=0.0, in_cluster=True
+        )
+        core = Allocator(options, 0.0, random.Random(1))
+        core.restore(Stored(Identity(name, UNIVERSE.range), (NAME,), entries), (), 0.0)
+        core.set_topology(known, 0.0)
+        core.reads_deltas = lambda _: True
+        _step(core)
+        return core
+
+    asker, third = node(names[-1]), node(names[0])
+    asker.allocate(1, "pod", None, 0.0)
+    (request,) = (each for each in _step(asker) if isinstance(each, SendUnicast))
+    donor = node(request.peer)
+    donor.on_unicast(names[-1], request.data, 0.0)
+    sent, merge_s = [Envelope(CHANNEL, names[-1], request.data, request.peer)], 0.0
+    for event in _step(donor):
+        if isinstance(event, SendUnicast):
+            sent.append(Envelope(DELTA_CHANNEL, request.peer, event.data, event.peer))
+            asker.on_delta(request.peer, event.data, 0.0, is_unicast=True)
+        elif isinstance(event, Broadcast):
+            sent.append(Envelope(DELTA_CHANNEL, request.peer, event.delta))
+            start = time.process_time()
+            third.on_delta(request.peer, event.delta, 0.0, is_unicast=False)
+            _step(third)
+            merge_s = time.process_time() - start
+    is_done = [type(each) for each in _step(asker)] == [RequestResult] and asker.held("pod")
+    if not is_done or all(entry.peer != int(names[-1]) for entry in third.durable_ring):
+        raise WeftError("the donation has not taken effect by its three messages")
+    return Donation(sum(1 + len(encode_envelope(each)) for each in sent), merge_s * 1000)
