@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from tests.cni.calls.runtime import Pod as Sandbox
 from tests.host.netns_host import sh
@@ -24,6 +25,7 @@ from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.revoked_flows import Changes
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.revocation import FlowJudge, Revoker
+from weftnet.policy.rules.addresses import number_of
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.modes import Modes
@@ -91,6 +93,9 @@ def test_a_peer_that_is_not_listed_yet_keeps_its_connection() -> None:
     enforced = Enforced(ONLY_C_TO_B)
     assert is_revoked(enforced, "10.32.7.7", B)
     enforced.is_partial = True
+    pod_range = number_of(A), number_of("10.47.255.254")
+    enforced.written = replace(enforced.written, pod_ranges=(pod_range,))
+    assert is_revoked(enforced, OUTSIDE, B)
     assert is_revoked(enforced, "10.32.7.7", B) is None
     assert is_revoked(enforced, A, B)
 

@@ -11,13 +11,16 @@ import pytest
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.host.netns_host import in_netns, ruleset
 from tests.policy.served import LOCAL, running, serving
+from tests.policy.world import World, cluster_policy, policy
 from tests.waiting import until
-from weftnet.policy.knowledge import api_cache, watched_pods
+from weftnet.cluster.api import Api, Server
+from weftnet.policy.knowledge import api_cache, snapshot, watched_pods
+from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.knowledge.scopes import CLUSTER, Scope, Scopes, peers_of
 from weftnet.policy.knowledge.watched_pods import LINGER_S, MOVE_S, WatchedPods
 from weftnet.policy.rules.cluster_policy import read_cluster_policy
 from weftnet.policy.rules.labels import NAME_LABEL
-from weftnet.policy.rules.model import Pod
+from weftnet.policy.rules.model import Pod, PodSelector
 from weftnet.policy.rules.network_policy import read_network_policy
 from weftnet.policy.rules.objects import KnownPod
 
@@ -30,9 +33,9 @@ def having(**labels):
 
 
 def scopes(read, **spec) -> set[Scope]:
-    policy = read(json.dumps({"metadata": {"name": "p", "namespace": "s0"}, "spec": spec}).encode())
-    assert not policy.problem
-    return set(Scopes(SPACES).covering(peers_of([Pod("s0", "a")], [policy], SPACES)))
+    found = read(json.dumps({"metadata": {"name": "p", "namespace": "s0"}, "spec": spec}).encode())
+    assert not found.problem
+    return set(Scopes(SPACES).covering(peers_of([Pod("s0", "a")], [found], SPACES)))
 
 
 @pytest.mark.parametrize(
@@ -68,6 +71,43 @@ def test_scopes_of_a_cluster_policy(rules, expected) -> None:
     ingress = [{"action": action, "from": [{"namespaces": peer}]} for action, peer in rules]
     spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": ingress}
     assert scopes(read_cluster_policy, **spec) == expected
+
+
+def test_many_selectors_are_not_compared_with_all_namespaces(monkeypatch) -> None:
+    compared = []
+    monkeypatch.setattr(
+        PodSelector, "has_namespace", lambda *args: compared.append(args) or args[0].namespace
+    )
+    peers = [{"namespaceSelector": having(any="y", pair=str(at))} for at in range(1000)]
+    scopes(read_network_policy, podSelector={}, ingress=[{"from": peers}])
+    assert sorted(name for peer, name, _ in compared if not peer.namespace) == sorted(SPACES)
+
+
+def restarted(text: str) -> api_cache.ApiCache:
+    """Return a cache that has only its saved state: one pod, and one policy."""
+    (saved,) = World(text).read.policies
+    kinds = ({"x/p": saved}, {}) if saved.subject.namespace else ({}, {"c": saved})
+    pods = {"x/a": KnownPod(Pod("x", "a"), node="own")}
+    state = snapshot.ClusterSnapshot(pods, {"x": {}}, *kinds)
+    return api_cache.ApiCache(Api(Server("127.0.0.1", 1)), "own", state, lambda: None)
+
+
+@pytest.mark.anyio
+async def test_new_pods_do_not_depend_on_the_list_of_all_pods_after_a_restart() -> None:
+    cache = restarted(policy("{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}]}]}"))
+    assert cache.take_changes().is_partial
+    assert not cache.is_loading
+    cache._pods.stores[CLUSTER].problem = "too many requests"
+    assert cache.lacks(PodRef("x/new", "")), "its labels come by another watch"
+
+
+@pytest.mark.parametrize(("action", "form"), [("Accept", 1), ("Deny", 2)])
+def test_old_releases_get_no_state_that_lacks_denied_pods(action, form, tmp_path) -> None:
+    rule = f"{{action: {action}, from: [{{namespaces: {{}}}}]}}"
+    cache = restarted(cluster_policy(f"subject: {{namespaces: {{}}}}\ningress: [{rule}]"))
+    snapshot.save(file := tmp_path / snapshot.FILE, cache.snapshot())
+    assert snapshot.load(file) == cache.snapshot()
+    assert cache.snapshot().form == form
 
 
 def test_a_pod_never_vanishes_between_two_watches() -> None:

@@ -6,7 +6,7 @@ that its flood takes neither the processor nor the others' place in the log.
 
 A denied peer is often a pod that the node does not watch. Its denials wait while the API server is
 asked for its name. That server scans all pods for an address, so requests pause for a multiple of
-their duration.
+their duration. The multiple grows with the cluster, since one pod can cause denials on all nodes.
 """
 
 from __future__ import annotations
@@ -51,9 +51,12 @@ _SEEN_MAX: Final = 10_000
 _REASON_LEN_MAX: Final = 500
 #: How long the pod at an address is remembered: less than a freed address rests.
 _NAME_S: Final = 20.0
-#: The pause after a request for a pod, as a multiple of its duration, and the pause that is waived.
-_PAUSE_FACTOR: Final = 20
+#: The pause after a request for a pod: at least this multiple of its duration, at most so long.
+_PAUSE_FACTOR, _PAUSE_MAX_S = 20, 600.0
+#: Pauses begin once they add up to this, which allows a burst of requests.
 _WAIVED_S: Final = 30.0
+#: The requests of all nodes together that the API server has to serve at a time.
+_CONCURRENT_MAX: Final = 4
 _WAITING_MAX: Final = 100
 
 
@@ -108,7 +111,9 @@ class Denials:
                     with suppress(ApiError):
                         found = await lookup.at(address)
                     now = time.monotonic()
-                    pause_s = (now - begun) * _PAUSE_FACTOR
+                    nodes = len(set(self.enforced.rules.aliases.values()))
+                    factor = max(_PAUSE_FACTOR, nodes / _CONCURRENT_MAX)
+                    pause_s = min((now - begun) * factor, _PAUSE_MAX_S)
                     paused_until = max(paused_until, now - _WAIVED_S) + pause_s
                     self._named[address] = None if found is None else found.pod, now
                 for packet in self._waiting.pop(address):
@@ -143,7 +148,7 @@ class Denials:
             if address in self._waiting or (
                 len(self._waiting) < _WAITING_MAX
                 and address not in self.enforced.rules.aliases
-                and self._lookup.spellings(address)
+                and self._lookup.is_in_range(address)
             ):
                 if len(waiting := self._waiting.setdefault(address, [])) < BURST:
                     waiting.append(packet)

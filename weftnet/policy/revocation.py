@@ -120,10 +120,10 @@ class FlowJudge:
 
     def _decide(self, client: bytes, server: bytes, protocol: int, port: int) -> bool | None:
         source, destination = self._end(client), self._end(server)
-        if self._enforced.is_partial and not (source.pod and destination.pod):
+        written, ends = self._enforced.written, (source, destination)
+        if self._enforced.is_partial and any(map(written.is_unattributed, ends)):
             return None
-        namespaces = self._enforced.written.namespaces
-        if any(end.pod and end.pod.namespace not in namespaces for end in (source, destination)):
+        if any(end.pod and end.pod.namespace not in written.namespaces for end in ends):
             return None
         for address, pod, direction in (
             (client, source.pod, Direction.EGRESS),

@@ -74,7 +74,7 @@ class StaleFlows:
             self._schedule(address, self._walked_at + self._cost_s * _URGENT_PAUSE_FACTOR)
 
     def found(self, address: str, pod: PodRef) -> None:
-        """Note that a pod is known at an address; that it has ended may be the later knowledge."""
+        """Note that a pod is known at an address, unless it has just left: the API may be late."""
         if not (address in self._pending and pod.is_same(self._former.get(address, pod))):
             self.taken(address, pod)
 

@@ -115,7 +115,7 @@ class Diversion:
 
     def __init__(self) -> None:
         self._stack = ExitStack()
-        #: The handles in each table, and its heart. Replaced as a whole, for other threads.
+        #: The handles in each table, and its heartbeat's socket. Replaced whole, for other threads.
         self._tables: dict[Family, tuple[list[int], socket.socket]] = {}
         self._lock = threading.Lock()
         self._wanted = Diverted()

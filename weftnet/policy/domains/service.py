@@ -284,7 +284,8 @@ class DomainService:
             await anyio.sleep(_RETRY_S)
             if self.sets.pods:
                 self._unsaved.set()
-            if self._problem:
+            # a list of the resolvers that was refused causes no round by itself
+            if self._problem or self._diverted not in (None, self._wanted()):
                 self._policy.request()
 
     async def _sweep(self) -> None:

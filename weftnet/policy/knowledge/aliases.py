@@ -60,7 +60,7 @@ class Aliases:
             self._set(listed, aliases)
 
     def add_missing(self, aliases: Iterable[tuple[str, str]]) -> None:
-        """Add aliases from second hand, which never replace what is known."""
+        """Add saved aliases, or those that a neighbour repeats; known ones are not replaced."""
         for alias, node in [each for each in aliases if each[1] not in self._of_node]:
             if alias not in self._node_of and self._may_exist(node):
                 self._put(alias, node)

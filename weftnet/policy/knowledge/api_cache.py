@@ -24,9 +24,10 @@ from weftnet.cluster.store import Source, Store
 from weftnet.cluster.watching import reflect
 from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.knowledge.scopes import CLUSTER, Scopes, peers_of
-from weftnet.policy.knowledge.snapshot import ClusterSnapshot
+from weftnet.policy.knowledge.snapshot import FORM, PARTIAL_FORM, ClusterSnapshot
 from weftnet.policy.knowledge.watched_pods import WatchedPods
 from weftnet.policy.rules import cluster_policy, network_policy, objects
+from weftnet.policy.rules.evaluator import denies_unattributed
 from weftnet.policy.rules.labels import Labels
 from weftnet.policy.rules.model import Node, Policy
 from weftnet.policy.rules.nodes import selects_nodes
@@ -83,7 +84,8 @@ class ApiCache:
         self._wake = Trigger()
         self._held_until: float | None = None
         self._was_known = saved is not None
-        self._was_taken = self._was_partial = False
+        #: The lists without which changes were last let through; None before the first time.
+        self._skipped: list[Store[KnownPod]] | None = None
         if saved is not None:
             self._namespaces.replace_items(saved.namespaces)
             self._policies.replace_items(saved.policies)
@@ -186,7 +188,8 @@ class ApiCache:
     @property
     def is_loading(self) -> bool:
         """True while changes are held back, so that no pod may start."""
-        if not (awaited := [each for each in self._missing() if not each.problem]):
+        missing = set(self._missing()).difference(self._skipped or ())
+        if not (awaited := [each for each in missing if not each.problem]):
             return False
         if self._held_until is None:
             self._held_until = anyio.current_time() + HOLD_S
@@ -219,27 +222,34 @@ class ApiCache:
         known = self._pods.own.items.get(pod.pod)
         is_same = known is not None and pod.uid in ("", known.uid)
         has_namespace = pod.pod.partition("/")[0] in self._namespaces.items
-        return not (is_same and has_namespace) and not self.problem()
+        problem = self._pods.own.problem or self._namespaces.problem
+        return not (is_same and has_namespace) and not problem
 
     def take_changes(self) -> ApiChanges:
         """Return the objects that have changed since the last call."""
-        if self.is_loading and self._was_taken:
-            pods = self._pods.take_changes(with_own=False)
-            return ApiChanges(pods, nodes=self._nodes.take_changes(), is_partial=self._was_partial)
-        self._was_taken, self._was_partial = True, bool(self._missing())
-        if not self._was_partial:
-            self._held_until = None
+        if self.is_loading and self._skipped is not None:
+            pods, nodes = self._pods.take_changes(with_own=False), self._nodes.take_changes()
+            return ApiChanges(pods, nodes=nodes, is_partial=bool(self._skipped))
+        self._skipped, self._held_until = self._missing(), None
         return ApiChanges(
             self._pods.take_changes(with_own=True),
             self._namespaces.take_changes(),
             self._policies.take_changes() | self._cluster_policies.take_changes(),
             self._nodes.take_changes(),
-            self._was_partial,
+            bool(self._skipped),
         )
 
     def snapshot(self) -> ClusterSnapshot:
         """Return a snapshot of the current content."""
+        has_all = CLUSTER in self._pods.stores and self._pods.stores[CLUSTER].synced
+        denies_pods = any(
+            denies_unattributed(rule, policy.tier, direction)
+            for policy in self.cluster_policies
+            for direction, rules in policy.rules.items()
+            for rule in rules
+        )
         return ClusterSnapshot(
+            form=PARTIAL_FORM if denies_pods and not has_all else FORM,
             pods=self._pods.all(),
             namespaces=dict(self._namespaces.items),
             policies=dict(self._policies.items),

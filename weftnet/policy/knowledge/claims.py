@@ -15,7 +15,7 @@ from weftnet.policy.knowledge.pod_addresses import Claims, PodRef
 
 #: Lifetime of a claim.
 KEEP_S: Final = 180.0
-#: Lifetime of one that is doubtful or restored, and the time that the API gets after an outage.
+#: Lifetime of a claim that is inferred or restored, and the API's time to catch up after an outage.
 BRIEF_S: Final = 20.0
 #: Most pods with claims, unless they are watched, and most claims of one pod or for one address.
 _PODS_MAX: Final = 1 << 15

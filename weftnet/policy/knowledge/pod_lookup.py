@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Network, ip_address
+from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import Final
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.ip import Family
 from weftnet.cluster import store
 from weftnet.cluster.api import Api
 from weftnet.cluster.watching import list_once
@@ -25,17 +24,18 @@ class PodLookup:
         self._range = IPv4Network(pod_range, strict=False)
         self._plan = plan
 
-    def spellings(self, address: str) -> list[str]:
-        """Return all addresses of a pod that has this one; none if it is outside of the range."""
-        number, plan = self._plan.number(ip_address(address)), self._plan
-        if number is None or number not in self._range:
-            return []
-        return [str(number if one is Family.IPV4 else plan.mapped(number)) for one in plan.families]
+    def is_in_range(self, address: str) -> bool:
+        """Return whether a pod may have an address."""
+        number = self._plan.number(ip_address(address))
+        return number is not None and number in self._range
 
     async def at(self, address: str) -> KnownPod | None:
         """Request the newest running pod that has an address."""
-        for each in self.spellings(address):  # the field is only the pod's first address
-            source = store.pods(fields=f"status.podIP={each}")
+        if not self.is_in_range(address):
+            return None
+        # the field has only the pod's first address, which may be of the other family
+        for each in self._plan.addresses(IPv4Interface(self._plan.number(ip_address(address)))):
+            source = store.pods(fields=f"status.podIP={each.ip}")
             found = await list_once(self._api, source, read_pod, _TIMEOUT_S)
             if running := [one for one in found.values() if address in one.pod.addresses]:
                 return max(running, key=lambda one: one.made_at)

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cache, cached_property
 from itertools import product
 from typing import Final
 
 import msgspec
 
-from weftnet.policy.rules.labels import EXISTS, IN, MISSING, NAME_LABEL, NOT_IN, Selector
+from weftnet.policy.rules.labels import EXISTS, IN, MISSING, NOT_IN, Selector
 from weftnet.policy.rules.model import (
     Action,
     Direction,
@@ -32,6 +33,8 @@ from weftnet.policy.rules.model import (
 SCOPES_MAX: Final = 128
 #: Pods with certain labels in more namespaces than this are watched by their labels.
 _NAMESPACES_MAX: Final = 3
+#: Most namespaces that are compared with selectors at a time, since that blocks all other tasks.
+_COMPARED_MAX: Final = 200_000
 _ALL_PODS: Final = PodSelector()
 
 _NAME: Final = r"[A-Za-z0-9]([-\w.]{0,61}[A-Za-z0-9])?"
@@ -68,19 +71,27 @@ def peers_of(
         for pod in own
     }
     found: dict[PodSelector, str] = {}
+
+    @cache
+    def add(at: int, direction: Direction, denies_others: bool) -> bool:
+        """Add the peers of a policy; return ``denies_others`` for the policy before it."""
+        name = str(near[at])
+        for rule in reversed(near[at].rules.get(direction, ())):
+            found.update(dict.fromkeys(_needs(rule, direction, denies_others=denies_others), name))
+            if rule.action is Action.DENY and _ALL_PODS in (rule.peers or ()):
+                denies_others |= rule.ports is None
+                if not denies_unwatched:
+                    found[_ALL_PODS] = name
+            elif rule.action is not Action.DENY and _has_addresses(rule):
+                denies_others = False
+        return denies_others
+
     for selection, tier, direction in product(selections, Tier, Direction):
-        #: Whether the later rules of the tier deny everything to the pods that none of them names.
+        # whether the later rules of the tier deny everything to the pods that none of them names
         denies_others = False
-        for policy in (near[at] for at in reversed(selection) if near[at].tier is tier):
-            name = str(policy)
-            for rule in reversed(policy.rules.get(direction, ())):
-                found |= dict.fromkeys(_needs(rule, direction, denies_others=denies_others), name)
-                if rule.action is Action.DENY:
-                    if not denies_unwatched and _ALL_PODS in (rule.peers or ()):
-                        found[_ALL_PODS] = name
-                    denies_others |= rule.ports is None and _ALL_PODS in (rule.peers or ())
-                elif _has_addresses(rule):
-                    denies_others = False
+        for at in reversed(selection):
+            if near[at].tier is tier:
+                denies_others = add(at, direction, denies_others)
     return found
 
 
@@ -109,10 +120,19 @@ class Scopes:
     def __init__(self, namespaces: Namespaces) -> None:
         self._namespaces = namespaces
         self._known: dict[PodSelector, list[Scope]] = {}
+        self._compared = 0
+
+    @cached_property
+    def _by_label(self) -> dict[tuple[str, str], list[str]]:
+        found: dict[tuple[str, str], list[str]] = {}
+        for name, labels in self._namespaces.items():
+            for label in labels.items():
+                found.setdefault(label, []).append(name)
+        return found
 
     def covering(self, peers: Mapping[PodSelector, str]) -> dict[Scope, str]:
         """Return scopes that have all selected pods, each with a policy that needs it."""
-        before, self._known = self._known, {}
+        before, self._known, self._compared = self._known, {}, 0
         found: dict[Scope, str] = {}
         for peer, policy in peers.items():
             self._known[peer] = before[peer] if peer in before else self._of(peer)
@@ -125,11 +145,15 @@ class Scopes:
         if peer.namespace:
             return [Scope(peer.namespace)]
         labels = ",".join(_query(peer.pods))
-        if not peer.namespaces.requirements:
+        if not peer.namespaces.requirements or self._compared > _COMPARED_MAX:
             return [Scope(labels=labels)]
-        requirements = peer.namespaces.requirements
-        named = (one.values for one in requirements if (one.key, one.operator) == (NAME_LABEL, IN))
-        candidates: Iterable[str] = next(named, self._namespaces)
+        having = (
+            [name for value in each.values for name in self._by_label.get((each.key, value), ())]
+            for each in peer.namespaces.requirements
+            if each.operator == IN
+        )
+        candidates = min(having, key=len, default=self._namespaces)
+        self._compared += len(candidates)
         names = [each for each in candidates if peer.has_namespace(each, self._namespaces)]
         # a selector that only excludes labels matches nearly all pods of the cluster
         is_narrow = labels and not peer.pods.matches({})

@@ -31,7 +31,10 @@ from weftnet.policy.rules.objects import KnownPod
 log = logging.getLogger(__name__)
 
 FILE: Final = "policy.state"
-_FORM: Final = 1
+FORM: Final = 1
+#: A file that lacks pods which a rule may deny. Older releases would let these pods pass. They
+#: ignore this form, and leave the kernel's rules alone until they have listed all pods.
+PARTIAL_FORM: Final = 2
 _LEN_MAX: Final = 256 << 20
 _Snapshot = TypeVar("_Snapshot", bound="ClusterSnapshot")
 
@@ -47,7 +50,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     namespaces: Mapping[str, Labels]
     policies: Mapping[str, Policy]
     cluster_policies: Mapping[str, Policy]
-    form: int = _FORM
+    form: int = FORM
     nodes: Mapping[str, Node] = msgspec.field(default_factory=dict)
     announced: Mapping[str, PodRef] = msgspec.field(default_factory=dict)
     hosts: Mapping[str, str] = msgspec.field(default_factory=dict)
@@ -91,7 +94,7 @@ def load(path: Path) -> ClusterSnapshot | None:
     except (OSError, msgspec.DecodeError, ValueError, RecursionError) as err:
         log.warning("cannot read the saved policies", extra=kv(file=path, reason=str(err)))
         return None
-    return found if found.form == _FORM else None
+    return found if found.form in (FORM, PARTIAL_FORM) else None
 
 
 def save(path: Path, state: ClusterSnapshot) -> int:

@@ -1,4 +1,4 @@
-"""Queries on a running node. They run one at a time in a worker thread.
+"""Queries on a running node. Those of each kind run one at a time, in a worker thread.
 
 The node does not compute a matrix. It streams its state to the command, which does. The pods that a
 query concerns are requested for it, since the node watches only some.
@@ -28,7 +28,12 @@ from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.queries.cluster import Cluster, Member, encode_cluster
 from weftnet.policy.queries.explain import explain
 from weftnet.policy.queries.explanation import Explanation
-from weftnet.policy.queries.parties import UnknownServicesError, address_of, namespaces_of
+from weftnet.policy.queries.parties import (
+    DEFAULT_NAMESPACE,
+    UnknownServicesError,
+    address_of,
+    namespaces_of,
+)
 from weftnet.policy.rules.addresses import canonical_addresses
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Node, Pod, Resolved
@@ -77,6 +82,8 @@ class LiveQueries:
         self._nodes = nodes
         self._empty = Cluster("the cluster", pod_range, is_live=True).with_plan(plan)
         self._turn = anyio.Lock()
+        #: A lock of its own, since the list of all pods may take minutes.
+        self._exporting = anyio.Lock()
         self._listing = anyio.Lock()
         #: The last list of Services with its time, or why there is none.
         self._services: tuple[tuple[Service, ...], str] = (), ""
@@ -99,7 +106,7 @@ class LiveQueries:
 
     async def state(self) -> AsyncIterator[bytes]:
         """Return the cluster in the form of :func:`encode_cluster`, piece by piece."""
-        async with self._turn:
+        async with self._exporting:
             cluster = await self._cluster(None, None)
 
         async def pieces() -> AsyncIterator[bytes]:
@@ -147,8 +154,9 @@ class LiveQueries:
     ) -> dict[str, KnownPod]:
         found: dict[str, KnownPod] = {}
         names: set[str] = set()
+        namespace = "".join(query[3:]) or DEFAULT_NAMESPACE
         for end in filter(None, query[:2]):
-            names |= namespaces_of(end, "".join(query[3:]), services)
+            names |= namespaces_of(end, namespace, services)
             address = address_of(end)
             is_pod = address and address not in known.rules.aliases
             if is_pod and (each := await self._lookup.at(address)):

@@ -92,11 +92,7 @@ def namespaces_of(text: str, namespace: str, services: Iterable[Service]) -> set
     """Return the names of all namespaces whose pods a word may stand for, and perhaps more."""
     if address := address_of(text):
         return {each.namespace for each in services if address in each.cluster_ips}
-    return {
-        namespace or DEFAULT_NAMESPACE,
-        text.partition("/")[0],
-        *canonical_name(text).split(".")[1:2],
-    }
+    return {namespace, text.partition("/")[0], *canonical_name(text).split(".")[1:2]}
 
 
 def check_namespace(name: str) -> str:

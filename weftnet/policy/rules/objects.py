@@ -13,8 +13,6 @@ from weftnet.policy.rules.fields import Meta
 from weftnet.policy.rules.labels import NAME_LABEL, Labels
 from weftnet.policy.rules.model import TCP, ContainerPort, Node, Pod
 
-PODS: Final = "/api/v1/pods"
-NAMESPACES: Final = "/api/v1/namespaces"
 #: Phases of pods that have ended. The API keeps showing their addresses, which may be reused.
 _OVER: Final = ("Succeeded", "Failed")
 _ALWAYS: Final = "Always"
