@@ -131,6 +131,11 @@ async def test_the_cure_does_not_wait(update: Update) -> None:
         assert await update.reason("b") == ""
 
 
+async def test_a_list_that_lacks_the_new_pod_does_not_open_the_gate(update: Update) -> None:
+    update.set_pods("a", pod("a", 1))
+    assert "does not show this pod" in await update.reason("a")
+
+
 async def test_an_error_is_no_consent(update: Update, monkeypatch: pytest.MonkeyPatch) -> None:
     update.set_pods("a", pod("a", 1) | {"metadata": 1})
     with pytest.raises(ApiError, match="cannot be parsed"):

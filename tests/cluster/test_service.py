@@ -266,6 +266,18 @@ async def test_the_lease_of_a_node_that_is_down_expires(server: ApiServer) -> No
         await until(lambda: not server.collections[LEASES].objects, "the Lease is deleted")
 
 
+async def test_the_chosen_seed_of_a_large_mesh_does_not_wait_for_a_turn(server: ApiServer) -> None:
+    first, node = FakeNode(), FakeNode()
+    async with part(server, first):
+        await until(lambda: first.is_seeded, "it is chosen")
+    node.reachable = set(map(str, range(5000)))
+    server.forbids_leases = True
+    async with part(server, node) as made:
+        await until(lambda: "(403)" in made.problem(), "the first attempt fails")
+        server.forbids_leases = False
+        await until(lambda: node.is_seeded, "a ring")
+
+
 async def test_a_large_cluster_needs_no_list_and_makes_no_requests(server: ApiServer) -> None:
     for number in range(planner.LISTED_MAX):
         server.add_node(f"windows{number}")

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeVar
+
+import msgspec
 
 from weftnet.base.errors import WeftError
+
+T = TypeVar("T")
 
 #: The first and the longest back-off after a failed request.
 BACKOFF_S: Final = (0.5, 30.0)
 NOT_FOUND: Final = 404
+CONFLICT: Final = 409
+#: What the decoding of malformed JSON raises.
+MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
 #: The statuses by which the server refuses the pod's account.
 DENIED: Final = (401, 403)
 _RETRY_AFTER_MAX_S: Final = 120.0
@@ -30,3 +37,11 @@ class ApiError(WeftError):
         super().__init__(f"{reason}; {remedy}" if remedy else reason)
         self.status = status
         self.retry_after_s = min(retry_after_s, _RETRY_AFTER_MAX_S)
+
+
+def decode(body: bytes, kind: type[T]) -> T:
+    """Decode a response of the API server. Raises ApiError."""
+    try:
+        return msgspec.json.decode(body, type=kind)
+    except MALFORMED as err:
+        raise ApiError(f"the API server's response cannot be parsed: {err}") from err

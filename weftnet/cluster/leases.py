@@ -14,20 +14,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
 from datetime import UTC, datetime
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from weftnet.cluster.api import TIMEOUT_S, Api
-from weftnet.cluster.errors import NOT_FOUND, ApiError
-
-T = TypeVar("T")
+from weftnet.cluster.errors import CONFLICT, NOT_FOUND, ApiError, decode
 
 NAMESPACE: Final = "kube-public"
 PATH: Final = f"/apis/coordination.k8s.io/v1/namespaces/{NAMESPACE}/leases"
 #: The label of all our Leases, by which an operator lists or deletes them.
 _APP, _OURS = "app.kubernetes.io/name", "weftnet"
-_CONFLICT: Final = 409
 _PAGE_ITEMS: Final = 2000
 
 
@@ -114,13 +111,6 @@ def _preconditions(lease: Lease) -> dict[str, str]:
     return {"uid": lease.uid, "resourceVersion": lease.version}
 
 
-def _decode(body: bytes, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(body, type=kind)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-        raise ApiError(f"a Lease from the API server cannot be parsed: {err}") from err
-
-
 class Leases:
     """The requests for Leases. Each raises ApiError; a write may have succeeded all the same."""
 
@@ -131,14 +121,14 @@ class Leases:
     async def get(self, name: str) -> Lease | None:
         """Return the Lease of a name; None if there is none."""
         body = await self._request("GET", f"{PATH}/{name}", None, NOT_FOUND)
-        return None if body is None else _decode(body, _Object).lease()
+        return None if body is None else decode(body, _Object).lease()
 
     async def pages(self, labels: str) -> AsyncIterator[list[Lease]]:
         """Yield the Leases that match a label selector, as they are now."""
         query = {"labelSelector": labels, "limit": str(_PAGE_ITEMS)}
         while True:
             body = await self._api.request("GET", PATH, query=query, timeout_s=self._timeout_s)
-            page = _decode(body, _List)
+            page = decode(body, _List)
             yield [each.lease() for each in page.items or ()]
             if not page.metadata.token:
                 return
@@ -151,15 +141,15 @@ class Leases:
         """
         if lease.version:
             path = f"{PATH}/{lease.name}"
-            body = await self._request("PUT", path, _body(lease), _CONFLICT, NOT_FOUND)
+            body = await self._request("PUT", path, _body(lease), CONFLICT, NOT_FOUND)
         else:
-            body = await self._request("POST", PATH, _body(lease), _CONFLICT)
-        return None if body is None else _decode(body, _Object).lease()
+            body = await self._request("POST", PATH, _body(lease), CONFLICT)
+        return None if body is None else decode(body, _Object).lease()
 
     async def delete(self, lease: Lease) -> bool:
         """Delete this version of a Lease; return False if it has been changed or deleted."""
         path, options = f"{PATH}/{lease.name}", {"preconditions": _preconditions(lease)}
-        return await self._request("DELETE", path, options, _CONFLICT, NOT_FOUND) is not None
+        return await self._request("DELETE", path, options, CONFLICT, NOT_FOUND) is not None
 
     async def _request(self, method: str, path: str, body: Any, *expected: int) -> bytes | None:
         """Send a request; return None if it fails with one of the ``expected`` statuses."""

@@ -4,18 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Final
+from urllib.parse import quote
 
 from weftnet.base.trigger import Trigger
 from weftnet.cluster import store
-from weftnet.cluster.api import Api
-from weftnet.cluster.errors import DENIED
-from weftnet.cluster.nodes import ClusterNode, read_node
+from weftnet.cluster.api import TIMEOUT_S, Api
+from weftnet.cluster.errors import DENIED, MALFORMED, NOT_FOUND, ApiError
+from weftnet.cluster.nodes import PATH, ClusterNode, read_node
 from weftnet.cluster.store import Store
 from weftnet.cluster.watching import reflect
 
 _STORED_PER_S: Final = 50
 #: Takes a Node before and after a change; None stands for one that does not exist.
 Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
+
+
+async def request_node(api: Api, name: str, timeout_s: float = TIMEOUT_S) -> ClusterNode | None:
+    """Request a Node as it is now; return None if there is none. Raises ApiError."""
+    path = f"{PATH}/{quote(name, safe='')}"
+    try:
+        return read_node(await api.request("GET", path, timeout_s=timeout_s))
+    except MALFORMED as err:
+        raise ApiError(f"the Node {name} cannot be parsed: {err}") from err
+    except ApiError as err:
+        if err.status != NOT_FOUND:
+            raise
+        return None
 
 
 class NodeCache:
@@ -38,7 +52,7 @@ class NodeCache:
             follower(None, node)
 
     def subscribe(self, part: Callable[[ClusterNode], object] = lambda node: node) -> Trigger:
-        """Return a trigger that is set when ``part`` of a Node changes; None without the Node."""
+        """Return a trigger that is set when ``part`` of a Node changes, appears or disappears."""
         trigger = Trigger()
 
         def compare(old: ClusterNode | None, new: ClusterNode | None) -> None:
@@ -64,7 +78,7 @@ class NodeCache:
 
     @property
     def store_interval_s(self) -> float:
-        """The pause after storing a record of all Nodes, at which that costs the same anywhere."""
+        """The pause between two writes of a record of all Nodes; it grows with that record."""
         return len(self._nodes) / _STORED_PER_S
 
     def problem(self) -> str:

@@ -72,6 +72,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
     has_ring: bool = False
     revision: str = ""
     is_legacy: bool = False
+    is_ready: bool = False
 
     def address_in(self, family: Family) -> str:
         """Return the address that peers dial in a family; "" if the Node has none of it."""
@@ -124,6 +125,7 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
     """
     found = _decoder.decode(raw)
     conditions = {one.type: one for one in found.status.conditions or ()}
+    ready = conditions.get("Ready", _Condition()).status
     network = conditions.get(UNAVAILABLE, _Condition())
     is_legacy = network.status == "False" and (
         network.reason == _LEGACY_REASON or network.message == _LEGACY_MESSAGE
@@ -138,7 +140,7 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         addresses[0] if addresses else "",
         network.status == "False" if network.type else None,
         tuple(_ranges(found.spec.ranges or [found.spec.first])),
-        is_down=conditions.get("Ready", _Condition()).status == "Unknown",
+        is_down=ready == "Unknown",
         addresses=addresses,
         denials_key=annotations.get(DENIALS_KEY, ""),
         peer=peer if PEER_NAME.fullmatch(peer) else "",
@@ -147,6 +149,7 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         has_ring=current.get(HAS_RING) == "true",
         revision=current.get(REVISION, ""),
         is_legacy=is_legacy,
+        is_ready=ready == "True",
     )
 
 

@@ -11,18 +11,16 @@ from __future__ import annotations
 import hashlib
 import re
 from typing import Final
-from urllib.parse import quote
 
 import msgspec
 
 from weftnet.cluster.api import Api, Server
-from weftnet.cluster.errors import NOT_FOUND, ApiError
-from weftnet.cluster.nodes import PATH, ClusterNode, read_node
+from weftnet.cluster.errors import NOT_FOUND, ApiError, decode
+from weftnet.cluster.node_cache import request_node
 
 _NAMESPACES: Final = "/api/v1/namespaces"
 _SYSTEM: Final = "kube-system"
 _CERTIFICATE: Final = re.compile(rb"-----BEGIN CERTIFICATE-----([^-]*)-----END CERTIFICATE-----")
-_MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -86,7 +84,7 @@ async def check_owner(api: Api, node: str, stored: Owner | None) -> Verdict:
     authorities = read_authorities(api.server)
     async with api.session() as session:
         owner = Owner(await _cluster_uid(session), node, authorities)
-        if (own := await _find_node(session, node)) is None:
+        if (own := await request_node(session, node)) is None:
             raise ApiError(
                 f"the cluster has no node {node}; NODE_NAME has to be the pod's spec.nodeName",
                 NOT_FOUND,
@@ -95,7 +93,7 @@ async def check_owner(api: Api, node: str, stored: Owner | None) -> Verdict:
         if stored is not None and stored.cluster != owner.cluster:
             foreign = f"it belongs to another cluster, whose {_SYSTEM} has the UID {stored.cluster}"
         elif stored is not None and stored.node != node:
-            other = await _find_node(session, stored.node)
+            other = await request_node(session, stored.node)
             if other is None or not own.address or other.address != own.address:
                 foreign = f"it belongs to the Node {stored.node}"
         return Verdict(owner, own.uid, foreign)
@@ -105,22 +103,7 @@ async def _cluster_uid(api: Api) -> str:
     # the account may list namespaces, but not get one
     query = {"fieldSelector": f"metadata.name={_SYSTEM}"}
     body = await api.request("GET", _NAMESPACES, query=query)
-    try:
-        found = msgspec.json.decode(body, type=_Namespaces).items or ()
-    except _MALFORMED as err:
-        raise ApiError(f"the API server's list cannot be parsed: {err}") from err
-    for each in found:
+    for each in decode(body, _Namespaces).items or ():
         if each.metadata.name == _SYSTEM and each.metadata.uid:
             return each.metadata.uid
     raise ApiError(f"the API server lists no namespace {_SYSTEM}")
-
-
-async def _find_node(api: Api, name: str) -> ClusterNode | None:
-    try:
-        return read_node(await api.request("GET", f"{PATH}/{quote(name, safe='')}"))
-    except _MALFORMED as err:
-        raise ApiError(f"the Node {name} cannot be parsed: {err}") from err
-    except ApiError as err:
-        if err.status != NOT_FOUND:
-            raise
-        return None

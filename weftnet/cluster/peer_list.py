@@ -27,6 +27,7 @@ from typing import Any, Final, Self
 
 import msgspec
 
+from weftnet.cluster.errors import decode
 from weftnet.cluster.nodes import MTUS, PEER_NAME
 
 NAME: Final = "weave-net"
@@ -85,9 +86,9 @@ class PeerList(msgspec.Struct, frozen=True):
         """Parse a ConfigMap; a malformed annotation counts as empty.
 
         Raises:
-            msgspec.DecodeError: ``body`` is not a ConfigMap.
+            ApiError: ``body`` is not a ConfigMap.
         """
-        meta = msgspec.json.decode(body, type=_ConfigMap).metadata
+        meta = decode(body, _ConfigMap).metadata
         stored = meta.annotations or {}
         uids = _decoded(stored.get(_NODES), dict[str, str], {})
         mtus = _decoded(stored.get(_MTUS), dict[str, int], {})

@@ -99,6 +99,12 @@ class Planner:
             return self._write(listed)
         return self._removal(now)
 
+    def is_exclusive(self, step: Step | None) -> bool:
+        """Return whether the ConfigMap assigns a step to this peer, so that all others wait."""
+        if isinstance(step, TakeOver):
+            return self._members.listed.locks.get(step.member.peer) == self._peer
+        return isinstance(step, SeedRing)
+
     def _seeding(self, now: float) -> Step | None:
         members, seed = self._members, self._members.seed
         if not self._may_seed or members.with_ring or (seed and seed.peer != self._peer):

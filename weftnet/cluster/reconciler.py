@@ -14,7 +14,6 @@ from collections.abc import Awaitable
 from typing import Final, Protocol
 
 import anyio
-import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.backoff import Backoff
@@ -22,7 +21,7 @@ from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import BACKOFF_S, NOT_FOUND, ApiError
+from weftnet.cluster.errors import BACKOFF_S, CONFLICT, NOT_FOUND, ApiError
 from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.leases import Lease, Leases
 from weftnet.cluster.members import Members
@@ -46,7 +45,6 @@ _NODES_PER_RESYNC: Final = 200
 _WAITING_S: Final = 1.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
-_CONFLICT: Final = 409
 
 
 class LocalNode(LocalPeer, Protocol):
@@ -147,11 +145,11 @@ class Reconciler:
             try:
                 is_done = await self._take_steps()
                 self.problem = ""
-            except (ApiError, msgspec.DecodeError) as err:
+            except ApiError as err:
                 if str(err) != self.problem:
                     log.warning("cannot reconcile the cluster's peers", extra=kv(reason=err))
                 self.problem, self._is_stale = str(err), True
-                retry_after_s = getattr(err, "retry_after_s", 0.0)
+                retry_after_s = err.retry_after_s
             if is_done:
                 backoff.reset()
             else:
@@ -167,8 +165,8 @@ class Reconciler:
             is_waiting = bool(members.gone) or not self._local.has_ring()
             left_s = read_at + resync_s - anyio.current_time()
             resyncs = members.is_mixed or bool(members.listed.locks) or not self._local.has_ring()
-            if self._next_step() or self._is_stale or (resyncs and left_s <= 0):
-                if has_waited:
+            if (step := self._next_step()) or self._is_stale or (resyncs and left_s <= 0):
+                if has_waited or self._planner.is_exclusive(step):
                     return
                 await anyio.sleep(self._rng.uniform(0.0, _TURN_S * self._local.count_peers()))
                 has_waited = True
@@ -187,7 +185,7 @@ class Reconciler:
         """Execute the steps that are due; return False if some have to be tried again.
 
         Raises:
-            ApiError, msgspec.DecodeError: a request failed, or its response is malformed.
+            ApiError: a request failed, or its response is malformed.
         """
         for _ in range(_STEPS_MAX):
             self._is_stale = False
@@ -256,7 +254,7 @@ class Reconciler:
             else:
                 await self._api.request("POST", self._maps, body=body)
         except ApiError as err:
-            if err.status not in (_CONFLICT, NOT_FOUND):
+            if err.status not in (CONFLICT, NOT_FOUND):
                 raise
             return False
         return True

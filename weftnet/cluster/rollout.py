@@ -25,9 +25,10 @@ from msgspec.structs import replace
 
 from weftnet.cluster import leases
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import NOT_FOUND, ApiError
+from weftnet.cluster.errors import ApiError, decode
 from weftnet.cluster.leases import Lease, Leases
-from weftnet.cluster.nodes import PATH, REVISION, ClusterNode, read_node
+from weftnet.cluster.node_cache import request_node
+from weftnet.cluster.nodes import REVISION, ClusterNode
 from weftnet.cluster.peer_list import NAME
 
 LEASE: Final = "weft-update"
@@ -116,27 +117,27 @@ class Gate:
         """Return why the pod has to wait; None if it need not. Call this after all other checks.
 
         Raises:
-            ApiError: the API server does not say, which is no consent.
+            ApiError: a request has failed; the pod has to wait then, too.
         """
         if self._hold is None or now >= self._check_at:
-            try:
-                self._hold = await self._check(now)
-            except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-                raise ApiError(f"the API server's response cannot be parsed: {err}") from err
+            self._hold = await self._check(now)
             waited_s = now - self._since if self._first else 0.0
             self._check_at = now + min(_PAUSE_MAX_S, _PAUSE_SHARE * waited_s)
         return self._hold
 
     async def _check(self, now: float) -> Hold | None:
         here = await self._pods(self._node)
+        if len(here) == 1 and self._revision not in ("", here[0].revision):
+            return Hold("the API server's cache does not show this pod yet", is_fault=False)
         if not any(pod.is_ready for pod in here[1:]):
-            return None  # this is no update, or there is nothing to lose and it may be the cure
+            return None  # there is no old pod that works, and this one may be the fix
         own, lease = here[0], await self._leases.get(LEASE) or Lease(LEASE)
         if lease.holder != self._first:
             self._first, self._since = lease.holder, now
         is_ours = lease.annotations.get(REVISION) == own.revision
         given_up = lease.annotations.get(_GIVEN_UP, "") if is_ours else ""
-        first = None if lease.holder in ("", self._node) else await self._read_node(lease.holder)
+        is_held = lease.holder not in ("", self._node)
+        first = await request_node(self._api, lease.holder) if is_held else None
         if first is not None and (there := await self._pods(first.name)):
             pod = there[0]
             is_overdue = now - self._since >= PATIENCE_S
@@ -165,16 +166,8 @@ class Gate:
             "fieldSelector": f"spec.nodeName={node}",
             "resourceVersion": "0",
         }
-        listed = msgspec.json.decode(await self._api.request("GET", path, query=query), type=_Pods)
+        listed = decode(await self._api.request("GET", path, query=query), _Pods)
         return sorted(listed.items, key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
-
-    async def _read_node(self, name: str) -> ClusterNode | None:
-        try:
-            return read_node(await self._api.request("GET", f"{PATH}/{name}"))
-        except ApiError as err:
-            if err.status != NOT_FOUND:
-                raise
-            return None
 
 
 def _wait_for(
@@ -231,17 +224,12 @@ async def check_rights(api: Api, *, policy: bool) -> None:
     """Check the account's rights; with ``policy`` also those for network policy.
 
     Raises:
-        ApiError: a right is missing, or the API server does not say.
+        ApiError: a right is missing, or a request has failed.
     """
     missing = []
     for right in _needed(api.server.namespace(), policy=policy):
         body = {"spec": {"resourceAttributes": msgspec.to_builtins(right)}}
-        try:
-            review = msgspec.json.decode(
-                await api.request("POST", _REVIEWS, body=body), type=_Review
-            )
-        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-            raise ApiError(f"the API server's access review cannot be parsed: {err}") from err
+        review = decode(await api.request("POST", _REVIEWS, body=body), _Review)
         if not review.status.allowed:
             missing.append(str(right))
     if missing:

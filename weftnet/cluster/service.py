@@ -179,7 +179,7 @@ class ClusterService:
                 if (seen := list(self._members.seen.values())) != stored:
                     with suppress(WeftError):  # a full disk is reported elsewhere
                         await self._local.store_members(seen)
-                stored = seen
+                        stored = seen
                 await anyio.sleep(self._node_cache.store_interval_s)
             # a peer that is gone is forgotten without another change of the Nodes
             await changed.wait(_POLL_S if self._members.gone else None)

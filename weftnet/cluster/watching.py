@@ -23,7 +23,7 @@ import msgspec
 
 from weftnet.base.log import kv
 from weftnet.cluster.api import TIMEOUT_S, Api, SharedWatch
-from weftnet.cluster.errors import NOT_FOUND, ApiError
+from weftnet.cluster.errors import NOT_FOUND, ApiError, decode
 from weftnet.cluster.reflector import ApiRequest, Changed, Reflector
 from weftnet.cluster.store import Source, Store
 
@@ -193,7 +193,7 @@ async def new_definition(api: Api, path: str, known: bytes) -> bytes:
 
 async def _discover(api: Api, path: str, kind: type[T]) -> T:
     try:
-        return _decode(await api.request("GET", path), kind)
+        return decode(await api.request("GET", path), kind)
     except ApiError as err:
         if err.status not in _NO_EVIDENCE:
             raise
@@ -205,7 +205,7 @@ async def _has_definition(api: Api, path: str) -> bool:
     try:
         with anyio.fail_after(TIMEOUT_S):
             async with api.watch(_DEFINITIONS, query) as lines:
-                kinds = [_decode(line, _Event).type async for line in lines]
+                kinds = [decode(line, _Event).type async for line in lines]
     except TimeoutError:
         raise ApiError("the API server did not end a watch in time") from None
     except ApiError as err:
@@ -220,10 +220,3 @@ async def _has_definition(api: Api, path: str) -> bool:
 def _watch_query(path: str) -> dict[str, str]:
     group, _, plural = path.split("/")[-3:]
     return {"watch": "true", "fieldSelector": f"metadata.name={plural}.{group}"}
-
-
-def _decode(body: bytes, kind: type[T]) -> T:
-    try:
-        return msgspec.json.decode(body, type=kind)
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as err:
-        raise ApiError(f"the API server's response cannot be parsed: {err}") from err

@@ -35,7 +35,7 @@ from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import NOT_FOUND, ApiError
+from weftnet.cluster.errors import NOT_FOUND, ApiError, decode
 from weftnet.cluster.events import REPEAT_S
 from weftnet.cluster.node_cache import NodeCache
 from weftnet.cluster.nodes import ClusterNode, host_addresses
@@ -303,9 +303,7 @@ async def share_kept(api: Api, namespace: str, rule: AllowedPeers) -> frozenset[
     """
     path = f"/api/v1/namespaces/{namespace}/configmaps/{NAME}"
     try:
-        meta = msgspec.json.decode(await api.request("GET", path), type=_ConfigMap).metadata
-    except msgspec.DecodeError as err:
-        raise ApiError(f"the ConfigMap {NAME} cannot be parsed: {err}") from err
+        meta = decode(await api.request("GET", path), _ConfigMap).metadata
     except ApiError as err:
         if err.status != NOT_FOUND:
             raise

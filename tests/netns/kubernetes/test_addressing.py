@@ -224,6 +224,14 @@ async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workl
             asked = asker.call("ADD", runtimeConfig={"ips": [f"{used + 1}/12"]})
             assert asked.code == Code.ADDRESS_IN_USE
 
+            # the holder of a Lease is in neither the watch of Nodes nor the ring yet
+            ready = {"conditions": [{"type": "Ready", "status": "True"}]}
+            api.nodes["busy"] = {"metadata": {"name": "busy", "uid": "busy"}, "status": ready}
+            leases.put(taken(used + 500))
+            early = pod(first, "default/early", str(used + 500))
+            assert "still Ready" in early.refusal(Code.ADDRESS_IN_USE)
+            del api.nodes["busy"]
+
             # a subnet in the part of a node that is down, with two free addresses
             subnet = IPv4Network((used + 4096, 22), strict=False)
             notes = {SUBNET: str(subnet)}

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final, TypeVar
-from urllib.parse import quote
 
 import anyio
 import anyio.to_thread
@@ -26,7 +25,9 @@ from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.cluster import leases, store
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import NOT_FOUND, ApiError
+from weftnet.cluster.errors import ApiError
+from weftnet.cluster.node_cache import request_node
+from weftnet.cluster.nodes import ClusterNode
 from weftnet.cluster.store import Source, Store
 from weftnet.cluster.watching import list_once, reflect
 from weftnet.ipam.address import Range
@@ -85,19 +86,6 @@ class _Saved(msgspec.Struct, frozen=True):
     holdings: dict[int, Holding] | msgspec.UnsetType = msgspec.UNSET
 
 
-class _Condition(msgspec.Struct):
-    type: str = ""
-    status: str = ""
-
-
-class _Status(msgspec.Struct):
-    conditions: list[_Condition] | None = None
-
-
-class _Node(msgspec.Struct):
-    status: _Status = msgspec.field(default_factory=_Status)
-
-
 def _read_hold(raw: msgspec.Raw) -> tuple[int, Hold] | None:
     if (claim := read_claim(raw)) is None:
         return None
@@ -129,8 +117,9 @@ class AnnotationCache:
         self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_hold, journal=True)
         #: Set once ``skipped`` comes from the API server.
         self.synced = anyio.Event()
-        #: The pods of this node or ``reserved`` have changed; ``skipped`` has.
-        self.pods_changed, self.skipped_changed = Signal[[]](), Signal[[]]()
+        #: The pods of this node, or ``reserved``, have changed.
+        self.pods_changed = Signal[[]]()
+        self.skipped_changed = Signal[[]]()
         #: No namespace reserves this range any longer.
         self.range_released = Signal[[Range]]()
         #: The ranges of namespaces, each with its namespace.
@@ -291,19 +280,9 @@ class AnnotationCache:
         """Request the pods that have or need an address of the pod network. Raises ApiError."""
         return await self._list(source, read_running_pod)
 
-    async def is_ready(self, node: str) -> bool:
-        """Request whether a Node exists and is Ready. Raises ApiError."""
-        try:
-            path = f"{store.NODES.path}/{quote(node, safe='')}"
-            body = await self._api.request("GET", path, timeout_s=TIMEOUT_S)
-            conditions = msgspec.json.decode(body, type=_Node).status.conditions
-        except msgspec.DecodeError as err:
-            raise ApiError(f"the Node {node} cannot be parsed: {err}") from err
-        except ApiError as err:
-            if err.status != NOT_FOUND:
-                raise
-            return False
-        return _Condition("Ready", "True") in (conditions or ())
+    async def request_node(self, name: str) -> ClusterNode | None:
+        """Request a Node, since the watch may lag. Raises ApiError."""
+        return await request_node(self._api, name, TIMEOUT_S)
 
     async def _list(self, source: Source, read: Callable[[msgspec.Raw], T | None]) -> dict[str, T]:
         """Request objects as they are now, which needs no right to ``get``."""

@@ -69,7 +69,8 @@ class LeaseKeeper:
         self._ipam, self._attachments, self._plan = ipam, attachments, plan
         self._leases = Leases(api, TIMEOUT_S)
         self._holdings = cache.holdings
-        self._own = Store(Source(PATH, labels=claims.of_peer(owners.peer)), claims.read_claim)
+        own = Source(PATH, labels=claims.of_peer(owners.peer), cached=True)
+        self._own = Store(own, claims.read_claim)
         #: The addresses that a CNI ADD is taking; True once it needs no claim through the ring.
         self.taking: dict[int, bool] = {}
         #: Holdings whose Lease another pod has, and those that their owners in the ring use too.
@@ -133,7 +134,7 @@ class LeaseKeeper:
         )
 
     def is_ours(self, claim: Claim) -> bool:
-        """Return whether this host holds a Lease, if under an earlier name of its Node or peer."""
+        """Return whether this host holds a Lease, even under an earlier Node or peer name."""
         return claim.node == self._nodes.name or bool(
             claim.node and claim.peer == self._owners.peer
         )
@@ -147,7 +148,9 @@ class LeaseKeeper:
         """Return why a pod may still use a Lease's address ("": it exists); None if none can."""
         if self.is_ours(claim):
             return None if self._ipam.allocator.holder(claim.addr) is None else ""
-        node, is_up = self._nodes.nodes.get(claim.node), self._owners.is_reachable(claim.peer)
+        is_up = self._owners.is_reachable(claim.peer)
+        # after an outage of this host, its watch and its ring both lack the nodes that have joined
+        node = await self._cache.request_node(claim.node)
         if node is None and self._nodes.own is not None and not is_up:
             peer = int(claim.peer)
             if all(entry.peer != peer for entry in self._ipam.allocator.durable_ring):
@@ -160,8 +163,7 @@ class LeaseKeeper:
             # after a rollback the holder releases nothing, but the ring protects its addresses
             is_old = node is not None and node.is_legacy and not self._owners.has_leases(claim.peer)
             return None if is_old else f"{claim.node} has not released it yet"
-        is_ready = await self._cache.is_ready(claim.node)
-        return f"{claim.node} is unreachable, but still Ready" if is_ready else None
+        return f"{claim.node} is unreachable, but still Ready" if node and node.is_ready else None
 
     async def is_awaited(self, claim: Claim) -> bool:
         """Request whether the next pod of a vacant Lease's name waits for the address."""

@@ -46,7 +46,7 @@ class Query(msgspec.Struct, frozen=True, tag=1):
 class Response(msgspec.Struct, frozen=True, tag=2):
     """The addresses in the /24 of a query that the sender uses, and those that rest there.
 
-    ``is_certain``: the sender owns the address beyond doubt, and withholds it from now on.
+    ``is_certain``: the sender owns the address, not in hold-down, and withholds it from now on.
     """
 
     number: _Number
@@ -69,7 +69,7 @@ def decode(data: bytes) -> Query | Response | None:
 
 
 class Owners(UnicastOnly):
-    """The owner of the channel ``WeftLeases``, who also keeps the allocator's reservations."""
+    """The handler of the channel ``WeftLeases``; it also sets the allocator's reservations."""
 
     def __init__(self, mesh: Mesh, ipam: IpamService, cache: AnnotationCache) -> None:
         self._mesh = mesh
@@ -124,7 +124,8 @@ class Owners(UnicastOnly):
 
     def is_first(self) -> bool:
         """Return whether this peer has the lowest name of the reachable ones with Leases."""
-        return min(filter(self.has_leases, self._mesh.peers.reachable())) == self.peer
+        lower = (peer for peer in self._mesh.peers.reachable() if peer < self.peer)
+        return not any(map(self.has_leases, lower))
 
     async def query(self, owner: PeerName, addr: int) -> Response | None:
         """Notify the owner of an address that it is leased; return None without a response."""

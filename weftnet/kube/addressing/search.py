@@ -77,7 +77,7 @@ class Search:
         self._tries = 0
         #: Why the last address was refused.
         self._cause = "all its addresses are reserved for other namespaces"
-        #: Addresses that are in use without a Lease, each with the reason to say so.
+        #: Addresses that are in use without a Lease, each with the text of its refusal.
         self._used: dict[int, str] = {}
         #: Addresses that rest at their owners in the ring; None once they are acceptable.
         self._resting: set[int] | None = set() if len(pool) > 1 else None
@@ -115,14 +115,14 @@ class Search:
                 is_ordered = self._tries < _ORDERED_TRIES
                 addr = batch.pop(-1 if is_ordered else self._rng.randrange(len(batch)))
                 claim = leased.get(addr)
-                if claim is not None and self._is_hopeless(claim):
+                if claim is not None and self._is_unavailable(claim):
                     self._cause = self._belongs(claim)
                 elif claim is not None and not self._is_free(claim):
                     later[addr] = claim
                 else:
                     if addr not in (self._resting or ()):
                         yield addr, claim
-                    if addr in (self._resting or ()):
+                    if addr in (self._resting or ()):  # the attempt may have shown that
                         later[addr] = claim
             await anyio.lowlevel.checkpoint()
         self._resting = None
@@ -141,7 +141,7 @@ class Search:
         pages = self._keeper.select(claims.around(batch))
         return {claim.addr: claim async for page in pages for claim in page}
 
-    def _is_hopeless(self, claim: Claim) -> bool:
+    def _is_unavailable(self, claim: Claim) -> bool:
         if not claim.node:
             return claim.excludes(self._key, time.time(), is_asked_for=self._is_listed)
         keeper = self._keeper
@@ -203,7 +203,9 @@ class Search:
                     return again and await self._vacant(again)
             raise ClaimConflictError("; ".join(filter(None, (self._belongs(claim), reason))))
         vacant = claim.vacated(time.time()) if claim.node else claim
-        if self._is_hopeless(vacant) or (claim.pod != self._key and await keeper.is_awaited(claim)):
+        if self._is_unavailable(vacant) or (
+            claim.pod != self._key and await keeper.is_awaited(claim)
+        ):
             if claim.node:
                 await keeper.write(vacant, claim)  # the time of the hold begins
             raise ClaimConflictError(self._belongs(claim))
@@ -233,7 +235,8 @@ class Search:
             if self._resting is not None and not was_leased:
                 self._resting.update(response.resting)
         if addr in self._used or addr in (self._resting or ()):
-            raise ClaimConflictError(f"{self._text(addr)} {self._used.get(addr, 'rests')}")
+            cause = self._used.get(addr, "has just been freed")
+            raise ClaimConflictError(f"{self._text(addr)} {cause}")
         self._keeper.taking[addr] = response is None or (
             response.is_certain and not owners.is_mixed
         )
@@ -257,7 +260,9 @@ class Search:
             count = 0 if was_leased else _LOWEST
         elif is_current:
             count = _LOWEST if is_unreported and not (was_leased or cache.is_reserved(addr)) else 0
-        elif await cache.is_ready(node.name) or (is_unreported and state.piece.size > 1):
+        elif (is_unreported and state.piece.size > 1) or (
+            (latest := await cache.request_node(node.name)) and latest.is_ready
+        ):
             count = _LOWEST
         else:  # its Node does not show the bridge's address, which it has allocated first
             count = 2 if state.piece.size > 1 and not was_leased else 0
