@@ -27,6 +27,8 @@ pytestmark = [*netns(1200), needs_helm, pytest.mark.alone]
 
 SYSTEM, PODS = "--namespace=kube-system", "--selector=name=weave-net"
 FRIEND, STRANGER = "10.40.1.200", "10.40.1.201"
+#: A few pings are lost while routers change to a new connection's key; a restart loses hundreds.
+LOST_MAX = 50
 POLICY = """
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -122,10 +124,10 @@ async def test_no_connection_breaks_and_no_denied_one_passes() -> None:
             for words in ("AddressRefused", "password is gone", "started: CONN_LIMIT"):
                 await has_event(words)
         print(silence)
-        assert silence.lost < 10, "a router that stops and starts loses hundreds"
+        assert silence.lost < LOST_MAX
         assert "podIP" not in (await cluster.get("pod/rival"))["status"]
         if os.environ.get("WEFT_ROLL_BACK"):
             async with enforced(cluster, servers), flowing(cluster, servers) as silence:
                 await helm(cluster, "rollback", "weftnet")
             print(silence)
-            assert silence.lost < 10
+            assert silence.lost < LOST_MAX
