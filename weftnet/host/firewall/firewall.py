@@ -187,13 +187,21 @@ class Firewall:
         with the start of the new container.
         """
         async with self._lock:  # the generation of a running transaction is not known yet
-            generations = {each.generation for each in changes if self._matters(each)}
-            return any(each not in self._own_changes for each in generations)
+            own = self._own_changes
+            # the rules of network policy change at the same time, which hides the generation
+            return not all(
+                own.claim(each.generation) if self._is_own(each) else each.generation in own
+                for each in changes
+                if self._matters(each)
+            )
+
+    def _is_own(self, change: TableChange) -> bool:
+        return change.table == self.rules.table and change.family in TABLE_FAMILIES.values()
 
     def _matters(self, change: TableChange) -> bool:
         is_our_family = change.family in TABLE_FAMILIES.values()
         return (
-            (change.table == self.rules.table and is_our_family)
+            self._is_own(change)
             # a third-party chain may have begun to drop packets
             or (
                 change.structural

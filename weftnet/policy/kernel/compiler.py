@@ -59,6 +59,8 @@ class Compiler:
         self._hosts = Hosts({}, ())
         self._rules = Rules((), {})
         self._known: dict[int, _Known] = {}
+        #: The first chains, each with the translations that it was made of.
+        self._entries: dict[_EntryKey, tuple[list[tuple[Policy, Translation]], str, Parts]] = {}
         self._local_pods: list[Pod] = []
         #: What the last tables enforce in place of the policies that do not fit, by their names.
         self.closed: dict[str, Policy] = {}
@@ -85,7 +87,8 @@ class Compiler:
         distinct = {_key(each): each for each in selections if each.is_known}
         self._admit(distinct.values(), refused or {})
         parts = {ROUTED: Parts(), BRIDGED: Parts()}
-        names = {key: self._entry(each, parts) for key, each in distinct.items()}
+        names = {key: self._entry(key, each, parts) for key, each in distinct.items()}
+        self._entries = {key: self._entries[key] for key in distinct}
         entries: dict[Traffic, dict[str, str]] = {}
         for each in selections:
             if each.is_known:
@@ -190,7 +193,7 @@ class Compiler:
         rules_max = limits.RULES_MAX
         return chains.translate(policy, traffic, self._hosts, audited=audited, rules_max=rules_max)
 
-    def _entry(self, selection: Selection, parts: Mapping[str, Parts]) -> str:
+    def _entry(self, key: _EntryKey, selection: Selection, parts: Mapping[str, Parts]) -> str:
         """Add all that a selection needs to its table's parts; return its first chain."""
         traffic, into = selection.traffic, parts[_table_of(selection.traffic)]
         translated: list[tuple[Policy, Translation]] = []
@@ -204,7 +207,9 @@ class Compiler:
                 found = self._known[id(policy)].translations[traffic, audited]
             translated.append((policy, found))
             into.include(found.parts)
-        name, added = chains.entry(translated, traffic, selection.audited)
+        if key not in self._entries or self._entries[key][0] != translated:
+            self._entries[key] = translated, *chains.entry(translated, traffic, selection.audited)
+        _, name, added = self._entries[key]
         into.include(added)
         return name
 
