@@ -16,7 +16,7 @@ from tests.upstream import images
 from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.lab.kubernetes import programs, settings
-from weftnet.lab.kubernetes.cluster import Cluster
+from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 
 LIMIT_S = 3600
 pytestmark = netns(LIMIT_S + 900)
@@ -131,6 +131,8 @@ async def test_domain_names(cluster: Cluster) -> None:
     await first.run("ip", "route", "add", "local", "198.18.0.0/24", "dev", "lo")
     await second.run("ip", "route", "add", "198.18.0.0/24", "via", first.address)
     await define_cluster_policies(cluster)
+    await cluster.kubectl("set", "env", *DAEMON_SET, "POLICY_DOMAIN_MIN_TTL=1")
+    await cluster.rolled_out()
     await cluster.kubectl("apply", f"--filename={Path(__file__).with_name('domain_names.yaml')}")
     await cluster.kubectl("rollout", "status", "--namespace=names", "ds/client", timeout_s=180)
     there = f"--field-selector=spec.nodeName={cluster.nodes[1].name}"
@@ -152,7 +154,7 @@ async def test_domain_names(cluster: Cluster) -> None:
         await until(lambda: is_closed("198.18.0.1"), "the policy is enforced", poll_s=0.5)
         assert {name: await connects(name) for name in NAMES} == NAMES
         assert await connects("198.18.0.8")
-        await until(
-            lambda: is_closed("198.18.0.8"), "the address expires", timeout_s=120, poll_s=10
-        )
+        # no polling: each connection counts as use until conntrack has forgotten it
+        await anyio.sleep(240)
+        assert await is_closed("198.18.0.8")
         assert await connects("tcp.wild.example")

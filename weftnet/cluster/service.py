@@ -33,6 +33,8 @@ log = logging.getLogger(__name__)
 
 #: Polling interval for new warnings, and delay before a failed update of the peers is retried.
 _POLL_S: Final = scaled(30.0)
+#: A poll for warnings examines every peer, so it is rarer in a large cluster.
+_POLL_S_PER_NODE: Final = 0.02
 #: Polling interval for failures of the contacts in a thin mesh.
 _CONTACTS_POLL_S: Final = 2.0
 
@@ -187,7 +189,7 @@ class ClusterService:
     async def _report_warnings(self) -> None:
         known: set[str] = set()
         while True:
-            await anyio.sleep(_POLL_S)
+            await anyio.sleep(max(_POLL_S, len(self._node_cache.nodes) * _POLL_S_PER_NODE))
             texts = [each.line for each in await self._local.warnings()]
             for text in texts:
                 if text not in known:
