@@ -367,6 +367,7 @@ def add_cluster_size(figures: Figures, result: ClusterSizeResult) -> None:
     figures.put("cluster_5000_start_mb", result.start_mb)
     figures.put("cluster_5000_start_s", result.start_s)
     figures.put("cluster_5000_cpu_percent", statistics.mean(result.cpu_percent), result.cpu_percent)
+    figures.put("cluster_5000_flows_cpu_percent", result.flows_cpu_percent)
     figures.put("add_5000_ms", statistics.median(result.add_ms), result.add_ms)
     _ratio(figures, "add_5000_over_empty", result.add_ms, result.empty_add_ms)
 

@@ -650,6 +650,13 @@ GOALS = (
         unit="%",
     ),
     Goal(
+        "cluster_5000_flows_cpu_percent",
+        "the same with 100,000 conntrack entries",
+        at_least=False,
+        digits=1,
+        unit="%",
+    ),
+    Goal(
         "cluster_5000_start_mb",
         "read from the API until the node has attached its 30 pods",
         reach=50,

@@ -80,7 +80,7 @@ async def start(host: Host, directory: Path, entries: Iterable[Entry]) -> dict[s
         f"--service-account-key-file={directory}/key",
         f"--service-account-signing-key-file={directory}/key",
         "--authorization-mode=RBAC",
-        env=env | {"GOMEMLIMIT": "10GiB"},
+        env=env | {"GOMEMLIMIT": "13GiB"},
     )
 
     async def kubectl(*words: str, check: bool = True) -> Completed:

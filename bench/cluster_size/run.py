@@ -61,6 +61,7 @@ class ClusterSizeResult(msgspec.Struct):
     start_s: float = 0.0
     rss_mb: float = 0.0
     cpu_percent: list[float] = []
+    flows_cpu_percent: float = 0.0
     add_ms: list[float] = []
     empty_add_ms: list[float] = []
 
@@ -176,6 +177,12 @@ async def _node(nodes: int) -> AsyncIterator[_Node]:
             yield node
 
 
+async def _cpu_percent(pid: int, seconds: float) -> float:
+    before = usage.usage([pid])
+    await anyio.sleep(seconds)
+    return (usage.usage([pid]) - before).cpu_ns / 1e7 / seconds
+
+
 async def run(nodes: int = NODES) -> ClusterSizeResult:
     """Measure everything.
 
@@ -192,14 +199,11 @@ async def run(nodes: int = NODES) -> ClusterSizeResult:
         for number in range(1, PODS_PER_NODE):
             large.add(number)
         result.start_mb = await large.received_mb()
-        large.track_flows()
         await anyio.sleep(_SETTLE_S)
-        await large.check()
         (control,) = large.host.pids("control")
-        for _ in range(ROUNDS):
-            before = usage.usage([control])
-            await anyio.sleep(ROUND_S)
-            result.cpu_percent.append((usage.usage([control]) - before).cpu_ns / 1e7 / ROUND_S)
+        result.cpu_percent = [await _cpu_percent(control, ROUND_S) for _ in range(ROUNDS)]
+        large.track_flows()
+        result.flows_cpu_percent = await _cpu_percent(control, 2 * ROUND_S)
         for turn in range(ADDS):
             result.add_ms.append(await large.run_pod(turn))
             result.empty_add_ms.append(await empty.run_pod(turn))

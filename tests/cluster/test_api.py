@@ -246,3 +246,17 @@ async def test_stores_of_one_source_share_a_watch(server: ApiServer) -> None:
         await until(lambda: [*late.items, *second.items] == ["b", "b"], "another store reads on")
         others.cancel_scope.cancel()
     assert (list(first.items), api.watches) == (["a", "b"], {})
+
+
+async def test_changes_arrive_among_frequent_reports(server: ApiServer) -> None:
+    server.add_node("n1")
+    copy = node_cache(server)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(copy.run)
+        await until(lambda: copy.own is not None, "the list")
+        for _ in range(60):
+            server.beat("n1")
+            await anyio.sleep(0.02)
+        server.add_node("n2")
+        await until(lambda: "n2" in copy.nodes, "no pause for each report", timeout_s=20)
+        tasks.cancel_scope.cancel()

@@ -16,6 +16,7 @@ class Source(msgspec.Struct, frozen=True):
 
     An ``optional`` collection is one that the cluster may lack; it is empty then. The first list of
     a ``cached`` one comes from the API server's memory, which spares etcd but may lag like a watch.
+    While events that change nothing arrive often, they are read only every ``batch_s`` seconds.
     """
 
     path: str
@@ -23,10 +24,12 @@ class Source(msgspec.Struct, frozen=True):
     labels: str = ""
     optional: bool = False
     cached: bool = False
+    batch_s: float = 0.0
 
 
 NAMESPACES: Final = Source("/api/v1/namespaces")
-NODES: Final = Source("/api/v1/nodes", cached=True)
+#: Waking up for each report of 5,000 kubelets would cost more than reading the reports.
+NODES: Final = Source("/api/v1/nodes", cached=True, batch_s=1.0)
 
 
 def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> Source:

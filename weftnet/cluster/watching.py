@@ -34,6 +34,11 @@ T = TypeVar("T")
 #: Time that the API server needs to serve a collection after its definition has changed.
 _SERVED_S: Final = 0.3
 
+#: So many quick events without a change make a watch pause, once it has read all that has arrived.
+_NEEDLESS_MIN: Final = 10
+#: An event that is read within this time had arrived already.
+_BUFFERED_S: Final = 0.01
+
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _WATCH_S: Final = 2
 #: Statuses that another attempt would get too, so they must not keep a node from starting.
@@ -135,10 +140,16 @@ async def _watch(
 ) -> None:
     async with api.watch(reflector.source.path, request.query) as lines:
         reflector.watching(anyio.current_time())
+        batch_s, read_at, needless = reflector.source.batch_s, 0.0, 0
         async for line in lines:
-            notify(reflector.line(line, anyio.current_time()))
+            waited_s = (now := anyio.current_time()) - read_at
+            notify(changed := reflector.line(line, now))
             if not reflector.is_watching:
                 return
+            needless = 0 if changed or waited_s >= batch_s / 3 else needless + 1
+            if needless >= _NEEDLESS_MIN and waited_s > _BUFFERED_S:
+                await anyio.sleep(batch_s)
+            read_at = anyio.current_time()
         reflector.ended(anyio.current_time())
 
 

@@ -147,7 +147,7 @@ def decode(data: bytes) -> Announcement | None:
         ipv6 += chain(found.hosts6, filter(None, [found.node6]))
         _check(ipv4, Family.IPV4)
         _check(ipv6, Family.IPV6)
-        _check(list(chain(*found.others6)), *Family)
+        _check(list(chain(*found.others6)), Family.IPV4, Family.IPV6)
     except (msgspec.DecodeError, ValueError, RecursionError) as err:
         raise RemoteProtocolError(f"announcement of pods: {err}") from err
     return found
