@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+import anyio
 import pytest
 
 from tests.netns.support import netns
