@@ -204,7 +204,9 @@ class LeaseKeeper:
         self._adopt()
         await self._inherit()
         watched = {each.addr: each for each in self._own.items.values()}
-        for addr in sorted(watched.keys() | self._holdings.keys()):
+        addresses = [*watched.keys() | self._holdings.keys()]
+        random.shuffle(addresses)  # a Lease that keeps failing must not always stop the same others
+        for addr in addresses:
             claim = watched.get(addr)
             if addr in self.taking:
                 continue
