@@ -248,21 +248,21 @@ class Search:
         """Note the addresses that the API shows in use, or cannot vouch for, at a silent owner."""
         cache, nodes, peer = self._cache, self._nodes.nodes, str(PeerName.from_int(state.owner))
         node = next((each for each in nodes.values() if each.peer == peer), nodes.get(state.nick))
+        node = node and await cache.request_node(node.name)  # the watch may lack its last changes
+        if node is not None and set(node.bridge_addresses) & set(spellings(addr, self._plan)):
+            self._used[addr] = f"is an address of the Node {node.name}"
         if state.owner not in self._pods_of:
             found = {} if node is None else await cache.request_pods(store.pods_on(node.name))
             self._pods_of[state.owner] = found
             self._note(found)
         for each in spellings(addr, self._plan):
             self._note(await cache.request_pods(store.pods(fields=f"status.podIP={each}")))
-        is_current = node is not None and node.peer == peer and not node.is_legacy
         is_unreported = any(not pod.address for pod in self._pods_of[state.owner].values())
         if node is None:
             count = 0 if was_leased else _LOWEST
-        elif is_current:
+        elif node.peer == peer and node.bridge_addresses:  # an earlier release shows none
             count = _LOWEST if is_unreported and not (was_leased or cache.is_reserved(addr)) else 0
-        elif (is_unreported and state.piece.size > 1) or (
-            (latest := await cache.request_node(node.name)) and latest.is_ready
-        ):
+        elif (is_unreported and state.piece.size > 1) or node.is_ready:
             count = _LOWEST
         else:  # its Node does not show the bridge's address, which it has allocated first
             count = 2 if state.piece.size > 1 and not was_leased else 0
