@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import resource
+import threading
 from ipaddress import IPv4Network
 from pathlib import Path
 from unittest.mock import Mock, call
@@ -15,9 +16,19 @@ from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import addresses_in, links_here, make_bridge, new_netns
 from tests.waiting import until
 from weftnet.base.errors import NetlinkError
+from weftnet.containers import watch
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.sources import ENDED_S
 from weftnet.linux import link_requests as req
+
+
+@pytest.fixture
+def no_port_repair(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests that skip the grace period and expect a release from one particular check.
+
+    A port goes down just before the kernel deletes it, and its repair postpones a release.
+    """
+    monkeypatch.setattr(watch.PortWatch, "run", lambda _: anyio.sleep_forever())
 
 
 async def check(node: Node) -> None:
@@ -55,6 +66,7 @@ async def test_every_address_of_a_container_is_released(
         await is_left_with(node)
 
 
+@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
     clock = FakeClock()
@@ -83,6 +95,33 @@ async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
 
 
 @on_a_host
+async def test_a_release_that_meets_a_port_repair_is_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repair, begun, resumed = watch.repair_host_end, threading.Event(), threading.Event()
+
+    def slow_repair(*args, **kwargs):
+        begun.set()
+        resumed.wait(30)
+        return repair(*args, **kwargs)
+
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
+    monkeypatch.setattr(watch, "repair_host_end", slow_repair)
+    async with running(tmp_path) as node:
+        with new_netns() as one:
+            record = await node.attach("c1", one)
+            await anyio.run_process(("ip", "link", "set", record.host_ifname, "down"))
+            await until(begun.is_set)
+        await until(lambda: record.host_ifname not in links_here())
+        await check(node)
+        assert node.owned() == {"c1": ["10.32.1.1/24"]}
+        resumed.set()
+        await until(lambda: not node.attachments.registry.records)  # without another check
+        assert node.owned() == {}
+        await node.clean()
+
+
+@on_a_host
 async def test_a_container_whose_port_was_renamed_has_not_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -101,6 +140,7 @@ async def test_a_container_whose_port_was_renamed_has_not_ended(
             await node.clean()
 
 
+@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -123,12 +163,10 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
 
 
+# the repair of ports needs a descriptor after each link event, and stops the node without one
+@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
-async def test_a_node_without_descriptors_releases_no_running_container(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # the repair of ports needs a descriptor after each link event, and stops the node without one
-    monkeypatch.setattr("weftnet.containers.watch.PortWatch.run", lambda _: anyio.sleep_forever())
+async def test_a_node_without_descriptors_releases_no_running_container(tmp_path: Path) -> None:
     clock, limits = FakeClock(), resource.getrlimit(resource.RLIMIT_NOFILE)
     async with running(tmp_path, clock=clock.now) as node:
         with new_netns() as one:
@@ -157,6 +195,7 @@ async def test_recovery_keeps_a_port_that_a_dump_skips(
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
 
 
+@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_simultaneous_ends_share_one_list_of_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -181,6 +220,7 @@ async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None
     await addresses.allocate(container, IPv4Network("10.32.2.0/24"), is_container=check_alive)
 
 
+@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_check_alive_ends_with_the_container_and_a_persistent_address_does_not(
     tmp_path: Path,
