@@ -124,9 +124,10 @@ async def _many_pods(cluster: Cluster, lab: Lab, result: SizeResult) -> None:
     """Measure all of control's CPU time, from the watch event to the kernel, for changed pods."""
     (host,), rng = lab.hosts, random.Random(1)
     first, *others = policies()
+    attach(cluster, lab, host, pod(0))  # a node watches only the peers of its own pods
     cluster.api.collections[POLICIES].put(first)
     await enforced(host, 1)  # the first list of all pods may take longer than a CNI call waits
-    for number in range(LOCAL):
+    for number in range(1, LOCAL):
         attach(cluster, lab, host, pod(number))
     for policy in others:
         cluster.api.collections[POLICIES].put(policy)
