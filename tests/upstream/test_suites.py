@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import select
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -151,10 +152,13 @@ async def test_domain_names(cluster: Cluster) -> None:
     async def is_closed(address: str) -> bool:
         return not await connects(address)
 
-    with first.call(lambda: socket.create_server(("", 8080), backlog=1024)):
+    with first.call(lambda: socket.create_server(("", 8080), backlog=1024)) as server:
         await until(lambda: is_closed("198.18.0.1"), "the policy is enforced", poll_s=0.5)
         assert {name: await connects(name) for name in NAMES} == NAMES
         assert await connects("198.18.0.8")
+        # half-closed connections are in use, and kube-proxy has conntrack keep them for an hour
+        while select.select([server], [], [], 0)[0]:
+            server.accept()[0].close()
         # no polling: each connection counts as use until conntrack has forgotten it
         await anyio.sleep(240)
         assert await is_closed("198.18.0.8")
