@@ -7,8 +7,9 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 
 import pytest
+from starlette.responses import Response
 
-from tests.cluster.server import LEASES, NAMESPACES, PODS, Object
+from tests.cluster.server import LEASES, NAMESPACES, PODS, Object, serve_lease
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Workload
@@ -132,6 +133,8 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
             db = pod(second, "default/db-1", ips)
             assert "still Ready" in db.refusal(Code.ADDRESS_IN_USE)
             cluster.api.add_node(third.name, third.address)
+            cluster.api.nodes[third.name]["metadata"]["annotations"] = notes  # the watches lag
+            assert f"the Node {third.name}" in thief.refusal(Code.ADDRESS_IN_USE)
             cluster.api.annotate(third.name, notes)
             assert f"the Node {third.name}" in thief.refusal(Code.ADDRESS_IN_USE)
             assert db.start() == "10.32.7.2"
@@ -200,6 +203,35 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             assert UNRESERVED not in labels()
             namespaces.put({"metadata": {"name": "shop"}})
             await until(lambda: UNRESERVED in labels(), "all nodes watch the Lease")
+
+
+async def test_a_failing_lease_holds_up_no_other(
+    tmp_path: Path, pod: Workloads, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail_the_lowest(leases, request):
+        if request.url.path.endswith("weft-10.33.0.1"):
+            return Response(status_code=500)
+        return await serve_lease(leases, request)
+
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            await pod.serve(cluster)
+            pods = [pod(host, f"default/p{at}", f"10.33.0.{at}") for at in (1, 2)]
+            for each in pods:
+                each.start()
+            monkeypatch.setattr("tests.cluster.server.serve_lease", fail_the_lowest)
+            for each in pods:
+                each.delete()
+
+            def is_vacant() -> bool:
+                # each event ends the backoff, of which a random order may need several
+                leases = cluster.api.collections[LEASES]
+                leases.put(leases.objects["kube-public/weft-10.33.0.1"])
+                return holders(cluster)["10.33.0.2"] is None
+
+            await until(is_vacant, "the other Lease is vacant", poll_s=0.5)
+            assert holders(cluster)["10.33.0.1"] == host.name
 
 
 async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workloads) -> None:
