@@ -19,7 +19,14 @@ from tests.policy.domains.packets import (
 )
 from weftnet.linux.packet_filter.packet_queue import QueuedPacket, Verdict
 from weftnet.policy.domains.learned import LearnedAddresses, Subject
-from weftnet.policy.domains.reader import CROWDED, HOLD_S, QUEUED_MAX, QUEUED_SHARE, ResponseReader
+from weftnet.policy.domains.reader import (
+    BURST_S,
+    CROWDED,
+    HOLD_S,
+    QUEUED_MAX,
+    QUEUED_SHARE,
+    ResponseReader,
+)
 from weftnet.policy.domains.resolvers import Resolvers, find_resolvers, read_service, read_slice
 from weftnet.policy.rules.model import Domains
 
@@ -134,6 +141,26 @@ def test_busy_pods_leave_room_in_the_queue(reader: ResponseReader) -> None:
     assert 20 * (QUEUED_MAX + 1) - reader.over_limit == CROWDED + 4 * QUEUED_SHARE
     assert passing(reader) == []
     assert 1 in turn(reader, 1, UNWANTED, QUIET)
+
+
+@pytest.mark.parametrize("busy_pods", [1, 3])
+def test_busy_pods_leave_room_in_a_local_resolvers_send_buffer(
+    reader: ResponseReader, busy_pods: int
+) -> None:
+    def admitted(pods: list[str], count: int, now: float, *, is_local: bool = True) -> int:
+        before = reader.over_limit
+        reader.add([QueuedPacket(0, is_local, udp(UNWANTED, pod)) for pod in pods] * count, now)
+        return len(pods) * count - (reader.over_limit - before)
+
+    busy = [f"10.32.1.{number}" for number in range(busy_pods)]
+    queued = admitted(busy, 1, 0) + admitted(busy, 300, BURST_S)
+    # half of the default buffer holds 128 datagrams with a truesize of 832
+    assert 100 <= queued < 128
+    assert admitted([QUIET], 300, BURST_S) == 300
+    assert admitted(busy, 10, BURST_S, is_local=False) == 10 * busy_pods
+    while reader.is_busy:
+        reader.take_turn(BURST_S)
+    assert admitted(busy, 300, BURST_S) == 300 * busy_pods
 
 
 def test_a_full_pod_gets_only_known_addresses(

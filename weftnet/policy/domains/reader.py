@@ -34,6 +34,10 @@ HOLD_S: Final = 5.0
 #: The packets without a verdict that each pod may have; the share applies while all pods together
 #: have CROWDED, so that the kernel's queue keeps room for the others.
 QUEUED_MAX, QUEUED_SHARE, CROWDED = 1024, 32, 16384
+#: A queued datagram from this host still occupies the send buffer of its resolver, which blocks
+#: until half of that is free (sock_def_write_space; 208 KiB by default). So pods whose queues have
+#: not been empty for BURST_S share less than that half.
+BURST_S, SEND_BUFFER_BYTES = 1.0, 96 << 10
 
 #: A packet's ID, and the time at which it is dropped.
 _Ticket = tuple[int, float]
@@ -54,6 +58,8 @@ class ResponseReader:
         self._streams: dict[str, Reassembler] = {}
         self._waiting: dict[str, deque[tuple[_Ticket, Packet, bool]]] = {}
         self._held: dict[str, deque[tuple[_Ticket, int]]] = {}
+        #: Since when each pod has had unread packets without a break.
+        self._busy_since: dict[str, float] = {}
         #: The number of the next commit.
         self._commit = 0
         #: By a pod's identity, the names and addresses that wait for a commit, with its number.
@@ -86,13 +92,24 @@ class ResponseReader:
                 continue
             pod = packet.destination[0]
             own = len(self._waiting.get(pod, ())) + len(self._held.get(pod, ()))
-            if own >= (QUEUED_MAX if total < CROWDED else QUEUED_SHARE):
+            is_full = own >= (QUEUED_MAX if total < CROWDED else QUEUED_SHARE)
+            is_local_udp = each.is_local and packet.sequence is None
+            if is_full or (is_local_udp and self._fills_send_buffer(pod, now)):
                 self._verdicts.append(Verdict(each.id, passes=False))
                 self.over_limit += 1
                 continue
             total += 1
             waiting = self._waiting.setdefault(pod, deque())
             waiting.append(((each.id, now + HOLD_S), packet, each.is_local))
+            self._busy_since.setdefault(pod, now)
+
+    def _fills_send_buffer(self, pod: str, now: float) -> bool:
+        """Return whether a pod's burst is over, and it has used its share of SEND_BUFFER_BYTES."""
+        if now - self._busy_since.get(pod, now) < BURST_S:
+            return False
+        sharing = sum(now - since >= BURST_S for since in self._busy_since.values())
+        used = sum(_truesize(packet) for _, packet, is_local in self._waiting[pod] if is_local)
+        return used * sharing >= SEND_BUFFER_BYTES
 
     def take_turn(self, now: float) -> bool:
         """Read one packet of each pod; return whether a commit is needed."""
@@ -107,7 +124,7 @@ class ResponseReader:
                 self.read += 1
                 self._read(*waiting.popleft(), now)
             if not waiting:
-                del self._waiting[pod]
+                del self._waiting[pod], self._busy_since[pod]
         return self._is_commit_due
 
     def _read(self, ticket: _Ticket, packet: Packet, is_local: bool, now: float) -> None:
@@ -178,4 +195,9 @@ class ResponseReader:
         """Let all packets pass, since no rule has domain names any more."""
         for queues in (self._held, self._waiting):
             self._verdicts += [Verdict(each[0][0]) for queue in queues.values() for each in queue]
-        self._held, self._waiting, self._streams = {}, {}, {}
+        self._held, self._waiting, self._streams, self._busy_since = {}, {}, {}, {}
+
+
+def _truesize(packet: Packet) -> int:
+    """Estimate what the kernel charges for a packet: a rounded-up buffer, and its metadata."""
+    return 2 * len(packet.payload) + 768
