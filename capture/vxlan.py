@@ -12,16 +12,15 @@ import errno
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import pytun
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import CaptureError, NetlinkError, PlatformError
 from weftnet.capture.tap import TapDevice, open_device
-from weftnet.linux import links
+from weftnet.linux import link_requests as req
 from weftnet.linux.devices import VXLAN
-from weftnet.linux.iproute import find_link, kind_of, netlink
+from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.linux.tc import Hook, Side
@@ -76,7 +75,7 @@ class FastDevices:
         """Return whether the devices are as the last :meth:`ensure` left them; cheap."""
         names = (self._vxlan, self._port, upcall_name(self._udp_port))
         with RouteSocket() as host:
-            found = [links.find_link(host, name) for name in names]
+            found = [find_link(host, name) for name in names]
         usable = [link for link in found if link is not None and link.up]
         return self.indices == tuple(link.index for link in usable) and usable[0].mtu == _MTU
 
@@ -90,11 +89,11 @@ class FastDevices:
         self._attach()
 
     def _ensure_devices(self) -> None:
-        with netlink("configure", self._vxlan) as ip:
-            vxlan = ensure_vxlan(ip, self._udp_port)
-            upcall = _index(ip, upcall_name(self._udp_port))
-            ip.link("set", index=upcall, state="up")
-            self.indices = (vxlan, _index(ip, self._port), upcall)
+        tap = upcall_name(self._udp_port)
+        with RouteSocket() as host:
+            vxlan, upcall = ensure_vxlan(host, self._udp_port), _index(host, tap)
+            host.one(req.set_up(upcall, tap))
+            self.indices = (vxlan, _index(host, self._port), upcall)
 
     def _attach(self) -> None:
         with RouteSocket() as host:
@@ -136,65 +135,53 @@ class FastDevices:
     def close(self) -> None:
         """Remove the devices and hooks."""
         self._tap.close()
-        remove_vxlan(self._udp_port)
         with RouteSocket() as host:
+            remove_vxlan(host, self._udp_port)
             Hook(self.indices[1], self._port, Side.EGRESS).detach(host)
 
 
-def ensure_vxlan(ip: Any, udp_port: int) -> int:
+def ensure_vxlan(host: RouteSocket, udp_port: int) -> int:
     """Create the VXLAN device if it is missing, and bring it up; return its index.
 
     Raises:
         NetlinkError: another program has the UDP port, or the name.
     """
     name = VXLAN.format(udp_port)
-    link = find_link(ip, name)
+    link = find_link(host, name)
     if link is None:
         try:
-            ip.link(
-                "add",
-                ifname=name,
-                kind="vxlan",
-                vxlan_collect_metadata=1,
-                vxlan_learning=0,
-                vxlan_port=udp_port,
-                vxlan_udp_csum=0,
-                vxlan_udp_zero_csum6_rx=1,
-            )
-        except KernelRefusal as err:
-            raise NetlinkError("create", name, _explain(err.code, udp_port), err.code) from err
-        link = find_link(ip, name)
-    if link is None or kind_of(link) != "vxlan":
+            host.one(req.make_vxlan(name, udp_port))
+        except NetlinkError as err:
+            raise NetlinkError("create", name, _explain(err.errno, udp_port), err.errno) from err
+        link = find_link(host, name)
+    if link is None or link.kind != "vxlan":
         raise NetlinkError("use", name, "it is not a VXLAN device; remove it")
-    index = int(link["index"])
-    if link.get_attr("IFLA_MTU") != _MTU:
-        ip.link("set", index=index, mtu=_MTU)
+    if link.mtu != _MTU:
+        host.one(req.set_mtu(link.index, name, _MTU))
     # without an address on the device, this drops all packets while the hook is missing
     sysctl.ensure(sysctl.NET / "ipv4" / "conf" / name / "rp_filter", "1")
-    if not link["flags"] & 1:
+    if not link.up:
         sysctl.ensure(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
         try:
-            ip.link("set", index=index, state="up")  # the kernel binds the UDP port only now
-        except KernelRefusal as err:
-            ip.link("del", index=index)
-            raise NetlinkError("use", name, _explain(err.code, udp_port), err.code) from err
-    return index
+            host.one(req.set_up(link.index, name))  # the kernel binds the UDP port only now
+        except NetlinkError as err:
+            host.one(req.delete_link(link.index, name))
+            raise NetlinkError("use", name, _explain(err.errno, udp_port), err.errno) from err
+    return link.index
 
 
-def remove_vxlan(udp_port: int) -> None:
+def remove_vxlan(host: RouteSocket, udp_port: int) -> None:
     """Remove the VXLAN device if it exists."""
-    name = VXLAN.format(udp_port)
-    with netlink("configure", name) as ip:
-        link = find_link(ip, name)
-        if link is not None and kind_of(link) == "vxlan":
-            ip.link("del", index=link["index"])
+    link = find_link(host, VXLAN.format(udp_port))
+    if link is not None and link.kind == "vxlan":
+        host.one(req.delete_link(link.index, link.name))
 
 
-def _index(ip: Any, name: str) -> int:
-    link = find_link(ip, name)
+def _index(host: RouteSocket, name: str) -> int:
+    link = find_link(host, name)
     if link is None:
         raise NetlinkError("find", name, "no such device", errno.ENODEV)
-    return int(link["index"])
+    return link.index
 
 
 def _open_tap(name: str) -> pytun.TunTapDevice:
@@ -211,8 +198,10 @@ def _open_tap(name: str) -> pytun.TunTapDevice:
     os.set_blocking(device.fileno(), False)
     sysctl.ensure(sysctl.NET / "ipv6" / "conf" / name / "disable_ipv6", "1")
     try:
-        with netlink("configure", name) as ip:
-            ip.link("set", index=_index(ip, name), mtu=65521, state="up")
+        with RouteSocket() as host:
+            index = _index(host, name)
+            host.one(req.set_mtu(index, name, 65521))
+            host.one(req.set_up(index, name))
     except PlatformError:
         device.close()
         raise

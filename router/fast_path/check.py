@@ -18,7 +18,7 @@ with importing():
     from weftnet.base.errors import PlatformError
     from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
     from weftnet.linux.devices import VXLAN
-    from weftnet.linux.iproute import find_link, netlink
+    from weftnet.linux.links import find_link
     from weftnet.linux.rtnetlink import RouteSocket
     from weftnet.linux.tc import Hook, Side
     from weftnet.linux.xfrm import Ipsec
@@ -29,16 +29,15 @@ def refusal(udp_port: int) -> str:
     """Return the reason why the kernel cannot forward frames; "" if it can."""
     try:
         maps = FastMaps()
-        with netlink("configure", VXLAN.format(udp_port)) as ip:
-            if find_link(ip, VXLAN.format(udp_port)) is not None:
-                ensure_vxlan(ip, udp_port)
+        with RouteSocket() as host:
+            if find_link(host, VXLAN.format(udp_port)) is not None:
+                ensure_vxlan(host, udp_port)
                 return ""
             try:
-                hook = Hook(ensure_vxlan(ip, udp_port), VXLAN.format(udp_port), Side.INGRESS)
-                with RouteSocket() as host:
-                    hook.attach(host, maps.hooks[1])
+                hook = Hook(ensure_vxlan(host, udp_port), VXLAN.format(udp_port), Side.INGRESS)
+                hook.attach(host, maps.hooks[1])
             finally:
-                remove_vxlan(udp_port)
+                remove_vxlan(host, udp_port)
     except PlatformError as err:
         return str(err)
     return ""

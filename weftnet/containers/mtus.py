@@ -27,7 +27,7 @@ from weftnet.containers.registry import AttachmentRegistry, LockedContainer
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
-from weftnet.linux.links import Link, find_link, find_link_of, set_mtu
+from weftnet.linux.links import Link, find_link, find_link_of
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore
@@ -88,8 +88,8 @@ def resize(host: RouteSocket, end: Link, netns: Netns, mtu: int) -> str:
         inner = find_link_of(inside, end.peer_index)
         if inner is None or inner.peer_index != end.index:
             raise PlatformError("find", f"the other end of {end.name}", "it has gone")
-        inside.one(set_mtu(inner.index, inner.name, mtu))
-    host.one(set_mtu(end.index, end.name, mtu))
+        inside.one(req.set_mtu(inner.index, inner.name, mtu))
+    host.one(req.set_mtu(end.index, end.name, mtu))
     return inner.name
 
 

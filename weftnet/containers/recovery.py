@@ -52,7 +52,7 @@ from weftnet.ipam.mapping import AddressMapping, numbers_of
 from weftnet.ipam.store import Allocation
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import HOST_PREFIX, Alias, check_container_id, host_ifname
-from weftnet.linux.links import find_link, read_link, set_alias
+from weftnet.linux.links import find_link, read_link
 from weftnet.linux.rtnetlink import RouteSocket
 
 log = logging.getLogger(__name__)
@@ -91,7 +91,7 @@ class Adopted(msgspec.Struct, frozen=True):
         """
         if not self.marked:
             link = self.end.link
-            host.one(set_alias(link.index, link.name, str(self.alias)))
+            host.one(req.set_alias(link.index, link.name, str(self.alias)))
 
 
 def rename_plugin_ends(host: RouteSocket, bridge: str) -> None:

@@ -16,7 +16,7 @@ from weftnet.containers.inventory import is_host_end, is_other_end_in, read_addr
 from weftnet.containers.records import Attachment
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import Route
-from weftnet.linux.links import Link, find_link, set_alias, set_mtu
+from weftnet.linux.links import Link, find_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.interfaces import guard_host_end, guard_problems
@@ -141,7 +141,7 @@ def repair_host_end(
     if not outer.up:
         changed.append("set up")
     if desired.mtu is not None and outer.mtu < desired.mtu:
-        host.one(set_mtu(outer.index, outer.name, desired.mtu))
+        host.one(req.set_mtu(outer.index, outer.name, desired.mtu))
         changed.append(f"MTU set to {desired.mtu}")
     if outer.bridge and outer.hairpin != desired.hairpin:
         changed.append(f"hairpin set {'on' if desired.hairpin else 'off'}")
@@ -157,7 +157,7 @@ def write_alias(host: RouteSocket, record: Attachment) -> None:
         NetlinkError: the kernel refused.
     """
     if (link := find_link(host, record.host_ifname)) is not None:
-        host.one(set_alias(link.index, link.name, str(record.desired().alias)), errno.ENODEV)
+        host.one(req.set_alias(link.index, link.name, str(record.desired().alias)), errno.ENODEV)
 
 
 def guard_port(name: str) -> list[str]:

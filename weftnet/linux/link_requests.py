@@ -1,4 +1,4 @@
-"""Netlink requests for attaching a container, executed by :mod:`weftnet.linux.rtnetlink`.
+"""Netlink requests about links, addresses and routes, for :mod:`weftnet.linux.rtnetlink`.
 
 They are packed here, since pyroute2 takes longer to encode most of them than the kernel to respond.
 
@@ -43,6 +43,8 @@ _IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_TARGET_NETNSID = 20, 28, 2
 _INFO_KIND, _INFO_DATA, _INFO_SLAVE_KIND, _INFO_SLAVE_DATA = 1, 2, 4, 5
 _VETH_INFO_PEER, _BRPORT_MODE = 1, 4
 _BR_MULTI_BOOLOPT, _NO_LL_LEARN = 46, 1
+_VXLAN_LEARNING, _VXLAN_PORT, _VXLAN_UDP_CSUM = 7, 15, 18
+_VXLAN_UDP_ZERO_CSUM6_RX, _VXLAN_COLLECT_METADATA = 20, 25
 #: ifaddrmsg: family, prefix length, flags, index.
 _ADDRESS: Final = struct.Struct("=BBBxI")
 _IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_BROADCAST, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 10
@@ -145,6 +147,19 @@ def make_veth_pair(name: str, other: str, *, mtu: int) -> Request:
     return Request(rt.NEWLINK, body, name, rt.MAKE)
 
 
+def make_vxlan(name: str, udp_port: int) -> Request:
+    """Request a VXLAN device for all network identifiers, which learns nothing; it is down."""
+    options: _Values = {
+        _VXLAN_COLLECT_METADATA: b"\1",
+        _VXLAN_LEARNING: b"\0",
+        _VXLAN_PORT: udp_port.to_bytes(2, "big"),
+        _VXLAN_UDP_CSUM: b"\0",
+        _VXLAN_UDP_ZERO_CSUM6_RX: b"\1",
+    }
+    info = _pack({_INFO_KIND: "vxlan", _INFO_DATA: _pack(options)})
+    return Request(rt.NEWLINK, _link({_IFLA_IFNAME: name, _IFLA_LINKINFO: info}), name, rt.MAKE)
+
+
 def finish_host_end(index: int, name: str, alias: str, *, hairpin: bool) -> Request:
     """Request alias, hairpin mode and state "up" for a host end that is already on its bridge."""
     port = attribute(_BRPORT_MODE, bytes([hairpin]))
@@ -161,6 +176,16 @@ def join(index: int, name: str, bridge: int) -> Request:
 def set_up(index: int, name: str) -> Request:
     """Request the state "up" for a link."""
     return Request(rt.NEWLINK, _link({}, index, up=True), name)
+
+
+def set_mtu(index: int, name: str, mtu: int) -> Request:
+    """Request another MTU for a link."""
+    return Request(rt.NEWLINK, _link({_IFLA_MTU: mtu}, index), name)
+
+
+def set_alias(index: int, name: str, alias: str) -> Request:
+    """Request another alias for a link."""
+    return Request(rt.NEWLINK, _link({_IFLA_IFALIAS: alias}, index), name)
 
 
 def rename(index: int, name: str) -> list[Request]:

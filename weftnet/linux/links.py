@@ -18,12 +18,10 @@ import sys
 from typing import Any, Final
 
 import msgspec
-from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from weftnet.linux import link_requests as req
-from weftnet.linux import rtnetlink as rt
 from weftnet.linux.netlink import read_attributes, text_of
-from weftnet.linux.rtnetlink import Request, RouteSocket
+from weftnet.linux.rtnetlink import RouteSocket
 
 _HEAD: Final = struct.Struct("=4xH10xBxxxiI")
 _ATTRIBUTES_AT: Final = 32
@@ -115,23 +113,8 @@ def find_link_of(netlink: RouteSocket, index: int, *, netnsid: int | None = None
 
 def read_whole(message: bytes) -> Any:
     """Decode everything in a message about a link; this uses pyroute2, which is slow."""
+    from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
+
     found = ifinfmsg(message)
     found.decode()
     return found
-
-
-def set_mtu(index: int, name: str, mtu: int) -> Request:
-    """Request another MTU for a link."""
-    return _change(index, name, "IFLA_MTU", mtu)
-
-
-def set_alias(index: int, name: str, alias: str) -> Request:
-    """Request another alias for a link."""
-    return _change(index, name, "IFLA_IFALIAS", alias)
-
-
-def _change(index: int, name: str, attribute: str, value: object) -> Request:
-    body = ifinfmsg()
-    body["index"] = index
-    body["attrs"] = [(attribute, value)]
-    return Request(rt.NEWLINK, body, name)

@@ -13,13 +13,10 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any, Final, TypeVar
 
 import msgspec
-from pyroute2.netlink import nlmsg
-from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
-from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
-from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from weftnet.base.errors import NetlinkError
 from weftnet.linux import netlink as nl
@@ -40,6 +37,7 @@ DELRULE: Final = 33
 GETRULE: Final = 34
 GETQDISC: Final = 38
 GETTFILTER: Final = 46
+_NEWNSID: Final = 88
 GETNSID: Final = 90
 #: The request for conntrack entries, in the protocol NETFILTER.
 GETFLOW: Final = 0x101
@@ -54,12 +52,6 @@ DUMP: Final = nl.DUMP
 
 _SOL_NETLINK: Final = 270
 _CAP_ACK, _EXT_ACK, _STRICT_CHECK = 10, 11, 12
-
-_CODECS: Final[dict[int, type[nlmsg]]] = {
-    NEWADDR: ifaddrmsg,
-    NEWROUTE: rtmsg,
-    88: nsidmsg,  # RTM_NEWNSID, the response to GETNSID
-}
 
 
 class Request(msgspec.Struct):
@@ -193,10 +185,20 @@ class RouteSocket(nl.NetlinkSocket):
                 response.found.append(read(message))
             elif kind == NEWLINK:
                 response.found.append(message)
-            elif kind in _CODECS:
-                found = _CODECS[kind](message)
+            elif codec := _codecs().get(kind):
+                found = codec(message)
                 found.decode()
                 response.found.append(found)
+
+
+@cache
+def _codecs() -> dict[int, Any]:
+    """Return pyroute2's classes by message type; its import would dominate a short process."""
+    from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+    from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
+    from pyroute2.netlink.rtnl.rtmsg import rtmsg
+
+    return {NEWADDR: ifaddrmsg, NEWROUTE: rtmsg, _NEWNSID: nsidmsg}
 
 
 def _body(request: Request) -> bytes:

@@ -23,7 +23,7 @@ from weftnet.host.files import HostFiles
 from weftnet.linux import openvswitch
 from weftnet.linux.devices import FAST_DATAPATH, index_of
 from weftnet.linux.iproute import map_refusals
-from weftnet.linux.links import set_mtu
+from weftnet.linux.link_requests import set_mtu
 from weftnet.linux.rtnetlink import RouteSocket
 
 _MTU_WITHOUT_FASTDP: Final = 65535

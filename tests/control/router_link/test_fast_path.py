@@ -20,3 +20,10 @@ def test_a_check_that_hangs_is_ended() -> None:
     with subprocess.Popen(["sleep", "3"], stdout=subprocess.PIPE) as process:
         assert output_unless_stalled(process, 0.2) is None
     assert process.returncode == -signal.SIGKILL
+
+
+def test_the_check_loads_no_large_library() -> None:
+    """Each start of a node waits for this process."""
+    script = "import sys, weftnet.router.fast_path.check; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert not {"asyncio", "pyroute2"}.intersection(loaded)
