@@ -1,7 +1,7 @@
 # Every target does all of its own set-up; see docs/internals/setup.md. The second run is quick.
 .PHONY: help demo demo-kubernetes image deb wheel install uninstall bench docs reference lint format clean clean-cache
 .PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
-.PHONY: test-ci test-system test-versions test-vm test-bare
+.PHONY: test-ci test-daily test-system test-versions test-vm test-bare
 .NOTPARALLEL:
 
 PYTHON := .venv/bin/python
@@ -29,6 +29,7 @@ Test: docs/internals/testing.md
   check            lint, and every test that needs no root
   test             lint, the quick tests, and real nodes for every feature (root runs all of it)
   test-ci          what .ci/run adds: slow and system tests, sanitizers, package, Kubernetes (root)
+  test-daily       the endurance tests and further variants that .ci/run leaves out (root)
   test-all         every suite but the last two, with coverage (root)
   test-system      whole nodes and container runtimes (root)
   test-kubernetes  the image under its manifest, on a real Kubernetes (root)
@@ -70,7 +71,7 @@ else
 endif
 
 test-all test-rest: COVERAGE := 1
-test-all test-rest test-ci test-system:
+test-all test-rest test-ci test-daily test-system:
 	@tools/setup.sh test
 	@$(TIERS) $(@:test-%=%)
 

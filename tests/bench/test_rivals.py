@@ -22,6 +22,7 @@ def _built() -> None:
 
 
 @pytest.mark.parametrize("rival", RIVALS, ids=lambda rival: rival.variant)
+@pytest.mark.daily
 async def test_a_rival_forwards_with_the_offloads_of_its_release(
     rival: Rival, tmp_path: Path
 ) -> None:

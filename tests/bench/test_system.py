@@ -34,6 +34,7 @@ SHORT = Settings(
 @pytest.mark.netns
 @pytest.mark.timeout(300)
 @pytest.mark.anyio
+@pytest.mark.daily
 async def test_every_path_is_measured(tmp_path: Path) -> None:
     async with Lab(nodes=paths.HOSTS) as lab:
         await paths.start(lab)
@@ -70,6 +71,7 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 @pytest.mark.netns
 @pytest.mark.timeout(300)
 @pytest.mark.anyio
+@pytest.mark.daily
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:
     result = await ciphers.measure(tmp_path, SHORT, rivals=())
     assert result.ciphers == {"plain": "none", "secretbox": "secretbox", "gcm": "aes-256-gcm"}
@@ -81,6 +83,7 @@ async def test_every_cipher_is_measured(tmp_path: Path) -> None:
 @pytest.mark.netns
 @pytest.mark.timeout(300)
 @pytest.mark.anyio
+@pytest.mark.daily
 async def test_both_families_are_measured() -> None:
     figures = Figures()
     add_families(figures, await families.measure(SHORT))

@@ -131,6 +131,7 @@ def test_one_screen() -> None:
 
 
 @pytest.mark.netns
+@pytest.mark.daily
 def test_json_of_an_encrypted_line() -> None:
     done = run_demo("--nodes", "3", "--topology", "line", "--encrypted", "--json")
     summary = json.loads(done.stdout)  # and nothing else
@@ -156,6 +157,7 @@ def test_json_of_an_encrypted_line() -> None:
 
 
 @pytest.mark.netns
+@pytest.mark.daily
 def test_details_of_ipv6() -> None:
     done = run_demo("--nodes", "2", "--ipv6", "--details")
     for expected in (

@@ -74,6 +74,8 @@ QUICK: Final[tuple[Stage, ...]] = (
     (_unprivileged(_pytest("unit", "not root and not slow", _SOME_WAIT, needs_root=False)),),
 )
 SLOW: Final = _unprivileged(_pytest("slow", "not root and slow", min(_CORES, 8), needs_root=False))
+_IN_CI: Final = "system and not smoke and not daily"
+_WITH_C_CODE: Final = ("tests/native", "tests/crypto", "tests/capture", "tests/router")
 #: The Kubernetes tests that start a cluster of their own. The suite "kubernetes" does their set-up.
 MIGRATIONS: Final = Suite(
     "migrations", (*_PYTEST, "-m", "not alone", "tests/kubernetes"), needs_root=True
@@ -84,12 +86,17 @@ ROOT: Final[tuple[Stage, ...]] = (
 )
 CI: Final[tuple[Stage, ...]] = (
     (SLOW,),
-    (_pytest("system", "system and not smoke and not alone", _MOST_WAIT), _idle(_make("image"))),
-    (_pytest("system-alone", "system and not smoke and alone", 1),),
+    (_pytest("system", f"{_IN_CI} and not alone", _MOST_WAIT), _idle(_make("image"))),
+    (_pytest("system-alone", f"{_IN_CI} and alone", 1),),
     # These two have tests of timing and loss, which fail next to another suite or a second cluster.
-    (Suite("sanitizers", ("tools/sanitize.sh",)),),
+    (Suite("sanitizers", ("tools/sanitize.sh", *_WITH_C_CODE)),),
     (_make("test-kubernetes", "PYTEST_ARGS=-m alone tests/kubernetes"),),
     (_make("test-package"), MIGRATIONS),
+)
+DAILY: Final[tuple[Stage, ...]] = (
+    (_pytest("daily", "system and daily and not alone", _MOST_WAIT),),
+    (_pytest("daily-alone", "system and daily and alone", 1),),
+    (Suite("sanitized-sim", ("tools/sanitize.sh", "tests/sim/router")),),
 )
 #: Emulated kernels have timers too, so nothing runs beside them.
 BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
@@ -108,7 +115,8 @@ TIERS: Final = {
     "check": (*QUICK, (SLOW,)),
     "test": (*QUICK, *ROOT),
     "ci": CI,
+    "daily": DAILY,
     "system": SYSTEM,
-    "rest": (*CI, *BEFORE_RELEASE),
-    "all": (*QUICK, *ROOT, *CI, *BEFORE_RELEASE),
+    "rest": (*CI, *DAILY, *BEFORE_RELEASE),
+    "all": (*QUICK, *ROOT, *CI, *DAILY, *BEFORE_RELEASE),
 }

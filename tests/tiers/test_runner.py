@@ -126,9 +126,11 @@ def test_each_test_is_in_exactly_one_suite() -> None:
         if "-m" in each and "tests/kubernetes" not in each
     ]
     possible = [{}, {"slow": True}, {"root": True}] + [
-        {"root": True, "system": True, "smoke": smoke, "alone": alone}
-        for smoke, alone in itertools.product((False, True), repeat=2)
+        {"root": True, "system": True, "alone": alone, **tier}
+        for alone, tier in itertools.product((False, True), ({}, {"smoke": True}, {"daily": True}))
     ]
     for markers in possible:
-        names = dict.fromkeys(("root", "system", "smoke", "alone", "slow"), False) | markers
+        names = (
+            dict.fromkeys(("root", "system", "smoke", "daily", "alone", "slow"), False) | markers
+        )
         assert sum(eval(expression, names) for expression in expressions) == 1, markers

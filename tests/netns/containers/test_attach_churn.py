@@ -52,6 +52,7 @@ def churn(node: Daemon, number: int, netns: Netns, rng: random.Random) -> None:
 @pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 @in_new_netns
 @pytest.mark.timeout(240)
+@pytest.mark.daily
 def test_killed_while_containers_come_and_go(tmp_path: Path) -> None:
     make_bridge("weave", BRIDGE_ADDRESS)
     rng = random.Random(SEED)

@@ -13,6 +13,8 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from tests.netns.addresses import (
     RANGE,
     ask,
@@ -75,6 +77,7 @@ async def _nothing_left(host: Host, rules: list[str]) -> bool:
     return not await _leftovers(host) and await _rules(host) == rules
 
 
+@pytest.mark.daily
 async def test_killed_at_any_time_nothing_is_left_over() -> None:
     print(f"WEFT_CHURN_SEED={SEED}")
     async with Lab(3, containers=0) as lab:

@@ -95,6 +95,7 @@ class Container:
 
 
 @pytest.mark.anyio
+@pytest.mark.daily
 async def test_a_thousand_calls(tmp_path: Path) -> None:
     plugin = tmp_path / "weave-net"
     plugin.symlink_to(STUB)

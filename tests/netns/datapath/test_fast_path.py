@@ -160,7 +160,11 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
     assert (await watcher.ping(moved, count=3)).ok
 
 
-@pytest.mark.parametrize("options", [(), ("--no-fastdp",)], ids=["fastdp", "sleeve"])
+@pytest.mark.parametrize(
+    "options",
+    [(), pytest.param(("--no-fastdp",), marks=pytest.mark.daily)],
+    ids=["fastdp", "sleeve"],
+)
 @pytest.mark.alone
 async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[str]) -> None:
     """The new host receives the container's frames until the last moment, as it would in a loop."""
@@ -283,7 +287,10 @@ async def follows_before_a_heartbeat(host: Host, mtu: int) -> None:
 
 @pytest.mark.parametrize(
     "change",
-    ["link set eth0 mtu 1400", "route add {peer}/32 dev eth0 mtu 1400"],
+    [
+        pytest.param("link set eth0 mtu 1400", marks=pytest.mark.daily),
+        "route add {peer}/32 dev eth0 mtu 1400",
+    ],
     ids=["link", "route"],
 )
 @pytest.mark.alone

@@ -127,6 +127,7 @@ def mtu_payload(mtu: int, case: Case) -> int:
     return min(mtu, 9000) - headers
 
 
+@pytest.mark.daily
 async def test_a_large_file(stream_tool: Path) -> None:
     async with Lab(2) as lab:
         await lab.start_weft()
@@ -155,7 +156,7 @@ async def _mixed_flows(tool: Path, one: Container, other: Container, tcp_bytes: 
 
 @pytest.mark.parametrize(
     "offloads",
-    [pytest.param(True, marks=pytest.mark.smoke), False],
+    [pytest.param(True, marks=pytest.mark.smoke), pytest.param(False, marks=pytest.mark.daily)],
     ids=["offloads", "no-offloads"],
 )
 async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None:
@@ -170,7 +171,9 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
 
 
 @pytest.mark.parametrize(
-    "password", [None, pytest.param(PASSWORD, marks=pytest.mark.smoke)], ids=["clear", "encrypted"]
+    "password",
+    [pytest.param(None, marks=pytest.mark.daily), pytest.param(PASSWORD, marks=pytest.mark.smoke)],
+    ids=["clear", "encrypted"],
 )
 async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
     """With ``--loops none`` neither the kernel nor a worker forwards a frame."""

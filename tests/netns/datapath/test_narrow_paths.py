@@ -81,7 +81,11 @@ async def _drop_fragments(lab: Lab) -> None:
 
 
 @pytest.mark.parametrize("overlay", ["fastdp", "sleeve"])
-@pytest.mark.parametrize("fragments", [True, False], ids=["fragments", "no-fragments"])
+@pytest.mark.parametrize(
+    "fragments",
+    [pytest.param(True, marks=pytest.mark.daily), False],
+    ids=["fragments", "no-fragments"],
+)
 async def test_multicast_of_every_size_reaches_a_narrower_host(
     overlay: str, *, fragments: bool
 ) -> None:

@@ -15,7 +15,9 @@ from weftnet.lab.lab import Lab
 pytestmark = netns()
 
 
-@pytest.mark.parametrize(("loops", "sealed"), [("one", False), ("two", True)])
+@pytest.mark.parametrize(
+    ("loops", "sealed"), [pytest.param("one", False, marks=pytest.mark.daily), ("two", True)]
+)
 async def test_each_frame_is_logged_with_its_peer(loops: str, sealed: bool) -> None:
     async with Lab(2) as lab:
         password = "correct horse" if sealed else None

@@ -27,7 +27,11 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
         yield built
 
 
-@pytest.mark.parametrize("offloads", [True, False], ids=["offloads", "no-offloads"])
+@pytest.mark.parametrize(
+    "offloads",
+    [True, pytest.param(False, marks=pytest.mark.daily)],
+    ids=["offloads", "no-offloads"],
+)
 async def test_all_kinds_of_traffic(stream_tool: Path, *, offloads: bool) -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--capture", "packet")
@@ -66,7 +70,7 @@ async def test_jumbo_frames(stream_tool: Path) -> None:
             await send(stream_tool, TcpFlow(one, other, address, bytes_=STREAM_BYTES))
 
 
-@pytest.mark.parametrize("other_capture", ["tap", "packet"])
+@pytest.mark.parametrize("other_capture", ["tap", pytest.param("packet", marks=pytest.mark.daily)])
 async def test_both_kinds_in_one_cluster(stream_tool: Path, other_capture: str) -> None:
     async with Lab(2) as lab:
         await lab.hosts[0].start_weft("--capture", "packet")
@@ -118,7 +122,9 @@ async def test_an_interface_that_blinks(shared_lab: Lab) -> None:
     assert ping.longest_gap_s < 2.0
 
 
-@pytest.mark.parametrize(("first", "then"), [("tap", "packet"), ("packet", "tap")])
+@pytest.mark.parametrize(
+    ("first", "then"), [pytest.param("tap", "packet", marks=pytest.mark.daily), ("packet", "tap")]
+)
 async def test_the_other_kind_on_the_same_host(first: str, then: str) -> None:
     """The node names the interface that is in the way, and the command to delete it."""
     async with Lab(2) as lab:

@@ -71,7 +71,13 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "topology"), [(3, "mesh"), (3, "line"), (4, "ring"), (5, "line")]
+    ("nodes", "topology"),
+    [
+        (3, "mesh"),
+        pytest.param(3, "line", marks=pytest.mark.daily),
+        (4, "ring"),
+        pytest.param(5, "line", marks=pytest.mark.daily),
+    ],
 )
 async def test_groups_reach_everybody_once(nodes: int, topology: str) -> None:
     async with Lab(nodes, topology, containers=2) as lab:
@@ -102,7 +108,7 @@ async def test_spanning_tree_frames_stay_on_the_host(shared_lab: Lab) -> None:
     assert len(other_group["c2.1"]) == COUNT
 
 
-@pytest.mark.parametrize("topology", ["mesh", "line"])
+@pytest.mark.parametrize("topology", [pytest.param("mesh", marks=pytest.mark.daily), "line"])
 async def test_a_known_address_reaches_one_only(topology: str) -> None:
     async with Lab(3, topology, containers=2) as lab:
         await lab.start_weft()
@@ -163,7 +169,7 @@ async def _moves(lab: Lab, old: Container, host_index: int, witness: Container) 
     return waited
 
 
-@pytest.mark.parametrize("topology", ["mesh", "line"])
+@pytest.mark.parametrize("topology", [pytest.param("mesh", marks=pytest.mark.daily), "line"])
 async def test_a_container_that_moves_is_found(topology: str) -> None:
     async with Lab(3, topology, containers=2) as lab:
         await lab.start_weft()

@@ -269,7 +269,7 @@ async def test_the_router_of_a_narrow_bridge_sends_icmp() -> None:
         assert (await other.ping(one, size=5000, dont_fragment=False)).received == 3
 
 
-@pytest.mark.parametrize("capture", ["tap", "packet"])
+@pytest.mark.parametrize("capture", ["tap", pytest.param("packet", marks=pytest.mark.daily)])
 async def test_a_container_with_a_larger_mtu_than_the_bridge(capture: str) -> None:
     """Containers that an earlier router attached have such an MTU; their packets are not lost."""
     async with Lab(2) as lab:

@@ -170,7 +170,11 @@ async def test_line_relays_and_keeps_the_source(stream_tool: Path) -> None:
                 assert lab.hosts[1].address in ends
 
 
-@pytest.mark.parametrize("underlay_offloads", [False, True], ids=["no-offloads", "offloads"])
+@pytest.mark.parametrize(
+    "underlay_offloads",
+    [pytest.param(False, marks=pytest.mark.daily), True],
+    ids=["no-offloads", "offloads"],
+)
 async def test_jumbo_underlay(stream_tool: Path, *, underlay_offloads: bool) -> None:
     """Datagrams fill a larger underlay MTU, with and without offloads of the network card."""
     async with Lab(2, underlay_mtu=4000, underlay_offloads=underlay_offloads) as lab:

@@ -13,6 +13,7 @@ from tests.netns.support import netns
 pytestmark = [*netns(120 + 10 * int(os.environ.get("WEFT_FLOW_ROUNDS", "0"))), pytest.mark.alone]
 
 
+@pytest.mark.daily
 async def test_random_changes_have_the_same_effect(clusters: NetworkPair) -> None:
     print(run_rounds(clusters, 7))
 

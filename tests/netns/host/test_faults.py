@@ -10,6 +10,8 @@ import os
 import random
 import time
 
+import pytest
+
 from tests.netns.addresses import PATIENCE_S, RANGE, clean, seeds, until_one_ring, until_up
 from tests.netns.host.faults import HostFaults
 from tests.netns.support import netns
@@ -22,6 +24,7 @@ LIMIT_S = float(os.environ.get("WEFT_FAULTS_LIMIT_S") or PATIENCE_S)
 pytestmark = netns(SECONDS + 240)
 
 
+@pytest.mark.daily
 async def test_all_containers_reach_each_other_soon_after_anything() -> None:
     print(f"WEFT_FAULTS_SEED={SEED}")
     async with Lab(3, containers=0) as lab:

@@ -42,6 +42,7 @@ pytestmark = netns()
 TAKE_OVER_S = 5.0
 
 
+@pytest.mark.daily
 async def test_a_node_killed_among_a_thousand_allocations() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import time
 
+import pytest
+
 from tests.netns.addresses import RANGE, until_one_ring
 from tests.netns.ipam.operators import Operators
 from tests.netns.support import netns
@@ -20,6 +22,7 @@ SEED = int(os.environ.get("WEFT_OPERATORS_SEED", "1"))
 pytestmark = netns(SECONDS + 300)
 
 
+@pytest.mark.daily
 async def test_no_address_twice_and_no_host_alone() -> None:
     async with Lab(4, containers=0) as lab:
         await lab.start_weft(*RANGE, mesh=True, connect_timeout_s=None)

@@ -93,7 +93,7 @@ async def test_an_old_router_relays_both_families():
 
 @pytest.mark.parametrize(
     ("password", "path"),
-    [(None, ("fastdp", 1418)), (PASSWORD, ("sleeve", 1394))],
+    [(None, ("fastdp", 1418)), pytest.param(PASSWORD, ("sleeve", 1394), marks=pytest.mark.daily)],
     ids=["clear", "encrypted"],
 )
 async def test_without_any_ipv4_address(password, path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import anyio
+import pytest
 
 from tests.netns.support import http_get, netns
 from tests.waiting import until
@@ -12,6 +13,7 @@ from weftnet.mesh.transport import DEAD_HOST_S
 pytestmark = netns()
 
 
+@pytest.mark.daily
 async def test_status_names_it_and_the_remedy() -> None:
     """A message for it, just before the kernel gives up, must not start the wait again."""
     async with Lab(2) as lab:

@@ -103,7 +103,11 @@ async def test_random_ports_are_relayed_and_a_shared_lan_is_not(stream_tool):
         assert (await until_route(one, beside, "relayed"))["Reason"] == RECURSIVE_ROUTE
 
 
-@pytest.mark.parametrize("trusted", [False, True], ids=["no password", "trusted subnet"])
+@pytest.mark.parametrize(
+    "trusted",
+    [pytest.param(False, marks=pytest.mark.daily), True],
+    ids=["no password", "trusted subnet"],
+)
 async def test_the_kernel_forwards_and_silence_falls_back(trusted, stream_tool):
     options = ["--trusted-subnets=10.99.0.0/24"] if trusted else []
     async with without_tcp(*options, password=PASSWORD if trusted else None) as lab:

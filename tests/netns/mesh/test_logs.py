@@ -22,7 +22,11 @@ def lines(host: Host) -> list[str]:
     return host.weft.stderr().splitlines()
 
 
-@pytest.mark.parametrize("password", [None, PASSWORD], ids=["unencrypted", "encrypted"])
+@pytest.mark.parametrize(
+    "password",
+    [pytest.param(None, marks=pytest.mark.daily), PASSWORD],
+    ids=["unencrypted", "encrypted"],
+)
 async def test_a_join_logs_few_lines_with_nicknames_and_an_idle_node_none(
     password: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

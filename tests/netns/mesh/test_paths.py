@@ -34,7 +34,9 @@ async def forwarder(host: Host) -> dict[str, Any]:
     return dict(only)
 
 
-@pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
+@pytest.mark.parametrize(
+    "password", [pytest.param(None, marks=pytest.mark.daily), PASSWORD], ids=["plain", "encrypted"]
+)
 @pytest.mark.weave_smoke(105)
 async def test_a_path_that_drops_large_packets(password: str | None) -> None:
     """The nodes find the MTU of the path, and gossip passes as well (row 105)."""
@@ -91,7 +93,9 @@ async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> Non
         assert sent.bytes == 10_000_000
 
 
-@pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
+@pytest.mark.parametrize(
+    "password", [pytest.param(None, marks=pytest.mark.daily), PASSWORD], ids=["plain", "encrypted"]
+)
 async def test_a_neighbour_behind_nat(password: str | None) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
@@ -111,6 +115,7 @@ async def test_a_neighbour_behind_nat(password: str | None) -> None:
 
 
 @pytest.mark.usefixtures("short_timers")
+@pytest.mark.daily
 async def test_a_silent_neighbour_is_given_up() -> None:
     """The connection ends by the overlay's time-out, although TCP still works."""
     async with Lab(2) as lab:

@@ -49,6 +49,7 @@ async def test_a_relay_is_upgraded_stopped_and_started() -> None:
             assert faults(traffic) == []
 
 
+@pytest.mark.daily
 async def test_a_join_takes_the_network_above_both_limits() -> None:
     options = ("--full-mesh-limit=4", "--flood-limit=4")
     async with Lab(5) as lab:

@@ -102,6 +102,7 @@ async def alone(host: Host) -> bool:
 
 
 @pytest.mark.weave_smoke(120)
+@pytest.mark.daily
 async def test_a_line_with_discovery_survives_its_middle() -> None:
     """The ends connect directly, so they do not need the middle node (row 120, with discovery)."""
     async with Lab(3) as lab:
@@ -119,6 +120,7 @@ async def test_a_line_with_discovery_survives_its_middle() -> None:
         assert waited < 15.0
 
 
+@pytest.mark.daily
 async def test_twelve_at_once() -> None:
     async with Lab(12) as lab:
         await lab.start_weft(mesh=True, connect_timeout_s=None)
@@ -237,6 +239,7 @@ async def test_both_dial_each_other_at_once() -> None:
         ]
 
 
+@pytest.mark.daily
 async def test_a_partition_heals() -> None:
     async with Lab(5) as lab:
         await lab.start_weft(mesh=True)

@@ -122,7 +122,9 @@ async def _answers(host: Host) -> bool:
     return (await host.run(*argv, check=False, env=weft_environment())).returncode == 0
 
 
-@pytest.mark.parametrize("victim", [0, 1], ids=["sender", "receiver"])
+@pytest.mark.parametrize(
+    "victim", [0, pytest.param(1, marks=pytest.mark.daily)], ids=["sender", "receiver"]
+)
 @pytest.mark.alone
 async def test_a_killed_router_is_back_soon(lab: Lab, victim: int) -> None:
     one, other = lab.containers
