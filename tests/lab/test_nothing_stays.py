@@ -53,6 +53,8 @@ async def main():
 
 anyio.run(main)
 """
+#: A run under nohup, or as a background job, would pass on the signals that it ignores.
+COMMAND = ("env", "--default-signal", sys.executable, "-c", LAB)
 
 
 def _outside() -> tuple[str, str, list[str], str]:
@@ -74,7 +76,7 @@ class Running:
     def __init__(self, witness: Namespaces) -> None:
         self.token = uuid.uuid4().hex
         self.process = subprocess.Popen(
-            [sys.executable, "-c", LAB],
+            COMMAND,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
@@ -174,7 +176,7 @@ def test_interrupted_while_it_builds(delay_s: float, number: signal.Signals) -> 
     """
     token = uuid.uuid4().hex
     process = subprocess.Popen(
-        [sys.executable, "-c", LAB],
+        COMMAND,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
