@@ -40,7 +40,7 @@ def test_a_closed_socket_of_the_node_is_the_only_error(command, monkeypatch, cap
         raise names.UnknownContainerError("unknown")
 
     monkeypatch.setattr(client, "_request", refuse)
-    monkeypatch.setattr(names, "find", unknown)
+    monkeypatch.setattr(names, "look_up", unknown)
     monkeypatch.setattr(removal, "Removal", lambda *_: None)  # so that nothing can be removed
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     monkeypatch.setattr(sys, "argv", ["weft", *command.split()])
