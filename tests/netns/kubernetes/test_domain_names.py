@@ -234,12 +234,17 @@ async def test_no_response_passes_unread_in_an_update_and_its_rollback(tmp_path:
         for step, host.code in enumerate((None, released)):
             old, ready = host.weft, Path(host.state_prefix).parent / f"standby{step}"
             assert old is not None
+            (control,) = (Path(f"/proc/{pid}") for pid in host.pids("control"))
             scene.cluster.start(host, "--standby", f"--ready-file={ready}")
             await until((host.run_path / ready.name).exists, "a standby waits", timeout_s=60)
             os.kill(old.pid, signal.SIGTERM)
             after_end = 0
             while after_end < 10:
-                assert scene.resolves(web, "1.shop.svc.cluster.local", 5)
+                # The release queues a Service's response too, and drops its queue when it ends.
+                is_release_reading = host.code is None and control.exists()
+                if not scene.resolves(web, "1.shop.svc.cluster.local", 5):
+                    assert is_release_reading
+                    assert not control.exists()
                 if scene.resolves(web, name := next(names), 0.2):
                     held.append(name)
                     after_end += old.returncode is not None
