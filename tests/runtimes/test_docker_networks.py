@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable
+from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
 import anyio
 import pytest
 
+from tests.netns.support import http_get
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
 from tests.runtimes.docker_driver import SERVER, address_of, fetch, until_network
@@ -94,6 +96,26 @@ async def until_status(docker: Docker, *texts: str) -> None:
         return any(all(text in line for text in texts) for line in lines)
 
     await until(has_line, f"a line of the status has {texts}")
+
+
+async def until_share(docker: Docker, name: str) -> None:
+    """Wait for a part of a new network's subnet; the node learns the name only from an event."""
+    host = docker.host
+
+    async def has_share() -> bool:
+        subnets = [
+            IPv4Network(each["Subnets"][0])
+            for each in json.loads(await http_get(host, "/networks"))
+            if each["Name"] == name and any(one["Host"] == host.name for one in each["Hosts"])
+        ]
+        return any(
+            subnet[0] - each["Size"] < IPv4Address(each["Token"]) <= subnet[-1]
+            for each in (await host.report())["IPAM"]["Entries"]
+            if each["Nickname"] == host.name
+            for subnet in subnets
+        )
+
+    await until(has_share, f"{host.name} has a share of {name}")
 
 
 async def new_address(docker: Docker, network: str) -> str:
@@ -187,6 +209,7 @@ async def _other_networks(first: Docker, second: Docker) -> None:
 async def _boot_while_the_other_host_is_down(first: Docker, second: Docker) -> None:
     await second(*OURS, "unused")
     await first(*OURS, "unused")
+    await until_share(first, "unused")
     await first.stop()
     await until_status(first, "DockerDriver: waiting for dockerd")
     await together(first.host.kill_weft(), second.host.kill_weft())
