@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import anyio
+
 from tests.containers.attached_node import Node, on_a_host, running
 from tests.containers.wires import interface, make_bridge, new_netns
 from weftnet.cni.records import IpamRecord
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.audit import Audit
+from weftnet.containers.watch import PortWatch
 from weftnet.ipam.addresses import expose_ident, exposed_bridge
 from weftnet.ipam.node_addresses import IpamAddresses
 
@@ -73,3 +76,21 @@ async def test_a_detach_in_progress_is_no_leak(tmp_path):
                 await addresses(node).delete("c1")
                 assert await node.audit() == Audit()
             assert (await node.audit()).leaks == ["record of c1 ethwe has no interface"]
+
+
+@on_a_host
+async def test_a_repair_in_progress_hides_no_fault(tmp_path):
+    async with running(tmp_path) as node:
+        with new_netns() as one:
+            await node.attach("c1", one, "10.32.5.3/24")
+            await addresses(node).delete("c1")
+            watch = PortWatch(node.attachments.registry, node.attachments.host)
+
+            async def repair_without_pause():
+                while True:
+                    await watch._repair(node.attachments.registry.records)
+
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(repair_without_pause)
+                assert (await node.audit()).problems == ["c1 ethwe: 10.32.5.3/24 not held for it"]
+                tasks.cancel_scope.cancel()

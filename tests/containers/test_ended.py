@@ -22,15 +22,6 @@ from weftnet.containers.liveness.sources import ENDED_S
 from weftnet.linux import link_requests as req
 
 
-@pytest.fixture
-def no_port_repair(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For tests that skip the grace period and expect a release from one particular check.
-
-    A port goes down just before the kernel deletes it, and its repair postpones a release.
-    """
-    monkeypatch.setattr(watch.PortWatch, "run", lambda _: anyio.sleep_forever())
-
-
 async def check(node: Node) -> None:
     await node.containers.releases.watches.check()
 
@@ -66,7 +57,6 @@ async def test_every_address_of_a_container_is_released(
         await is_left_with(node)
 
 
-@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
     clock = FakeClock()
@@ -95,7 +85,7 @@ async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
 
 
 @on_a_host
-async def test_a_release_that_meets_a_port_repair_is_retried(
+async def test_a_release_waits_for_a_port_repair(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     repair, begun, resumed = watch.repair_host_end, threading.Event(), threading.Event()
@@ -113,10 +103,12 @@ async def test_a_release_that_meets_a_port_repair_is_retried(
             await anyio.run_process(("ip", "link", "set", record.host_ifname, "down"))
             await until(begun.is_set)
         await until(lambda: record.host_ifname not in links_here())
-        await check(node)
-        assert node.owned() == {"c1": ["10.32.1.1/24"]}
-        resumed.set()
-        await until(lambda: not node.attachments.registry.records)  # without another check
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(check, node)
+            await until(lambda: node.attachments.registry.is_changing("c1"))
+            assert node.owned() == {"c1": ["10.32.1.1/24"]}
+            resumed.set()
+        assert node.attachments.registry.records == []
         assert node.owned() == {}
         await node.clean()
 
@@ -140,7 +132,6 @@ async def test_a_container_whose_port_was_renamed_has_not_ended(
             await node.clean()
 
 
-@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -164,7 +155,6 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
 
 
 # the repair of ports needs a descriptor after each link event, and stops the node without one
-@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_a_node_without_descriptors_releases_no_running_container(tmp_path: Path) -> None:
     clock, limits = FakeClock(), resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -195,7 +185,6 @@ async def test_recovery_keeps_a_port_that_a_dump_skips(
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
 
 
-@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_simultaneous_ends_share_one_list_of_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -220,7 +209,6 @@ async def ask_for_more(node: Node, container: str, *, check_alive: bool) -> None
     await addresses.allocate(container, IPv4Network("10.32.2.0/24"), is_container=check_alive)
 
 
-@pytest.mark.usefixtures("no_port_repair")
 @on_a_host
 async def test_check_alive_ends_with_the_container_and_a_persistent_address_does_not(
     tmp_path: Path,

@@ -21,7 +21,7 @@ async def test_a_handle_is_valid_only_for_its_container_while_locked(tmp_path: P
                 with pytest.raises(RuntimeError, match="lock of container c1"):
                     await other.forget(record)
             async with registry.lock("c1") as expired:
-                assert registry.is_locked("c1")
+                assert registry.is_changing("c1")
             with pytest.raises(RuntimeError, match="lock of container c1"):
                 await expired.put(replace(record, label="late"))
             assert registry.records == await registry.stored() == [record]

@@ -80,12 +80,12 @@ async def audit(
                 result.notes.append(
                     f"interface {end.link.name} has no alias that names its container"
                 )
-        elif (end.alias.container, end.alias.ifname) not in records and not registry.is_locked(
+        elif (end.alias.container, end.alias.ifname) not in records and not registry.is_changing(
             end.alias.container
         ):
             result.leaks.append(f"interface {end.link.name} of {end.alias} has no record")
     for record in stored:
-        if registry.is_locked(record.container):
+        if registry.is_changing(record.container):
             continue
         if record.key not in records:
             result.leaks.append(f"record of {_name(record)} belongs to no attachment")
@@ -98,7 +98,7 @@ async def audit(
 
 def _idle(registry: AttachmentRegistry) -> list[Attachment]:
     """Return the records of the containers that are not being attached or detached."""
-    return [record for record in registry.records if not registry.is_locked(record.container)]
+    return [record for record in registry.records if not registry.is_changing(record.container)]
 
 
 def _compare_with_kernel(
@@ -149,7 +149,8 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
                 for each in cidrs
             ]
             continue
-        if ident in (ANONYMOUS_IDENT, NETWORK_IDENT) or registry.is_locked(ident.partition(":")[0]):
+        container = ident.partition(":")[0]
+        if ident in (ANONYMOUS_IDENT, NETWORK_IDENT) or registry.is_changing(container):
             continue
         if ident in allocations.other_ipams.idents:
             continue  # a container of another CNI plugin has these addresses

@@ -9,6 +9,7 @@ Source of truth: docs/protocol/attachments.md#records-and-recovery.
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 
 import anyio
@@ -37,6 +38,7 @@ class AttachmentRegistry:
         self.changed = Signal[[Key]]()
         self._opened = anyio.Event()
         self._locks = KeyedLocks()
+        self._changing = Counter[str]()
         self._watchers: list[Callable[[Ports], None]] = []
 
     def open(self, records: Iterable[Attachment]) -> None:
@@ -88,13 +90,26 @@ class AttachmentRegistry:
     async def lock(self, container: str) -> AsyncIterator[LockedContainer]:
         """Wait for the lock of a container; yield the handle that changes its records."""
         await self._opened.wait()
-        async with self._locks.hold(container):
-            with contextlib.closing(LockedContainer(self, container)) as locked:
-                yield locked
+        self._changing[container] += 1
+        try:
+            async with self._locks.hold(container):
+                with contextlib.closing(LockedContainer(self, container)) as locked:
+                    yield locked
+        finally:
+            self._changing[container] -= 1
+            if not self._changing[container]:
+                del self._changing[container]
 
-    def is_locked(self, container: str) -> bool:
-        """Return whether a task holds the lock of this container or waits for it."""
-        return self._locks.is_held(container)
+    @contextlib.asynccontextmanager
+    async def unchanged(self, container: str) -> AsyncIterator[None]:
+        """Wait for the lock of a container, and keep its records as they are during the block."""
+        await self._opened.wait()
+        async with self._locks.hold(container):
+            yield
+
+    def is_changing(self, container: str) -> bool:
+        """Return whether a task is in :meth:`lock` for this container, or waits to enter it."""
+        return container in self._changing
 
     def _notify(self, *keys: Key) -> None:
         self._idents = {record.ident for record in self._records.values()}

@@ -74,7 +74,7 @@ class AttachmentReleases:
     async def _release(self, verdict: Verdict[Key]) -> bool:
         container, ifname = key = verdict.key
         host = self._host
-        if self._registry.is_locked(container):
+        if self._registry.is_changing(container):
             return False
         async with self._registry.lock(container) as locked:
             record = locked.get(ifname)

@@ -223,15 +223,15 @@ class PortWatch:
         for record in records:
             port, now = record.host_ifname, time.monotonic()
             due_s = self.repairs.due_at(port, now)
-            if self._registry.is_locked(record.container):
+            if self._registry.is_changing(record.container):
                 due_s = now + _BUSY_S
             if due_s > now:
                 self._due[port] = due_s
                 continue
             try:
-                async with self._registry.lock(record.container) as locked:
+                async with self._registry.unchanged(record.container):
                     # the record may have changed since the port was compared with it
-                    current = locked.get(record.ifname)
+                    current = self._registry.get(*record.key)
                     if current is None or current.host_ifname != port:
                         continue
                     found = await self._host.run(

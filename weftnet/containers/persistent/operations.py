@@ -267,7 +267,7 @@ class PersistentAttachments:
     async def _on_state(self, verdict: Verdict[Key]) -> bool:
         key = verdict.key
         async with self._locks.hold(key[0]):
-            if not verdict.is_current() or self._registry.is_locked(key[0]):
+            if not verdict.is_current() or self._registry.is_changing(key[0]):
                 return False
             try:
                 await self._reconcile(key, verdict.seen)
