@@ -72,6 +72,7 @@ log = logging.getLogger(__name__)
 #: The name of the socket, in the directory of the router's socket, by default /run/weave.
 CNI_SOCKET: Final = "cni.sock"
 _BACKLOG: Final = 1024
+_ACCEPT_PAUSE_S: Final = 1.0
 _RETRY_FIRST_S: Final = 5.0
 _RETRY_MAX_S: Final = 60.0
 
@@ -238,9 +239,14 @@ class CniServer:
         async with anyio.create_task_group() as tasks:
             while True:
                 await wait_readable(listener.fileno())
-                with suppress(BlockingIOError):
+                try:
                     while True:
                         tasks.start_soon(self._serve_connection, listener.accept()[0])
+                except BlockingIOError:
+                    pass
+                except OSError as err:  # most likely too many open files; the calls stay queued
+                    log.warning("cannot accept a CNI call, will retry", extra=kv(err=err.strerror))
+                    await anyio.sleep(_ACCEPT_PAUSE_S)
 
     async def _serve_connection(self, connection: socket.socket) -> None:
         fds: list[int] = []

@@ -9,11 +9,14 @@ other result. The cost is one more descriptor for each.
 
 from __future__ import annotations
 
+import errno
 import select
 from types import TracebackType
-from typing import Self
+from typing import Final, Self
 
 import anyio
+
+_POLL_S: Final = 0.05
 
 
 class Readiness:
@@ -41,6 +44,24 @@ class Readiness:
 
 
 async def wait_readable(fd: int) -> None:
-    """Wait until ``fd`` has data or an error."""
-    with Readiness(fd) as readiness:
-        await anyio.wait_readable(readiness.fileno())
+    """Wait until ``fd`` has data or an error, also while the process has no descriptor left."""
+    while True:
+        try:
+            readiness = Readiness(fd)
+        except OSError as err:
+            if err.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+            # an error would end the tasks that watch the kernel, and the process with them
+            await anyio.sleep(_POLL_S)
+            if _is_readable(fd):
+                return
+        else:
+            with readiness:
+                await anyio.wait_readable(readiness.fileno())
+            return
+
+
+def _is_readable(fd: int) -> bool:
+    poller = select.poll()  # unlike epoll, it takes no descriptor
+    poller.register(fd, select.POLLIN)
+    return bool(poller.poll(0))
