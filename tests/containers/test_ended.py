@@ -85,6 +85,21 @@ async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
 
 
 @on_a_host
+async def test_a_release_that_meets_a_change_of_its_container_is_retried(tmp_path, monkeypatch):
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
+    async with running(tmp_path) as node:
+        with new_netns() as one:
+            record = await node.attach("c1", one)
+        await until(lambda: record.host_ifname not in links_here())
+        async with node.attachments.registry.lock("c1"):
+            await check(node)
+            assert node.owned() == {"c1": ["10.32.1.1/24"]}
+        await until(lambda: not node.attachments.registry.records)  # without another check
+        assert node.owned() == {}
+        await node.clean()
+
+
+@on_a_host
 async def test_a_release_waits_for_a_port_repair(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,7 +169,6 @@ async def test_a_renamed_port_that_cannot_be_named_again_keeps_its_container(
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
 
 
-# the repair of ports needs a descriptor after each link event, and stops the node without one
 @on_a_host
 async def test_a_node_without_descriptors_releases_no_running_container(tmp_path: Path) -> None:
     clock, limits = FakeClock(), resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -38,6 +38,7 @@ class AttachmentRegistry:
         self.changed = Signal[[Key]]()
         self._opened = anyio.Event()
         self._locks = KeyedLocks()
+        #: Container → number of tasks that are in :meth:`lock`, or wait to enter it.
         self._changing = Counter[str]()
         self._watchers: list[Callable[[Ports], None]] = []
 
@@ -102,7 +103,10 @@ class AttachmentRegistry:
 
     @contextlib.asynccontextmanager
     async def unchanged(self, container: str) -> AsyncIterator[None]:
-        """Wait for the lock of a container, and keep its records as they are during the block."""
+        """Wait for the lock of a container, and keep its records as they are during the block.
+
+        This does not count for :meth:`is_changing`, so an audit still covers the container.
+        """
         await self._opened.wait()
         async with self._locks.hold(container):
             yield
