@@ -18,6 +18,7 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 
 import anyio
@@ -27,6 +28,7 @@ from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv, setup
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import is_standby, report_unready, wait_for_activation
+from weftnet.base.trigger import Trigger
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.capture.device import FramePort
@@ -156,6 +158,7 @@ class Router:
         self._running: Running | None = None
         self._successor: Successor | None = None
         self._started_s = time.monotonic()
+        self._snapshot_applied = Trigger()
 
     async def run(self) -> None:
         """Forward frames until cancelled, replaced, or stopped by an unrecoverable error.
@@ -179,6 +182,7 @@ class Router:
                 tasks.start_soon(self._connections.run)
                 tasks.start_soon(self._state.expire)
                 tasks.start_soon(self._await_successor, tasks.cancel_scope)
+                was_sealed = self._table.sealed
                 self._running = running = await self._open()
                 async with running.forwarding():
                     tasks.start_soon(self._paths.run)
@@ -186,6 +190,8 @@ class Router:
                     tasks.start_soon(watch_routes, self._table, self._connections, self._paths)
                     tasks.start_soon(self._state.drop_unpinned, self._paths)
                     tasks.start_soon(self._floods.run, running.port_fd)
+                    if not was_sealed:
+                        tasks.start_soon(self._follow_encryption, running)
                     running.announce()
                     if handover is not None:
                         await handover.done()
@@ -247,6 +253,13 @@ class Router:
             self._packets,
             self._link.emit,
         )
+
+    async def _follow_encryption(self, running: Running) -> None:
+        """Make room for the cipher in the MTU, when a running network begins to use host keys."""
+        while not self._table.sealed:
+            await self._snapshot_applied.wait()
+        with suppress(PlatformError):  # the bridge's repair tries again, and reports it
+            await running.lower_mtu(await anyio.to_thread.run_sync(self._mtu))
 
     def _router_only(self) -> str:
         """Return why the kernel must forward no frame; "" if it may."""
@@ -334,6 +347,7 @@ class Router:
         elif isinstance(message, Snapshot):
             self._drainer.is_supported = message.drains
             self._state.apply(message)
+            self._snapshot_applied.set()
             self._paths.repeat_addresses()
             if self._running is not None:
                 self._running.set_bridge_mac(_bridge_mac(message.name))

@@ -144,6 +144,8 @@ def handover_data(
         not_fast=table.not_fast,
         paths=table.paths,
         trusted=table.trusted,
+        revoked=table.revoked,
+        mixed=table.mixed,
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
     memberships = tuple(FloodTable(datapath).snooped(time.monotonic()).joined)

@@ -50,6 +50,21 @@ class RoutingState(msgspec.Struct, frozen=True):
     broadcast: tuple[BroadcastRoute, ...] = ()
     u_turns: dict[bytes, bytes] = {}
 
+    def without(self, peers: AbstractSet[bytes]) -> RoutingState:
+        """Return the state without some peers, their connections, and the routes through them."""
+        return RoutingState(
+            self.name,
+            {name: each for name, each in self.known.items() if name not in peers},
+            {name: each for name, each in self.connections.items() if name not in peers},
+            tuple(each for each in self.unicast if peers.isdisjoint((each.dst, each.via))),
+            tuple(
+                BroadcastRoute(each.src, tuple(v for v in each.via if v not in peers), each.parent)
+                for each in self.broadcast
+                if each.src not in peers
+            ),
+            {dst: hop for dst, hop in self.u_turns.items() if peers.isdisjoint((dst, hop))},
+        )
+
 
 class _Held(NamedTuple):
     """The neighbour in a route that control has replaced or withdrawn, and the time of that."""

@@ -93,8 +93,12 @@ class PeerTable:
         self.nick = ""
         #: Reason why the fast path is disabled; "" if it is not.
         self.not_fast = ""
-        #: True if the network has a password.
+        #: True if the network has a password or host keys.
         self.sealed = False
+        #: True if it also has peers without either.
+        self.mixed = False
+        #: Peers that are in no applied state, whatever is retained, held or pinned.
+        self.revoked: frozenset[bytes] = frozenset()
         #: True if future neighbours may be unencrypted.
         self.may_be_clear = True
         #: Whether control negotiates direct paths, and the subnets in which they may be
@@ -194,13 +198,22 @@ class PeerTable:
             self.nick, self.not_fast = update.nick, update.not_fast
             self.sealed, self.may_be_clear = update.sealed, update.clear
             self.paths, self.trusted = update.paths, update.trusted
+            self.mixed = update.mixed
+        if update.revoked is not None:
+            self.revoked = update.revoked - {self._desired.name}
         self.seq = update.seq
-        return states
+        return list(map(self._without_revoked, states))
 
     def plan_expiry(self, now: float) -> RoutingState:
         """Return the state without the connections and routes that were retained long enough."""
         self._planned_at = now
-        return self._retention.apply(self._desired, now)
+        return self._without_revoked(self._retention.apply(self._desired, now))
+
+    def _without_revoked(self, state: RoutingState) -> RoutingState:
+        gone = self.revoked & state.known.keys()
+        for name in gone:
+            self._retention.drop(name)  # the name may return with a new key
+        return state.without(gone) if gone else state
 
     def _plan(
         self, desired: RoutingState, retain: Iterable[bytes], now: float

@@ -16,7 +16,7 @@ import msgspec
 from weftnet.base.errors import CaptureError, LocalProtocolError
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier
-from weftnet.capture.bridge import BridgeLayout
+from weftnet.capture.bridge import BridgeLayout, ensure_bridge
 from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
 from weftnet.native.datapath import Datapath
@@ -164,6 +164,23 @@ class Running:
         if mac != self.bridge.layout.mac:
             self.bridge.layout = msgspec.structs.replace(self.bridge.layout, mac=mac)
             self.bridge.request_check()
+
+    async def lower_mtu(self, mtu: int) -> None:
+        """Give the bridge a lower MTU, which control then gives to the containers.
+
+        Raises:
+            PlatformError: the kernel refused.
+        """
+        if mtu >= self.bridge.layout.mtu:
+            return
+        self.bridge.layout = layout = msgspec.structs.replace(self.bridge.layout, mtu=mtu)
+        port_mtu = min(mtu, layout.port_mtu)
+        self._datapath.set_port_mtu(port_mtu)
+        if isinstance(self._fast, FastPath):
+            self._fast.kernel.port_mtu = port_mtu
+            self._fast.kernel.run_programs()
+        self.announce()
+        await anyio.to_thread.run_sync(ensure_bridge, layout)
 
     def announce(self) -> None:
         """Notify control and systemd that the router forwards."""

@@ -289,8 +289,10 @@ class DirectPaths:
 
     def _is_allowed(self, terms: OpenPath) -> bool:
         table = self._table
-        is_protected = terms.key or not table.sealed or () != terms.trusted == table.trusted
-        return table.paths and bool(is_protected)
+        needs_key = table.sealed and not (table.mixed or () != terms.trusted == table.trusted)
+        return (
+            table.paths and terms.peer not in table.revoked and (bool(terms.key) or not needs_key)
+        )
 
     # --- from the data path ----------------------------------------------------------------------
 

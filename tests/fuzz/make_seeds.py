@@ -12,6 +12,7 @@ import msgspec
 
 from tests.fuzz.core import NAMES, Op
 from tests.fuzz.dns import ipv6_seeds, one_message
+from tests.fuzz.members import seeds as member_seeds
 from tests.fuzz.networks import seeds as network_seeds
 from tests.fuzz.wire import FEATURES, KEY
 from tests.golden import load
@@ -206,6 +207,9 @@ def own() -> None:
     write("key_renewal", "request", b"\0\0\x41\6" + KEY + bytes(32))
     for name, data in network_seeds().items():
         write("networks", name, data)
+    for target, seeds in member_seeds().items():
+        for name, data in seeds.items():
+            write(target, name, data)
     write("api_list", "nested", b'{"metadata":{},"items":[{"a":[1,{"a":2}]},{"a":3},{"a":4}]}')
     write("tcp", "short", b"123")
     write("floods", "ranges", bytes.fromhex("0a2000000a2000ff ef010203ffffffff"))

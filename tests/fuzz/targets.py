@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tests.fuzz import addresses, core, dns, networks, packet_filters, text, wire
+from tests.fuzz import addresses, core, dns, members, networks, packet_filters, text, wire
 
 TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "control_link": wire.control_link,
@@ -30,8 +30,10 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "lease_messages": addresses.lease_messages,
     "iptables_table": packet_filters.iptables_table,
     "stream_ticket": wire.stream_ticket,
+    "key_handshake": members.key_handshake,
     "key_renewal": wire.key_renewal,
     "listings": packet_filters.listings,
+    "members": members.members,
     "names": text.names,
     "nftables_rules": packet_filters.nftables_rules,
     "password": text.password,
@@ -45,5 +47,6 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "pods": wire.pods,
     "policies": text.policies,
     "tcp": wire.tcp,
+    "token": members.token,
     "update": wire.update,
 }

@@ -28,7 +28,6 @@ def _connection(ident: int, peer: Peer, uid: int) -> Connection:
         accept_new=True,
         conn_id=ident,
         trusts=False,
-        offered=("sleeve",),
     )
     connection.peer = peer
     connection.uid = uid

@@ -29,6 +29,7 @@ from starlette.routing import Route
 from weftnet.api import attach as attach_routes
 from weftnet.api import host as host_routes
 from weftnet.api import ipam as ipam_routes
+from weftnet.api import members as member_routes
 from weftnet.api import names as names_routes
 from weftnet.api import networks as network_routes
 from weftnet.api import ping as ping_routes
@@ -96,6 +97,7 @@ class Commands(Protocol):
 
 
 if TYPE_CHECKING:
+    from weftnet.members.commands import MemberCommands
     from weftnet.policy.queries.live import LiveQueries
     from weftnet.policy.service import PolicyService
 
@@ -108,7 +110,7 @@ class Services(msgspec.Struct, frozen=True):
     :func:`weftnet.api.ipam.routes`. ``containers`` None: no containers are attached. ``host`` None:
     no address of this host can be exposed. ``names`` None: names are switched off. ``policy`` and
     ``denials`` None: the node enforces no network policy. ``remove_networks`` None: it is no driver
-    for Docker. ``networks`` None: it lists no networks.
+    for Docker. ``networks`` None: it lists no networks. ``members`` None: it signs no member list.
     """
 
     commands: Commands | None = None
@@ -124,6 +126,7 @@ class Services(msgspec.Struct, frozen=True):
     plan: AddressPlan = IPV4_ONLY
     ping: ping_routes.Ping | None = None
     networks: network_routes.NetworkHost | None = None
+    members: MemberCommands | None = None
 
 
 def build_app(observe: Observe, services: Services, group: int | None = None) -> Starlette:
@@ -141,6 +144,7 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             *host_routes.routes(bridge),
             *names_routes.routes(services.names),
             *network_routes.routes(observe, services.networks),
+            *member_routes.routes(observe, services.members),
             *ping_routes.routes(services.ping),
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
             *(_absent_routes() if commands is None and services.containers is None else ()),

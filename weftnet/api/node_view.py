@@ -20,6 +20,7 @@ from weftnet.contract.ipc import (
     RouterReport,
     Snapshot,
 )
+from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamStatus, IpamView, State
@@ -76,7 +77,7 @@ class ConnectionView(msgspec.Struct, frozen=True):
 
     ``state`` is "established" or "pending"; for addresses "connecting" (first attempt), "retrying"
     (attempt in progress after a failure), "failed" (waits after a failure) or "waiting" (for its
-    first attempt). ``sealed`` says whether datagrams are encrypted, None without a password.
+    first attempt). ``sealed`` says whether datagrams are encrypted, None if messages are not.
     ``retry_in_s`` None with state "failed" means that there is no further attempt. ``fast`` says
     that the other end is a Weave Net router with its fast datapath. Overlay MTU, cipher, RTT and
     what is degraded are in the router's report.
@@ -97,6 +98,8 @@ class ConnectionView(msgspec.Struct, frozen=True):
     renews_keys: bool = False
     #: It was established, and is "pending" only while its datagrams have stopped.
     is_silent: bool = False
+    #: The public key that the peer has proved; empty without one.
+    host_key: bytes = b""
 
 
 class Membership(msgspec.Struct, frozen=True):
@@ -166,6 +169,8 @@ class NodeView(msgspec.Struct, frozen=True):
     policy: PolicyView | None = None
     floods: FloodsView | None = None
     docker: DriverView | None = None
+    #: None without host keys.
+    members: MembersView | None = None
     plan: AddressPlan = IPV4_ONLY
     remedies: Remedies = Remedies()
     http_warnings: tuple[NodeWarning, ...] = ()

@@ -66,6 +66,14 @@ class RemoteProtocolError(ProtocolError):
     """A breach of a wire protocol by the other end: closes one connection, never the process."""
 
 
+class NotAMemberError(RemoteProtocolError):
+    """A host key that the member list lacks: the peer's, or with ``by_peer`` ours in its list."""
+
+    def __init__(self, message: str, *, by_peer: bool = False) -> None:
+        super().__init__(message)
+        self.by_peer = by_peer
+
+
 class CryptoError(WeftError):
     """An invalid key or sealed message; the text never holds key material."""
 

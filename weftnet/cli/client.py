@@ -142,6 +142,18 @@ def report(http_addr: str) -> tuple[str, dict[str, Any]]:
     return response.text, _decode(response)
 
 
+def sockets_of(http_addr: str) -> str:
+    """Return only the Unix sockets, for a secret: any local user may listen on a free TCP port.
+
+    Raises:
+        ConfigError: there is none.
+    """
+    paths = [each.path for each in parse_http_addrs(http_addr) if isinstance(each, UnixAddr)]
+    if not paths:
+        raise ConfigError(f"{OPTION}: this command needs the node's Unix socket; give its path")
+    return ",".join(map(str, paths))
+
+
 def check_access(http_addr: str) -> None:
     """Raise NodeUnreachableError if a node runs whose socket this user may not open."""
     try:

@@ -9,11 +9,12 @@ from typing import Final
 
 #: An argument that is meant as an address, valid or not, rather than as a container.
 ADDRESS: Final = re.compile(r".*:.*|[0-9]+(\.[0-9]+){3}(/.*)?|[0-9]+(\.[0-9]+)+/.*")
+_SECRET: Final = re.compile("password|weft1[a-z2-7]{20}", re.IGNORECASE)
 
 
 def command_line(*words: str) -> str:
-    """Return a command line to copy; "" if it may contain a password or cannot be printed."""
-    if any("password" in word or not word.isprintable() for word in words):
+    """Return a command line to copy; "" if it may contain a secret or cannot be printed."""
+    if any(_SECRET.search(word) or not word.isprintable() for word in words):
         return ""
     return shlex.join(words)
 

@@ -33,6 +33,7 @@ from weftnet.migration.take_over import adopted_path
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
+from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateInUseError, StateStore, remove_state, state_path
 
@@ -103,6 +104,12 @@ class Removal(msgspec.Struct, frozen=True):
         """
         self._detach_elsewhere(bridge)
         remove_state(self.db_prefix)
+        files = KeyFiles(self.db_prefix)
+        files.remove()
+        for path in files.roots():
+            self.warn(
+                f"the root key {path} stays, since other hosts may need it; move or delete it"
+            )
         PasswordRecord(self.db_prefix).save(False)
         install.remove_records(self.directory)
         for name in (snapshot.FILE, journal.FILE, addressing.FILE):

@@ -24,6 +24,7 @@ from weftnet.cli.hints import command_first
 AS_SERVICE: Final = "service"
 
 _NODE: Final = "Node"
+_MEMBERS: Final = "Members"
 _CONTAINERS: Final = "Containers"
 _ADDRESSES: Final = "IP address management"
 _DNS: Final = "DNS"
@@ -38,6 +39,7 @@ COMMANDS: Final = {
     "ui": ("ui", _NODE),
     **dict.fromkeys(("report", "connect", "forget"), ("node", _NODE)),
     **dict.fromkeys(("drain", "reset", "hand-back"), ("leave", _NODE)),
+    **dict.fromkeys(("invite", "members", "revoke", "admin"), ("members", _MEMBERS)),
     **dict.fromkeys(("attach", "detach"), ("attach", _CONTAINERS)),
     **dict.fromkeys(("ps", "network"), ("networks", _CONTAINERS)),
     **dict.fromkeys(("attach-bridge", "bridge-type"), ("attach", _CONTAINERS)),

@@ -1,4 +1,4 @@
-"""A client of the cluster's API server that uses this pod's service account.
+"""A client of the cluster's API server that uses this pod's service account, or a kubeconfig.
 
 The pod's environment holds the server's address. The token and the server's certificate authority
 are files that the kubelet renews, so each request reads them again. The client uses httpcore
@@ -11,6 +11,7 @@ Source of truth: Kubernetes, "Accessing the Kubernetes API from a Pod".
 from __future__ import annotations
 
 import json
+import os
 import socket
 import ssl
 import zlib
@@ -59,12 +60,64 @@ _FAILURES: Final = (
 )
 
 
+class Credentials(msgspec.Struct, frozen=True):
+    """Those of a kubeconfig, in PEM. ``client`` has a certificate and its key.
+
+    Without ``authorities`` the system's are trusted. ``token_file`` goes before ``token``.
+    """
+
+    authorities: str
+    token: str
+    token_file: Path | None
+    client: bytes
+    server_name: str
+
+    def __repr__(self) -> str:
+        return "Credentials()"
+
+
 class Server(msgspec.Struct, frozen=True):
-    """The API server's address; ``account`` is the directory of the pod's service account."""
+    """The API server's address, with the ``prefix`` of its paths.
+
+    ``account`` is the directory of the pod's service account; ``given`` takes its place.
+    """
 
     host: str
     port: int
     account: Path = ACCOUNT
+    prefix: str = ""
+    given: Credentials | None = None
+
+    def token(self) -> str:
+        """Return the bearer token; "" if there is none. Raises OSError."""
+        if self.given is not None and self.given.token_file is None:
+            return self.given.token
+        path = (self.given and self.given.token_file) or self.account / "token"
+        return path.read_text(encoding="ascii").strip()
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Return a context that trusts each certificate authority, root or not, as Go does.
+
+        Python's default flags differ by release: before 3.13 they want a self-signed root, and
+        since then key identifiers, which the CAs of older clusters lack.
+
+        Raises:
+            OSError: a file cannot be read, or a certificate is not valid.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+        if (given := self.given) is None:
+            context.load_verify_locations(self.account / "ca.crt")
+            return context
+        if given.authorities:
+            context.load_verify_locations(cadata=given.authorities)
+        else:
+            context.load_default_certs()
+        if given.client:  # the module reads a key only from a file
+            with os.fdopen(os.memfd_create("client"), "wb", buffering=0) as file:
+                file.write(given.client)
+                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+        return context
 
     @property
     def authority(self) -> str:
@@ -119,11 +172,11 @@ class _Connection:
             return self._http
         await self.aclose()
         server = self._server
-        trusted = _trust(server.account / "ca.crt")
+        trusted, name = server.tls_context(), server.given and server.given.server_name
         self._plain = await httpcore.AnyIOBackend().connect_tcp(
             server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
         )
-        tls = await self._plain.start_tls(trusted, server.host, timeout=_CONNECT_S)
+        tls = await self._plain.start_tls(trusted, name or server.host, timeout=_CONNECT_S)
         origin = httpcore.Origin(b"https", server.host.encode("ascii"), server.port)
         self._http = httpcore.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
         return self._http
@@ -134,18 +187,6 @@ class _Connection:
         if plain is not None:
             with anyio.CancelScope(shield=True):
                 await plain.aclose()
-
-
-def _trust(authorities: Path) -> ssl.SSLContext:
-    """Return a context that trusts each certificate in the file, root or not, as Go does.
-
-    Python's default flags differ by release: before 3.13 they want a self-signed root, and since
-    then key identifiers, which the CAs of older clusters lack.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_verify_locations(authorities)
-    return context
 
 
 class SharedWatch:
@@ -234,16 +275,16 @@ class Api:
         """Send a request and yield the response if its status is 2xx."""
         target = f"{path}?{urlencode(query)}" if query else path
         try:
-            token = (self.server.account / "token").read_text(encoding="ascii").strip()
+            token = self.server.token()
             async with (
                 self._connection() as connection,
                 connection.stream(
                     method,
-                    f"https://{self.server.authority}{target}",
+                    f"https://{self.server.authority}{self.server.prefix}{target}",
                     headers={
                         "Accept": "application/json",
                         "Accept-Encoding": "gzip",
-                        "Authorization": f"Bearer {token}",
+                        **({"Authorization": f"Bearer {token}"} if token else {}),
                         "User-Agent": "weft",
                         **({"Content-Type": content_type} if content else {}),
                     },

@@ -33,7 +33,7 @@ async def request_node(api: Api, name: str, timeout_s: float = TIMEOUT_S) -> Clu
 
 
 class NodeCache:
-    """The cluster's nodes by name. ``name`` is that of this node."""
+    """The cluster's nodes by name. ``name`` is that of this node, "" on a host that is no Node."""
 
     def __init__(self, api: Api, name: str) -> None:
         self._api = api
@@ -77,13 +77,18 @@ class NodeCache:
         return self._nodes.get(self.name)
 
     @property
+    def is_synced(self) -> bool:
+        """True once a complete list was read."""
+        return self._store.synced
+
+    @property
     def store_interval_s(self) -> float:
         """The pause between two writes of a record of all Nodes; it grows with that record."""
         return len(self._nodes) / _STORED_PER_S
 
     def problem(self) -> str:
         """Return why the cache may be stale or unusable; "" if it is neither."""
-        if not self._store.problem and self._store.synced and self.own is None:
+        if not self._store.problem and self._store.synced and self.name and self.own is None:
             return (
                 f"the cluster has no node {self.name}; NODE_NAME has to be the pod's spec.nodeName"
             )

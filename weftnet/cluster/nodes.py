@@ -20,13 +20,16 @@ PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
 #: The annotation with the public key by which nodes exchange denied connections.
 DENIALS_KEY: Final = "weft/denials-key"
+#: The annotation with the peer name and the public host key, or NO_KEY once that is given up.
+HOST_KEY: Final = "weft/host-key"
+NO_KEY: Final = "none"
 PEER: Final = "weft/peer"
 MTU: Final = "weft/mtu"
 BRIDGE_ADDRESSES: Final = "weft/bridge-addresses"
 HAS_RING: Final = "weft/has-ring"
 REVISION: Final = "weft/revision"
 #: All annotations that a node writes on its Node.
-ANNOTATIONS: Final = (DENIALS_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, REVISION)
+ANNOTATIONS: Final = (DENIALS_KEY, HOST_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, REVISION)
 #: The message of our condition. Weave Net and Weftnet 0.3 write their own at each start, which
 #: shows that a Node was rolled back, and that its annotations are stale.
 MESSAGE: Final = "Weftnet provides the pod network of this node"
@@ -36,6 +39,7 @@ _LEGACY_REASON: Final = "WeaveIsUp"
 MTUS: Final = range(576, 1 << 16)
 PEER_NAME: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 _BRIDGE_ADDRESSES_MAX: Final = 64
+_HOST_KEY_LEN_MAX: Final = 128
 #: Maximum number of peers that a node dials by itself; it finds the others by discovery.
 PEERS_MAX: Final = 64
 #: Number of working peers that a node of a thin mesh dials, in each of its families.
@@ -66,6 +70,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
     is_down: bool = False
     addresses: tuple[str, ...] = ()
     denials_key: str = ""
+    host_key: str = ""
     peer: str = ""
     mtu: int = 0
     bridge_addresses: tuple[str, ...] = ()
@@ -143,6 +148,7 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         is_down=ready == "Unknown",
         addresses=addresses,
         denials_key=annotations.get(DENIALS_KEY, ""),
+        host_key=annotations.get(HOST_KEY, "")[:_HOST_KEY_LEN_MAX],
         peer=peer if PEER_NAME.fullmatch(peer) else "",
         mtu=_mtu(annotations.get(MTU, "")),
         bridge_addresses=bridge_addresses(current.get(BRIDGE_ADDRESSES, "").split(",")),

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import anyio
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.log import kv
@@ -45,6 +46,7 @@ class Facts(msgspec.Struct, frozen=True):
     revision: str = ""
     serves: bool = False
     was_ready: bool = False
+    host_key: str = ""
 
 
 async def patch_node(
@@ -67,6 +69,7 @@ async def patch_node(
 def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
     return {
         nodes.PEER: of.peer or None,
+        nodes.HOST_KEY: of.host_key or None,
         nodes.MTU: str(of.mtu) if of.mtu else None,
         nodes.BRIDGE_ADDRESSES: ",".join(nodes.bridge_addresses(of.bridge_addresses)) or None,
         nodes.HAS_RING: "true" if of.has_ring else None,
@@ -77,7 +80,11 @@ def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
 def _desired(facts: Facts, own: nodes.ClusterNode) -> dict[str, str | None]:
     has_served = facts.was_ready or own.revision == facts.revision
     revision = facts.revision if has_served else ""
-    return _annotations(msgspec.structs.replace(facts, mtu=facts.mtu or own.mtu, revision=revision))
+    # locked nodes accept a Node without a key only if it says that it has given its key up
+    host_key = facts.host_key or (f"{facts.peer} {nodes.NO_KEY}" if own.host_key else "")
+    return _annotations(
+        replace(facts, mtu=facts.mtu or own.mtu, revision=revision, host_key=host_key)
+    )
 
 
 def _condition(own: nodes.ClusterNode) -> dict[str, str]:

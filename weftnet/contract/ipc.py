@@ -170,6 +170,9 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     unencrypted only between addresses of the subnets ``trusted``.
 
     ``drains``: control knows :class:`Leaving`.
+
+    The peers in ``revoked`` get no frame and none is taken from them, whatever else the router has
+    retained or holds. ``mixed``: the network has host keys, but also peers without encryption.
     """
 
     seq: int
@@ -187,13 +190,15 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     not_fast: str = ""
     paths: bool = False
     trusted: tuple[str, ...] = ()
+    revoked: frozenset[NameBytes] = frozenset()
+    mixed: bool = False
 
 
 class Delta(msgspec.Struct, frozen=True, tag="delta"):
     """A change from state ``seq - 1`` to ``seq``, applied as one.
 
-    Peers and connections are added, or replaced by name; routes, when not None, replace the whole
-    table. ``cut``: as in a snapshot.
+    Peers and connections are added, or replaced by name; routes and ``revoked``, when not None,
+    replace the whole table. ``cut``: as in a snapshot.
     """
 
     seq: int
@@ -204,6 +209,7 @@ class Delta(msgspec.Struct, frozen=True, tag="delta"):
     cut: tuple[NameBytes, ...] = ()
     unicast: tuple[UnicastRoute, ...] | None = None
     broadcast: tuple[BroadcastRoute, ...] | None = None
+    revoked: frozenset[NameBytes] | None = None
 
 
 class Candidate(msgspec.Struct, frozen=True, tag=False):
@@ -217,12 +223,14 @@ class Candidate(msgspec.Struct, frozen=True, tag=False):
 class PathGrant(msgspec.Struct, frozen=True, tag=False):
     """The conditions under which control has agreed on a path. The router only stores them.
 
-    ``proof`` is a salted hash of password and own name. ``to_owner``: the peer owned addresses.
+    ``proof`` is a salted hash of own name and password, or with ``peer_key``, the peer's host key,
+    of own name and host key. ``to_owner``: the peer owned addresses.
     """
 
     salt: bytes
     proof: bytes
     to_owner: bool = False
+    peer_key: bytes = b""
 
     def __repr__(self) -> str:
         return f"PathGrant(to_owner={self.to_owner})"

@@ -38,6 +38,67 @@ class WarningCode(StrEnum):
         member.severity, member.summary, member.remedy = severity, summary, remedy
         return member
 
+    # Host keys
+
+    NOT_A_MEMBER = (
+        "not-a-member",
+        _ERROR,
+        "This host's key is revoked or not in the member list, so the other hosts refuse it.",
+        (
+            "Run `weft invite` on an admin, and the command that it prints on this host. A host "
+            "outside a Kubernetes cluster needs its line in the ConfigMap `weave-net-host-keys`."
+        ),
+    )
+    KEY_REFUSED = (
+        "key-refused",
+        _WARNING,
+        (
+            "A host that is no member has tried to connect: it is revoked, belongs to another "
+            "network, has no key, or has the key of another member, as a cloned disk does."
+        ),
+        "Join that host with a token, after `weft reset` if it is a clone; or stop its node.",
+    )
+    KEY_NOT_APPROVED = (
+        "key-not-approved",
+        _WARNING,
+        "The network moves from its password to host keys, and this host's key is not approved.",
+        "Compare the key with the one in `weft members` on an admin, and run `weft admin approve`.",
+    )
+    NETWORK_UNLOCKED = (
+        "network-unlocked",
+        _INFO,
+        "The network has host keys, but still accepts hosts without one. Nobody can be revoked.",
+        (
+            "When all hosts are members, run `weft admin lock`. A Kubernetes cluster locks itself "
+            "once all Nodes and outside peers have keys."
+        ),
+    )
+    HOST_KEYS_UNCONFINED = (
+        "host-keys-unconfined",
+        _WARNING,
+        (
+            "No admission policy keeps a pod to the key of its own Node. Whoever has taken over "
+            "one Node can publish their key on another, and stay a member after the first is "
+            "deleted."
+        ),
+        "Apply `deploy/kubernetes/host-keys.yaml`, or use the chart. Both need Kubernetes 1.30.",
+    )
+    RIVAL_ROOT_KEY = (
+        "rival-root-key",
+        _WARNING,
+        "The first `weft invite` has run on two hosts, so the network has two member lists.",
+        "Choose one admin, and join the hosts of the other root key with its tokens.",
+    )
+    RECORDS_LAPSED = (
+        "records-lapsed",
+        _WARNING,
+        (
+            "An admin was removed, and had admitted or revoked hosts that the removal did not know "
+            "of, as in a partition. These records no longer count."
+        ),
+        "Revoke the hosts that the warning names, or join them with new tokens.",
+    )
+
     # Passwords
 
     NO_PASSWORD = (
@@ -45,8 +106,9 @@ class WarningCode(StrEnum):
         _INFO,
         "Traffic between hosts is not encrypted, and anyone who reaches the port can join.",
         (
-            "Add `--password-file` on every node. On Kubernetes, create the Secret "
-            "`weave-passwd`. Without a password, keep the ports closed to other machines."
+            "Run `weft invite`, join every other host with a token, and run `weft admin lock`. On "
+            "Kubernetes, set `WEFT_HOST_KEYS=1`. Until then, keep the ports closed to other "
+            "machines."
         ),
     )
     WEAK_PASSWORD = (

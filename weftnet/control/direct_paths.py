@@ -8,6 +8,9 @@ Behind a NAT, neighbours see this node under *reflexive* addresses. Each neighbo
 a STUN server (RFC 8489). An old router reports no address, but its record has that of our TCP
 connection, and most NATs keep a free port.
 
+Members of a network with host keys exchange both inside TLS
+(:mod:`weftnet.control.path_handshake`).
+
 Source of truth: docs/protocol/paths.md#offer-and-answer, docs/protocol/paths.md#candidates.
 """
 
@@ -36,6 +39,7 @@ from weftnet.contract.ipc import (
     RemoteAddress,
     is_trusted,
 )
+from weftnet.control.path_handshake import FIRST_STEP, WAITING_MAX, Flight, PathSession
 from weftnet.control.path_keeper import make_grant
 from weftnet.crypto.ciphers import Cipher, choose, datagram_key, transcript
 from weftnet.crypto.handshake import KeyPair, session_key
@@ -49,7 +53,7 @@ from weftnet.mesh.timers import RateLimits
 #: The name of the channel, and of the feature in a peer's record.
 CHANNEL: Final = "WeftPaths"
 ADDRESSES_MAX: Final = 4
-MESSAGE_LEN_MAX: Final = 2048
+MESSAGE_LEN_MAX: Final = 4096
 VNIS: Final = range(1, 1 << 24)
 
 _Uid = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
@@ -62,6 +66,7 @@ OFFERS_MAX: Final = 3
 _CROSSING_S: Final = 0.5
 _PEERS_MAX: Final = 16_384
 _PROOF_LEN: Final = 8
+_REASON_LEN_MAX: Final = 200
 #: Offers of one peer that are remembered: all that it makes while a relay hangs.
 _RECEIVED_MAX: Final = 32
 
@@ -69,6 +74,7 @@ OLD_ROUTER: Final = "it runs Weave Net or a release without direct paths"
 TURNED_OFF: Final = "direct paths are turned off there"
 NO_ANSWER: Final = "it does not answer offers of a direct path"
 OTHER_PASSWORD: Final = "the two nodes have no password in common"
+NO_KEY: Final = "one of the two nodes has no listed host key"
 
 
 class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -104,7 +110,7 @@ class Refusal(msgspec.Struct, frozen=True, tag="refusal"):
     """The response to an offer that the peer cannot accept."""
 
     offer: bytes
-    reason: Annotated[str, msgspec.Meta(max_length=200)]
+    reason: Annotated[str, msgspec.Meta(max_length=_REASON_LEN_MAX)]
 
 
 class Seen(msgspec.Struct, frozen=True, tag="seen"):
@@ -113,7 +119,7 @@ class Seen(msgspec.Struct, frozen=True, tag="seen"):
     address: bytes
 
 
-Message = Offer | Answer | Refusal | Seen
+Message = Offer | Answer | Refusal | Seen | Flight
 _DECODER: Final = msgspec.msgpack.Decoder(Message)
 
 
@@ -200,7 +206,7 @@ class _Sent(NamedTuple):
 
     offer: Offer
     encoded: bytes
-    keys: KeyPair
+    keys: KeyPair | PathSession
     at: float
     number: int
 
@@ -219,10 +225,12 @@ class PathOffers(UnicastOnly):
         self._mesh = mesh
         self._ciphers = ciphers
         self._to_router = to_router
-        self._trusted = tuple(map(str, options.trusted_subnets)) if options.password else ()
+        self._trusted = tuple(map(str, options.trusted_subnets))
         self._channel = mesh.channel(CHANNEL, self)
         self.reflexive = ReflexiveAddresses(mesh, self._channel)
         self._sent: dict[PeerName, _Sent] = {}
+        #: The TLS sessions that wait for their offer, the oldest first.
+        self._waiting: dict[PeerName, PathSession] = {}
         self._agreed_at: dict[PeerName, float] = {}
         #: A stalled relay delivers an offer late, after its copy has taken a detour.
         self._received: dict[PeerName, list[bytes]] = {}
@@ -236,6 +244,8 @@ class PathOffers(UnicastOnly):
         sent = self._sent.get(peer)
         if sent is not None and now < sent.at + ANSWER_WAIT_S:
             return
+        if (waiting := self._waiting.get(peer)) is not None and now < waiting.at + ANSWER_WAIT_S:
+            return
         if now < self._agreed_at.get(peer, now - _CROSSING_S) + _CROSSING_S:
             return
         self._sent.pop(peer, None)
@@ -247,6 +257,8 @@ class PathOffers(UnicastOnly):
             self._to_router(PathRefused(request.peer, TURNED_OFF))
         elif number > OFFERS_MAX:
             self._to_router(PathRefused(request.peer, NO_ANSWER))
+        elif not (self._mesh.accepts_keyless or self._shares_keys(peer)):
+            self._to_router(PathRefused(request.peer, NO_KEY))
         else:
             # two sites may use the same trusted subnet, so every other attempt is encrypted
             clear = not request.failures % 2 and any(map(self._trusts, info.ips))
@@ -256,6 +268,7 @@ class PathOffers(UnicastOnly):
         """Remove what is kept about peers that have left."""
         for peer in peers:
             self._sent.pop(peer, None)
+            self._waiting.pop(peer, None)
             self._agreed_at.pop(peer, None)
             self._received.pop(peer, None)
 
@@ -267,11 +280,15 @@ class PathOffers(UnicastOnly):
         if isinstance(message, Seen):
             self.reflexive.note(source, message.address)
         elif isinstance(message, Offer):
-            self._handle_offer(source, message, data, now)
-        elif message is not None:
-            sent = self._sent.get(source)
-            if sent is not None and sent.offer.uid == message.offer:
-                del self._sent[source]
+            if self._takes_offer(source, message.uid, now):
+                self._answer(source, message, data, now)
+        elif isinstance(message, Flight):
+            handle = self._handle_offerer if message.is_of_offerer else self._handle_answerer
+            handle(source, message, now)
+        elif message is not None and (sent := self._sent.get(source)) is not None:
+            # an answer outside its TLS session could be a relay's
+            is_valid = isinstance(sent.keys, KeyPair) or isinstance(message, Refusal)
+            if is_valid and sent.offer.uid == message.offer:
                 self._handle_response(source, sent, message, data, now)
 
     # --- inside ----------------------------------------------------------------------------------
@@ -279,54 +296,125 @@ class PathOffers(UnicastOnly):
     def _trusts(self, ip: str) -> bool:
         return bool(self._trusted) and is_trusted(ip, self._trusted)
 
-    def _terms(self, keys: KeyPair, passwords: tuple[bytes, ...], *, clear: bool) -> Terms:
+    def _shares_keys(self, peer: PeerName) -> bool:
+        roster = self._mesh.roster
+        return roster is not None and self._mesh.is_member and roster.has_key(peer)
+
+    def _terms(self, keys: KeyPair | None, passwords: tuple[bytes, ...], *, clear: bool) -> Terms:
+        """Return our terms; without ``keys`` they go inside TLS."""
         own, seen = self.reflexive.addresses()
+        public = b"" if keys is None else keys.public
+        is_encrypted = keys is None or bool(passwords)
         return Terms(
             secrets.token_bytes(8),
             secrets.choice(VNIS),
             own,
             seen,
-            keys.public,
+            public,
             self._ciphers,
-            tuple(_proof(each, keys.public) for each in passwords),
-            clear,
-            renews=bool(passwords),
+            tuple(_proof(each, public) for each in passwords),
+            clear and is_encrypted,
+            renews=is_encrypted,
         )
 
     def _offer(self, peer: PeerName, number: int, now: float, *, clear: bool) -> None:
-        keys = KeyPair.generate()
-        offer = Offer(**asdict(self._terms(keys, self._mesh.options.passwords, clear=clear)))
-        encoded = encode(offer)
-        self._sent[peer] = _Sent(offer, encoded, keys, now, number)
-        if not self._channel.send(peer, encoded):
+        keys: KeyPair | PathSession
+        if (roster := self._mesh.roster) is not None and self._shares_keys(peer):
+            offer = Offer(**asdict(self._terms(None, (), clear=clear)))
+            keys = PathSession(roster, peer, offer.uid, now, offers=True)
+            first = encode(keys.next_flight())
+        else:
+            keys = KeyPair.generate()
+            offer = Offer(**asdict(self._terms(keys, self._mesh.options.passwords, clear=clear)))
+            first = encode(offer)
+        self._sent[peer] = _Sent(offer, encode(offer), keys, now, number)
+        if not self._channel.send(peer, first):
             self._sent.pop(peer, None)
 
-    def _handle_offer(self, peer: PeerName, offer: Offer, data: bytes, now: float) -> None:
-        if offer.uid in (received := self._received.get(peer, [])):
-            return
-        self._received[peer] = [*received, offer.uid][-_RECEIVED_MAX:]
+    def _takes_offer(self, peer: PeerName, uid: bytes, now: float) -> bool:
+        """Return whether an offer is to be answered; ours then gives way to it."""
+        if uid in (received := self._received.get(peer, [])):
+            return False
+        self._received[peer] = [*received, uid][-_RECEIVED_MAX:]
         sent = self._sent.get(peer)
         is_ours_first = self._mesh.options.name < peer
         if sent is not None and is_ours_first and now < sent.at + ANSWER_WAIT_S:
-            return
+            return False
         if not self._limits.allow(str(peer), now):
-            return
+            return False
         self._sent.pop(peer, None)
-        keys = KeyPair.generate()
+        self._waiting.pop(peer, None)
+        return True
+
+    def _handle_offerer(self, peer: PeerName, flight: Flight, now: float) -> None:
+        """Handle the first or the third flight of a peer's TLS session."""
+        if flight.step == FIRST_STEP and self._takes_offer(peer, flight.uid, now):
+            if (roster := self._mesh.roster) is None:
+                self._channel.send(peer, encode(Refusal(flight.uid, NO_KEY)))
+                return
+            if len(self._waiting) >= WAITING_MAX:
+                del self._waiting[next(iter(self._waiting))]
+            self._waiting[peer] = PathSession(roster, peer, flight.uid, now, offers=False)
+        if (session := self._waiting.get(peer)) is None or not session.expects(flight):
+            return
         try:
-            password = self._common_password(offer)
+            data = session.receive(flight)
+        except RemoteProtocolError as err:
+            del self._waiting[peer]
+            self._refuse(peer, flight.uid, err)
+            return
+        if flight.step == FIRST_STEP:
+            self._channel.send(peer, encode(session.next_flight()))
+            return
+        del self._waiting[peer]
+        if data is not None and isinstance(offer := decode(data), Offer):
+            self._sent.pop(peer, None)
+            self._answer(peer, offer, data, now, session)
+
+    def _handle_answerer(self, peer: PeerName, flight: Flight, now: float) -> None:
+        """Handle the second or the fourth flight of our TLS session."""
+        if (sent := self._sent.get(peer)) is None:
+            return
+        if not isinstance(session := sent.keys, PathSession) or not session.expects(flight):
+            return
+        try:
+            data = session.receive(flight)
+        except RemoteProtocolError as err:
+            del self._sent[peer]
+            self._to_router(PathRefused(peer.octets, str(err)))
+            return
+        if flight.step == FIRST_STEP + 1 and session.tls.peer_key:
+            self._channel.send(peer, encode(session.next_flight(sent.encoded)))
+        elif data is not None and isinstance(answer := decode(data), Answer):
+            self._handle_response(peer, sent, answer, data, now)
+
+    def _answer(
+        self,
+        peer: PeerName,
+        offer: Offer,
+        data: bytes,
+        now: float,
+        session: PathSession | None = None,
+    ) -> None:
+        keys = session or KeyPair.generate()
+        try:
+            password = b"" if session else self._common_password(offer)
             ips = (each.addr for each in _candidates(offer) if each.own)
             clear = offer.clear and any(map(self._trusts, ips))
-            terms = self._terms(keys, (password,) if password else (), clear=clear)
+            pair = keys if isinstance(keys, KeyPair) else None
+            terms = self._terms(pair, (password,) if password else (), clear=clear)
             answer = Answer(**asdict(terms), offer=offer.uid)
             encoded = encode(answer)
-            path = self._agree(peer, keys, (offer, data), (answer, encoded), password)
+            path = self._agree(peer, keys, (offer, data), (answer, encoded), password, offers=False)
         except RemoteProtocolError as err:
-            self._channel.send(peer, encode(Refusal(offer.uid, str(err))))
+            self._refuse(peer, offer.uid, err)
             return
         if self._to_router(path):
             self._agreed_at[peer] = now
-            self._channel.send(peer, encoded)
+            self._channel.send(peer, encode(session.next_flight(encoded)) if session else encoded)
+
+    def _refuse(self, peer: PeerName, offer: bytes, error: RemoteProtocolError) -> None:
+        self._channel.send(peer, encode(Refusal(offer, str(error)[:_REASON_LEN_MAX])))
 
     def _handle_response(
         self,
@@ -336,13 +424,14 @@ class PathOffers(UnicastOnly):
         data: bytes,
         now: float,
     ) -> None:
+        del self._sent[peer]
         if isinstance(response, Refusal):
             self._to_router(PathRefused(peer.octets, response.reason))
             return
         try:
-            password = self._common_password(response)
+            password = self._common_password(response) if isinstance(sent.keys, KeyPair) else b""
             offer = (sent.offer, sent.encoded)
-            path = self._agree(peer, sent.keys, offer, (response, data), password)
+            path = self._agree(peer, sent.keys, offer, (response, data), password, offers=True)
         except RemoteProtocolError as err:
             self._to_router(PathRefused(peer.octets, str(err)))
         else:
@@ -350,11 +439,13 @@ class PathOffers(UnicastOnly):
             self._to_router(path)
 
     def _common_password(self, theirs: Terms) -> bytes:
-        """Return the password for a path; b"" if neither end has one.
+        """Return the password for a path without host keys; b"" if neither end has one.
 
         Raises:
-            RemoteProtocolError: the ends have no password in common.
+            RemoteProtocolError: the ends have no password in common, or keys are required.
         """
+        if not self._mesh.accepts_keyless:
+            raise RemoteProtocolError(NO_KEY)
         for each in self._mesh.options.passwords:
             if _proof(each, theirs.public) in theirs.passwords:
                 return each
@@ -365,10 +456,12 @@ class PathOffers(UnicastOnly):
     def _agree(
         self,
         peer: PeerName,
-        keys: KeyPair,
+        keys: KeyPair | PathSession,
         offered: tuple[Offer, bytes],
         answered: tuple[Answer, bytes],
         password: bytes,
+        *,
+        offers: bool,
     ) -> OpenPath:
         """Return the path of an offer and its answer, each with its bytes.
 
@@ -376,30 +469,34 @@ class PathOffers(UnicastOnly):
             RemoteProtocolError: the peer's public key is invalid.
         """
         (offer, offer_data), (answer, answer_data) = offered, answered
-        outbound = offer.public == keys.public
-        ours, theirs = (offer, answer) if outbound else (answer, offer)
+        ours, theirs = (offer, answer) if offers else (answer, offer)
         uid = int.from_bytes(offer.uid, "big") ^ int.from_bytes(answer.uid, "big")
-        cipher, key = Cipher.NONE, b""
+        cipher, key, name = Cipher.NONE, b"", self._mesh.options.name
         trusted = self._trusted if offer.clear and answer.clear else ()
-        if password and not trusted:
+        if (password or isinstance(keys, PathSession)) and not trusted:
             cipher = choose(offer.ciphers, answer.ciphers)
             digest = transcript(offer.public, answer.public, offer_data, answer_data)
+            if isinstance(keys, PathSession):
+                shared = keys.tls.export("path")
+            else:
+                shared = session_key(keys.private, theirs.public, password)
             # secretbox takes its key as it is, so the transcript goes in beforehand
-            shared = session_key(keys.private, theirs.public, password)
             key = datagram_key(cipher, hmac.digest(digest, shared, hashlib.sha256), digest)
-        candidates = _candidates(theirs)
+        grant = make_grant(name, password)
+        if isinstance(keys, PathSession):
+            grant = make_grant(name, keys.own_key, peer_key=keys.tls.peer_key)
         return OpenPath(
             peer.octets,
             uid,
-            outbound,
-            candidates,
+            offers,
+            _candidates(theirs),
             ours.vni,
             theirs.vni,
             trusted,
             cipher.label,
             key,
             theirs.renews,
-            grant=make_grant(self._mesh.options.name, password),
+            grant=grant,
         )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
+import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
@@ -25,6 +26,7 @@ from weftnet.api.http_addr import loopback_ports
 from weftnet.api.networks import NetworkHost
 from weftnet.api.node_view import Membership, NodeView
 from weftnet.api.views.networks import NetworksView
+from weftnet.base.names import PeerName
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.netavark.networks import PodmanNetworks
@@ -41,11 +43,13 @@ from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
-from weftnet.control.membership.mesh_service import MeshSignals, open_mesh
+from weftnet.control.membership.mesh_service import MeshService, MeshSignals
+from weftnet.control.membership.opening import MemberSource, open_members, open_mesh, shared_options
 from weftnet.control.names import make_names, runtime_dns
 from weftnet.control.path_keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.ping.service import PingService
+from weftnet.control.router_link.link import RouterUnavailableError
 from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
@@ -53,6 +57,8 @@ from weftnet.host.service import make_host, numbers_on_bridge
 from weftnet.ipam.node_addresses import IpamAddresses, container_at, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
+from weftnet.members.commands import MemberCommands
+from weftnet.members.service import MemberService
 from weftnet.migration.leftovers import clean_up
 from weftnet.nameserver.scopes import Scopes
 from weftnet.networks.closed import ClosedAddresses
@@ -60,6 +66,8 @@ from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import cidr_of
 from weftnet.options.node import ControlOptions
+from weftnet.state.password_record import PasswordRecord
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +84,8 @@ class MeshControl(Control):
     def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
         allocation, plan = parse_allocation(options, in_cluster=options.kubernetes)
         mesh, store = open_mesh(options, plan, allocation, held, self.remedies, self._send_path)
+        self._members = self._open_members(options, mesh, store)
+        PasswordRecord(options.db_prefix).save(mesh.node.may_encrypt)
         super().__init__(options, mesh.snapshot(), mesh.handle_router_message)
         self.plan, self.mesh, self._store, self._held = plan, mesh, store, held
         files = HostFiles.of(options.host_root, options.proc_path)
@@ -129,11 +139,30 @@ class MeshControl(Control):
             scopes.network_name = self._docker.network_name
         self._connect(mesh.signals)
 
+    def _open_members(
+        self, options: ControlOptions, mesh: MeshService, _store: StateStore
+    ) -> MemberSource | None:
+        """Give the mesh its member list, if it has one; return the list's owner."""
+        return open_members(options, mesh, self._until_applied, self._owner_names)
+
+    async def _until_applied(self) -> None:
+        """Wait until a router has applied the present state."""
+        wanted = self.link.core.snapshot.seq
+        while True:
+            with contextlib.suppress(RouterUnavailableError):
+                if (await self.link.request_report(0)).seq >= wanted:
+                    return
+            await anyio.sleep(0.05)
+
+    def _owner_names(self) -> set[PeerName]:
+        return set(map(PeerName.from_int, self._ring_owners()))
+
     def _connect(self, signals: MeshSignals) -> None:
         """Connect router link and mesh to each other, and to services that know neither."""
         self.router_changed.connect(self._on_router)
         self.link.router_leaving.connect(lambda: self.link.send_drain(self.mesh.node.drain()))
         signals.snapshot_changed.connect(self._on_snapshot)
+        signals.roster_changed.connect(self._path_keeper.roster_changed)
         signals.overlay_message.connect(self.link.send_overlay)
         if self.mesh.paths is not None:
             self.mesh.paths.other_ports_changed.connect(self._list_routers)
@@ -189,6 +218,7 @@ class MeshControl(Control):
             Part(self.containers.run, awaited=True),
             Part(self._floods.joined.run),
             Part(self._path_keeper.run),
+            *([] if self._members is None else [Part(self._members.run)]),
             *([] if self.names is None else [Part(self.names.run, awaited=True)]),
             *self._policy_parts(),
             Part(partial(self.containers.maintain, self._container_mtu)),
@@ -201,6 +231,9 @@ class MeshControl(Control):
     def services(self) -> Services:
         """Return the services of this node."""
         owned = None if self.ipam is None else partial(owned_by, self.ipam)
+        members = None
+        if isinstance(self._members, MemberService):
+            members = MemberCommands(self._members, shared_options(self.options))
         containers = ContainerHost(
             self.containers.attachments,
             self.options.bridge,
@@ -221,6 +254,7 @@ class MeshControl(Control):
             names=self.names,
             remove_networks=None if self._docker is None else self._docker.remove_networks,
             networks=self._network_host(),
+            members=members,
         )
 
     def _network_host(self) -> NetworkHost | None:
@@ -239,7 +273,10 @@ class MeshControl(Control):
 
     def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
         """Return the state of the mesh."""
-        return self.mesh.membership()
+        found = self.mesh.membership()
+        if self._members is None:
+            return found
+        return replace(found, warnings=(*self._members.warnings(), *found.warnings))
 
     def summary(self) -> str:
         """Return the numbers of peers and of connections."""
@@ -267,6 +304,7 @@ class MeshControl(Control):
             view,
             ipam=None if self.ipam is None else self.ipam.view(),
             plan=self.plan,
+            members=None if self._members is None else self._members.view(),
             floods=self._floods.view(),
             docker=None if self._docker is None else self._docker.view(),
             host=replace(host, warnings=(*host.warnings, *networks, *docker)),

@@ -8,7 +8,7 @@ has one, as in Weave Net; the end of a file's line does not count, nor do empty 
 During a password rotation, ``--old-password-file`` or else WEAVE_PASSWORD_OLD holds the previous
 one. Nothing here logs, prints or puts a password into a message.
 
-A node that has had a password starts without one only with ``--no-password``.
+A node that has had a password or host keys starts with neither only with ``--no-password``.
 
 Source of truth: docs/protocol/mesh.md#session-key,
 docs/reference/commands.md#weft-launch, docs/protocol/node.md#security.
@@ -28,6 +28,7 @@ from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.base.text import EncodingError, without_mark
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.options.node import ControlOptions
+from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 
 VARIABLE: Final = "WEAVE_PASSWORD"
@@ -54,7 +55,7 @@ _PUBLISHED: Final = (
 NO_PASSWORD: Final = NodeWarning(
     WarningCode.NO_PASSWORD,
     "no password: anyone who reaches the port can join, read and change everything",
-    "give --password-file",
+    "run 'weft invite' to encrypt, or give --password-file",
 )
 
 
@@ -131,10 +132,13 @@ def check_password(
     Raises:
         StartRefusedError: the password is missing, would not be used, or contradicts an option.
     """
+    _check_key_options(options)
     if password.value is None:
         had_one = was_encrypted or PasswordRecord(options.db_prefix).exists()
-        if had_one and not options.no_password:
-            raise forgotten_password(in_pod=options.kubernetes)
+        if had_one and not options.no_password and not uses_host_keys(options):
+            had_keys = os.path.lexists(KeyFiles(options.db_prefix).key)
+            forgotten = _forgotten_keys if had_keys else forgotten_password
+            raise forgotten(in_pod=options.kubernetes)
     elif options.no_password:
         others = "" if options.kubernetes else f", {VARIABLE} or the credential {CREDENTIAL}"
         raise StartRefusedError(
@@ -146,6 +150,41 @@ def check_password(
             "--static: a node with a peers file does not encrypt, so the password would have no "
             "effect; remove the password, or --static"
         )
+
+
+def uses_host_keys(options: ControlOptions) -> bool:
+    """Return whether a node starts with host keys."""
+    if options.kubernetes:
+        return options.host_keys
+    if options.static is not None or options.no_host_keys:
+        return False
+    return options.members_kubeconfig is not None or KeyFiles(options.db_prefix).has_list
+
+
+def _check_key_options(options: ControlOptions) -> None:
+    if options.host_keys and not options.kubernetes:
+        raise StartRefusedError(
+            "--host-keys: this is for a pod of Kubernetes; on a host, run 'weft invite' instead"
+        )
+    if options.kubernetes and options.members_kubeconfig is not None:
+        raise StartRefusedError("--members-kubeconfig: a pod needs none; set WEFT_HOST_KEYS=1")
+    if options.no_host_keys and (options.host_keys or options.members_kubeconfig is not None):
+        raise StartRefusedError("--no-host-keys: another option turns host keys on; remove one")
+    if options.host_keys and options.no_password:
+        raise StartRefusedError("--no-password: --host-keys turns encryption on; remove one")
+
+
+def _forgotten_keys(*, in_pod: bool) -> StartRefusedError:
+    remedy = (
+        "set WEFT_HOST_KEYS=1 again; or, to turn encryption off, set WEFT_NO_PASSWORD=1 in the "
+        "ConfigMap weave-net-settings"
+        if in_pod
+        else "launch it as before, or with --join or --password-file; --no-password turns "
+        "encryption off"
+    )
+    return StartRefusedError(
+        f"this node has had host keys, and would now run unencrypted; {remedy}"
+    )
 
 
 def forgotten_password(*, in_pod: bool) -> StartRefusedError:

@@ -29,14 +29,22 @@ CHECK_S: Final = 2.0
 GRACE_S: Final = 10.0
 
 PASSWORD_CHANGED: Final = "the password or the name of this node has changed"
+KEY_CHANGED: Final = "the host key of one end is no longer listed"
+LOCKED: Final = "the network was locked, and the path has no host keys"
 REMOVED: Final = "the peer was removed from the network"
 NOT_ADMITTED: Final = "the peer's address may not join the network"
 
 
-def make_grant(name: PeerName, password: bytes, salt: bytes = b"") -> PathGrant:
-    """Make the grant for a path that the node ``name`` has agreed on with this password."""
+def make_grant(
+    name: PeerName, password: bytes, salt: bytes = b"", peer_key: bytes = b""
+) -> PathGrant:
+    """Make the grant for a path that the node ``name`` has agreed on with this password.
+
+    With ``peer_key``, the node's own public key takes the password's place.
+    """
     salt = salt or secrets.token_bytes(8)
-    return PathGrant(salt, hmac.digest(password, b"grant" + name.octets + salt, hashlib.sha256)[:8])
+    proof = hmac.digest(password, b"grant" + name.octets + salt, hashlib.sha256)[:8]
+    return PathGrant(salt, proof, peer_key=peer_key)
 
 
 @dataclass(slots=True)
@@ -80,6 +88,11 @@ class PathKeeper:
         """Forget all paths, since a router reports them anew on each link."""
         self._paths.clear()
 
+    def roster_changed(self) -> None:
+        """Check the paths against a changed member list."""
+        self._check_proofs()
+        self._changed.set()
+
     def note(self, report: PathAddress) -> None:
         """Follow the router's report of a path."""
         peer, grant = PeerName(report.peer), report.grant
@@ -102,16 +115,15 @@ class PathKeeper:
         """Judge each path, and send the verdicts unless there is nothing to say."""
         if self._passwords != self._mesh.options.passwords:
             self._passwords = self._mesh.options.passwords
-            for path in self._paths.values():
-                path.has_password = self._has_password(path.report.grant)
+            self._check_proofs()
         kept, ended = [], {}
         owners, now = self._owners(), self._mesh.now()
         for peer, path in self._paths.items():
             is_owner, is_absent = int(peer) in owners, peer not in self._mesh.peers
             path.was_owner = is_owner or (is_absent and path.was_owner)
             path.absent_since = min(path.absent_since, now) if is_absent else math.inf
-            if path.has_password is False:
-                ended[peer.octets] = PASSWORD_CHANGED
+            if reason := self._not_granted(peer, path):
+                ended[peer.octets] = reason
             elif path.was_owner and not is_owner:
                 ended[peer.octets] = REMOVED
             elif is_absent and not self._admits(path.report.addr):
@@ -123,11 +135,27 @@ class PathKeeper:
             self._to_router(PathVerdicts(frozenset(kept), ended))
         self._has_kept = bool(kept)
 
+    def _check_proofs(self) -> None:
+        for path in self._paths.values():
+            path.has_password = self._has_password(path.report.grant)
+
+    def _not_granted(self, peer: PeerName, path: _Path) -> str:
+        """Return why the path's credentials are no longer accepted; "" if they are."""
+        grant, roster = path.report.grant, self._mesh.roster
+        if grant is not None and grant.peer_key:
+            is_listed = roster is not None and not roster.refusal(peer, grant.peer_key)
+            return "" if is_listed and path.has_password else KEY_CHANGED
+        if not self._mesh.accepts_keyless:
+            return LOCKED
+        return PASSWORD_CHANGED if path.has_password is False else ""
+
     def _has_password(self, grant: PathGrant | None) -> bool | None:
-        options = self._mesh.options
+        options, roster = self._mesh.options, self._mesh.roster
         if grant is None:  # an earlier release has agreed on the path
             return None if options.password else True
         passwords = options.passwords or (b"",)
+        if grant.peer_key:
+            passwords = () if roster is None else (roster.key.public,)
         return any(
             make_grant(options.name, each, grant.salt).proof == grant.proof for each in passwords
         )

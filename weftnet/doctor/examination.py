@@ -115,6 +115,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     if await _is_before_launch(options):
         checks = [each.before_launch() for each in checks]
     checks += _docker_driver(node or {})
+    checks += _host_keys(node or {})
     checks += _node_warnings(node, checks)
     return [*checks, *_offloads(node), *_fast_path(node), *_flow_cache(node)]
 
@@ -437,6 +438,15 @@ def _node_warnings(node: dict[str, Any] | None, checks: list[Check]) -> list[Che
         for each in from_report(node or {})
         if each.code not in found and each.code.severity is not Severity.INFO
     ]
+
+
+def _host_keys(node: dict[str, Any]) -> list[Check]:
+    """Report the member list of a running node that has one."""
+    if not (members := node.get("Members")):
+        return []
+    codes = (WarningCode.NOT_A_MEMBER, WarningCode.KEY_NOT_APPROVED, WarningCode.NETWORK_UNLOCKED)
+    faults = [Check.of("host keys", each) for each in from_report(node) if each.code in codes]
+    return faults or [Check("host keys", OK, members["Summary"])]
 
 
 def _docker_driver(node: dict[str, Any]) -> list[Check]:

@@ -22,8 +22,10 @@ from weftnet.cni.codes import Code
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
 from weftnet.control.control import Part
+from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl, filters
 from weftnet.kube.addressing.service import AnnotatedPods
+from weftnet.kube.host_keys import SETTING, ClusterKeys
 from weftnet.kube.node_gate import NodeGate
 from weftnet.kube.policy import PolicyPart
 from weftnet.kube.remedies import PodRemedies
@@ -33,6 +35,8 @@ from weftnet.kube.state_guard import StateGuard
 from weftnet.kube.stored_settings import StoredSettings
 from weftnet.options.node import ControlOptions
 from weftnet.policy.knowledge import old_nodes
+from weftnet.state.key_files import KeyFiles
+from weftnet.state.store import StateStore
 
 
 class KubeControl(MeshControl):
@@ -44,11 +48,13 @@ class KubeControl(MeshControl):
         settings = KubeSettings.of(os.environ, options)
         self._networks = settings.networks
         self._guard = StateGuard(options, settings)
-        self._stored = StoredSettings(os.environ, Path(f"{options.control_socket}.passwords"))
+        copy = Path(f"{options.control_socket}.passwords")
+        self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
         super().__init__(options, held)
         mesh, host = self.mesh, self.host
         features = own.features if (own := mesh.node.own_info()) else ()
         mesh.node.describe(node=settings.node[:253], features=(*features, old_nodes.FEATURE))
+        keys = self._members if isinstance(self._members, ClusterKeys) else None
         self._kube = KubeService(
             options,
             mesh,
@@ -59,7 +65,10 @@ class KubeControl(MeshControl):
             self.bridge_mtu,
             self.observe,
             self._store,
+            "" if keys is None else keys.own,
         )
+        if keys is not None:
+            keys.follow(self._kube.api, self._kube.node_cache, settings.namespace)
         self._gate: NodeGate | None = None
         if mesh.node.options.password is None:
             self._gate = NodeGate(settings, mesh.node, self._store, self._kube.node_cache)
@@ -81,6 +90,16 @@ class KubeControl(MeshControl):
                 self.plan,
                 state,
             )
+
+    def _open_members(
+        self, options: ControlOptions, mesh: MeshService, store: StateStore
+    ) -> ClusterKeys | None:
+        if options.host_keys:
+            return ClusterKeys(mesh, store, options.db_prefix, self._owner_names)
+        if store.setting(SETTING) is not None:
+            KeyFiles(options.db_prefix).remove()
+            store.forget_setting(SETTING)
+        return None
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts of a node in a mesh, then the cluster's."""

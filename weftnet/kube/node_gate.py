@@ -1,5 +1,7 @@
 """The gate that keeps strangers out of a cluster's network while it has no password.
 
+A network that is locked to host keys needs none, so the gate is open then.
+
 It applies :mod:`weftnet.kube.allowed_peers` to the mesh's TCP connections, in both directions. The
 router takes datagrams only from connected neighbours, so that covers them too. Without the API
 server, the Nodes that it listed last are admitted, and no others.
@@ -136,6 +138,8 @@ class NodeGate:
 
     def admits(self, ip: str) -> bool:
         """Return whether a peer at ``ip`` may join; those that the user has named may."""
+        if not self._mesh.accepts_keyless:
+            return True
         return self._rule.admits(ip, time.time()) or self._mesh.is_configured(ip)
 
     async def accept(self, ip: str) -> bool:

@@ -14,7 +14,9 @@ from weftnet.options.variables import in_pod_terms
 
 #: A pod has no command line to change, and its peers come from the cluster.
 _REMEDIES: Final = {
-    WarningCode.NO_PASSWORD: "create the Secret weave-passwd, and restart the DaemonSet",
+    WarningCode.NO_PASSWORD: (
+        "set WEFT_HOST_KEYS=1 or create the Secret weave-passwd, and restart the DaemonSet"
+    ),
     WarningCode.PASSWORD_MISMATCH: "give all nodes the same password, by the Secret weave-passwd",
     WarningCode.OLD_PASSWORD: (
         "when all nodes have the new one, remove the key weave-passwd-old from the Secret "

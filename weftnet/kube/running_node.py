@@ -51,17 +51,26 @@ class _Ipam(msgspec.Struct):
         return ""
 
 
-class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM"}):
+class _Members(msgspec.Struct, rename="pascal"):
+    locked: bool
+
+
+class Report(msgspec.Struct, rename={"router": "Router", "ipam": "IPAM", "members": "Members"}):
     """The part of a router's ``GET /report`` that is compared."""
 
     router: _Router
     ipam: _Ipam | None = None
+    members: _Members | None = None
 
     def conflict(
         self, encrypts: bool, port: int, range_: str, plan: AddressPlan = IPV4_ONLY
     ) -> str:
-        """Return why a node with these settings must not replace the router; "" if it may."""
-        if self.router.encryption and not encrypts:
+        """Return why a node with these settings must not replace the router; "" if it may.
+
+        ``encrypts``: the node has a password. Nodes that are locked to host keys use none.
+        """
+        is_locked = self.members is not None and self.members.locked
+        if self.router.encryption and not encrypts and not is_locked:
             return (
                 "the running router encrypts, so this pod would connect to no other node; turn "
                 f"encryption off on all nodes at once with {_AT_ONCE}"

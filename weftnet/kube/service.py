@@ -72,14 +72,14 @@ _NO_EVENT: Final = (
     WarningCode.POLICY_STALE,
 )
 #: These also appear for a moment while a peer's pod starts or is replaced.
-_TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE)
+_TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE, WarningCode.KEY_REFUSED)
 
 
 class KubeService:
     """The tasks of a node in a pod of Kubernetes, next to the network itself.
 
     ``problem`` returns the node's response to CNI's STATUS. ``mtu`` returns the bridge's MTU, 0
-    while there is no router.
+    while there is no router. ``host_key`` is the text by which the Node lists its key, if any.
 
     Raises:
         ConfigError: the pod's environment cannot be read.
@@ -96,8 +96,10 @@ class KubeService:
         mtu: Callable[[], int],
         observe: Observe,
         store: StateStore,
+        host_key: str = "",
     ) -> None:
         self._mtu = mtu
+        self._host_key = host_key
         settings = KubeSettings.of(os.environ, options)
         self._settings = settings
         self._expects_npc = options.expect_npc
@@ -163,6 +165,7 @@ class KubeService:
             revision=self._settings.revision,
             serves=self._setup.done.is_set(),
             was_ready=self._readiness.reached.is_set(),
+            host_key=self._host_key,
         )
 
     def _local_fault(self) -> str:

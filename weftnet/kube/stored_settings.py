@@ -90,10 +90,14 @@ class StoredSettings:
     """The comparison for one control process. It puts the current passwords into ``environ``.
 
     The file ``copy`` passes changed passwords on to a restarted control, which may find the Secret
-    gone. It is encrypted, and only this run of the container and its spare have the key.
+    gone. It is encrypted, and only this run of the container and its spare have the key. A node
+    that ``has_keys`` encrypts without the Secret.
     """
 
-    def __init__(self, environ: MutableMapping[str, str], copy: Path) -> None:
+    def __init__(
+        self, environ: MutableMapping[str, str], copy: Path, *, has_keys: bool = False
+    ) -> None:
+        self._has_keys = has_keys
         self._copy = copy
         key = environ.pop(COPY_KEY_VARIABLE, "")
         self._environ = dict(environ)
@@ -135,7 +139,7 @@ class StoredSettings:
             stored = Passwords.of(read_secret(Path(self._environ[DIRECTORY_VARIABLE])))
             probe = self._environ.get(_PROBE)
             is_gone = not stored.new or (probe and not os.path.lexists(probe))
-            fault = _GONE if running.new and is_gone else ""
+            fault = _GONE if running.new and is_gone and not self._has_keys else ""
         except ConfigError as err:
             stored, fault = running, str(err)
         if fault:
@@ -144,7 +148,7 @@ class StoredSettings:
             yield NodeWarning(WarningCode.SECRET_NOT_APPLIED, text, remedy)
         if running.new:
             self._passwords = running.follow(stored if stored.new else running, now)
-        elif stored.new:
+        elif stored.new and not self._has_keys:
             yield _FIRST_PASSWORD
         if self._passwords != self._saved:
             try:

@@ -360,6 +360,15 @@ class Host(Machine):
         """
         return await self.weft_command(command, "--http-addr", self.http_socket, *words)
 
+    async def invite(self, *options: str) -> str:
+        """Run ``weft invite`` and return the token.
+
+        Raises:
+            CommandError: the command fails.
+        """
+        made = await self.ask_weft("invite", "--json", *options)
+        return str(msgspec.json.decode(made)["Token"])
+
     async def attach_guest(self, name: str, words: Sequence[str]) -> list[str]:
         """Run ``weft attach`` and return the addresses of container ``name``.
 

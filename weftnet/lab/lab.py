@@ -242,25 +242,29 @@ class Lab:
         mesh: bool = False,
         password: str | None = None,
         cipher: str | None = None,
+        keys: bool = False,
     ) -> None:
         """Start all nodes, attach all containers, and wait until these reach each other.
 
         With ``mesh`` or a password each host gets one target and discovers the others. In a
         line or ring it gets its neighbours, without discovery. Otherwise the hosts read the lab's
-        peers file. ``connect_timeout_s`` None skips the wait for connections.
+        peers file. With ``keys`` the first host invites all others, which join by its tokens.
+        ``connect_timeout_s`` None skips the wait for connections.
 
         Raises:
             WeftError: a router does not start, or a container stays unreachable.
         """
         failures: list[WeftError] = []
-        joins = mesh or password is not None
+        joins = mesh or keys or password is not None
         flags = ["--no-discovery"] if joins and self.topology != "mesh" else []
 
         async def start(host: Host) -> None:
             try:
+                is_invited = keys and host is not self.hosts[0]
                 await host.start_weft(
                     *options,
                     *flags,
+                    *(["--join", await self.hosts[0].invite()] if is_invited else []),
                     mtu=mtu,
                     peers=self.targets(host) if joins else None,
                     password=password,
@@ -269,8 +273,10 @@ class Lab:
             except WeftError as err:
                 failures.append(err)
 
+        if keys:
+            await start(self.hosts[0])
         async with anyio.create_task_group() as group:
-            for host in self.hosts:
+            for host in self.hosts[1:] if keys else self.hosts:
                 group.start_soon(start, host)
         if failures:
             raise failures[0]

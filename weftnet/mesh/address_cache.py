@@ -72,6 +72,12 @@ class AddressCache:
         lost = [each for each in self._discovered.items() if each[0] not in known]
         self._discovered = dict([*lost, *addrs.items()][-NEIGHBOURS_MAX:])
 
+    def forget_peers(self, peers: Container[PeerName]) -> None:
+        """Remove these peers, at whatever address."""
+        for addrs in (self._previous, self._discovered, self._addrs):
+            for peer in [peer for peer in addrs if peer in peers]:
+                del addrs[peer]
+
     def forget_host(self, ip: str) -> None:
         """Remove all peers at this IP address."""
         for addrs in (self._previous, self._discovered, self._addrs):

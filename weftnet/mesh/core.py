@@ -26,7 +26,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from weftnet.base.errors import CryptoError, PasswordMismatchError, ProtocolError
+from weftnet.base.errors import CryptoError, NotAMemberError, PasswordMismatchError, ProtocolError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
@@ -44,6 +44,7 @@ from weftnet.mesh.connection.connection import Connection, ConnectionState, Mess
 from weftnet.mesh.connection.factory import ConnectionFactory
 from weftnet.mesh.connection.features import SHORT_ID_BITS, Features
 from weftnet.mesh.connection.intro import IntroDone
+from weftnet.mesh.connection.key_handshake import Hello, Roster
 from weftnet.mesh.connection.protocol import GOSSIP_TAGS, OVERLAY_TAGS, Tag
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer
 from weftnet.mesh.duplicate_names import DuplicateNames
@@ -54,6 +55,7 @@ from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
+from weftnet.mesh.host_keys import HostKeys
 from weftnet.mesh.newcomers import CoreConnections, Newcomers
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.outgoing import OutgoingConnections
@@ -99,8 +101,9 @@ class MeshCore:
         )
         #: Addresses of neighbours, also those of the previous run.
         self.address_cache = AddressCache()
+        self.keys = HostKeys(options)
         #: Makes connections, and knows the overlays to offer.
-        self.factory = ConnectionFactory(options, ourself, self.address_cache, rng)
+        self.factory = ConnectionFactory(self.keys, ourself, self.address_cache, rng)
         #: Number of messages with unknown tags, and of malformed overlay control messages.
         self.messages_ignored = 0
         #: Number of connections, of either direction, whose other end had another password.
@@ -137,6 +140,7 @@ class MeshCore:
             self.thin,
             self.peers,
             self.local,
+            self.keys,
             self._numbers,
             self._timers,
             self._events,
@@ -145,7 +149,7 @@ class MeshCore:
         self._duplicate_names = DuplicateNames()
         self.newcomers = Newcomers(
             CoreConnections(self._connections, self._add, self._close, self.receive),
-            options,
+            self.keys,
             Admission(self.peers, self.local, self.thin.weight),
             self.peers,
             self.dialer,
@@ -247,6 +251,24 @@ class MeshCore:
         """Forward a broadcast of ``source`` along the broadcast route of that peer."""
         self.gossip.relay(channel, source, data)
 
+    # --- host keys -------------------------------------------------------------------------------
+
+    def set_roster(self, roster: Roster, now: float) -> None:
+        """Use a new or changed member list, and close the connections that it does not allow."""
+        self.keys.roster = roster
+        self._outgoing.retry(self.keys.roster_changed(), now)
+        self.address_cache.forget_peers(roster.revoked)
+        for connection in self.connections():
+            if (peer := connection.peer) and (closure := self.keys.refusal(connection, peer.name)):
+                self._close(connection, closure, now)
+        self._outgoing.upgrade_soon(now)
+
+    def respond_to_join(self, ident: int, response: Hello, now: float) -> None:
+        """Handle the result of a ``JoinRequested`` event."""
+        if (connection := self._connections.get(ident)) is not None:
+            connection.respond_to_join(response)
+            self._close(connection, Closure(CloseReason.JOIN_ANSWERED), now)
+
     # --- the overlay's side of a connection ------------------------------------------------------
 
     def send_overlay_control(
@@ -274,6 +296,8 @@ class MeshCore:
             )
             self._changes.recalculate_soon(now)
             self._changes.update_soon(now)
+            if not connection.peer_key:
+                self._outgoing.upgrade_soon(now)
             if self.thin.is_thin:
                 self._outgoing.evaluate_soon(now)
 
@@ -336,12 +360,20 @@ class MeshCore:
             for item in connection.receive(data, now):
                 if isinstance(item, IntroDone):
                     self.newcomers.introduced(connection, item, now)
+                elif isinstance(item, Hello):
+                    addr, key = connection.addr, connection.peer_key
+                    self._events.append(events.JoinRequested(ident, addr, key, item))
                 else:
                     self._message(connection, item, now)
                 if connection.state is ConnectionState.CLOSED:
                     return
         except PasswordMismatchError as err:
             self._close(connection, Closure(CloseReason.PASSWORD_MISMATCH, str(err)), now)
+            return
+        except NotAMemberError as err:
+            if not connection.is_upgrade:
+                self._events.append(events.KeyRefused(connection.addr, str(err), err.by_peer))
+            self._close(connection, Closure(CloseReason.NOT_A_MEMBER, str(err)), now)
             return
         except (ProtocolError, CryptoError) as err:
             self._close(connection, Closure(CloseReason.PROTOCOL_ERROR, str(err)), now)
@@ -387,6 +419,9 @@ class MeshCore:
         self.local.add(connection)
         connection.confirm(now)
         connection.silent_at = now + SILENT_S
+        if connection.is_upgrade:
+            connection.is_upgrade = False
+            self._outgoing.upgrade_ended(now)
         if connection.restarted_peer or not reachable:
             self.gossip.send_everything_down(connection, but_topology=has_topology)
         if connection.target is not None:
@@ -484,7 +519,10 @@ class MeshCore:
             return
         ident, peer, policy = connection.ident, connection.peer, closure.policy
         redial = policy.redial
-        if policy.aborted and connection.state is ConnectionState.ESTABLISHED:
+        if self.keys.closed(connection, closure):
+            redial = Redial.NOW
+        was_aborted = policy.aborted and connection.state is ConnectionState.ESTABLISHED
+        if was_aborted and redial is not Redial.NOW:
             redial = Redial.SOON
         self.thin.closing(connection, closure, now)
         connection.state = ConnectionState.CLOSED
@@ -502,6 +540,7 @@ class MeshCore:
             notice = CloseNotice.of(closure).encode(self.options.name, peer.name)
         is_notable = not (
             connection.registered
+            or connection.is_upgrade
             or closure.is_redundant
             or self.dialer.failed_before(connection.target, closure.text)
         )
@@ -523,6 +562,9 @@ class MeshCore:
                 self._events.append(events.ConnectionGone(ident, peer.name, closure))
             else:
                 self._changes.collect_soon(now)
+        if connection.is_upgrade:  # the target's connection is still there
+            self._outgoing.upgrade_ended(now)
+            return
         if policy.failure and closure.reason is not CloseReason.OURSELF:
             self.dialer.terminations += 1
         self.dialer.ended(connection.target, closure.text if policy.failure else None, now, redial)
@@ -563,6 +605,8 @@ class MeshCore:
                 self.directory.timeout(now)
             elif key is Due.LOOK_UP:
                 self._outgoing.look_up_unresolved()
+            elif key is Due.UPGRADE:
+                self._outgoing.upgrade(now)
             elif key is Due.DECIDE:
                 self.newcomers.decide(now)
             else:

@@ -98,10 +98,14 @@ class DialerConnection(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """A request to dial ``addr`` now; behind ``configured`` targets there may be unknown peers."""
+    """A request to dial ``addr`` now; behind ``configured`` targets there may be unknown peers.
+
+    ``is_upgrade``: ``addr`` is connected already, but without host keys.
+    """
 
     addr: str
     configured: bool
+    is_upgrade: bool = False
 
 
 class ThinTargets(NamedTuple):
@@ -183,6 +187,11 @@ class Dialer:
                 self.full_peers.discard(addr)
                 if (target := self.targets.get(addr)) is not None:
                     self._try_now(target, now)
+
+    def retry(self, addr: str, now: float) -> None:
+        """End the back-off of an address, if it is a target."""
+        if (target := self.targets.get(addr)) is not None:
+            self._try_now(target, now)
 
     def forget(self, texts: Iterable[str]) -> None:
         """Remove configured peers; their connections stay."""
@@ -299,6 +308,8 @@ class Dialer:
         target.last_error = reason
         if redial is Redial.NEVER:
             target.try_after = None
+        elif redial is Redial.NOW:
+            target.try_after = now
         elif target.try_after is not None and now > target.try_after + RESET_AFTER_S:
             self._try_now(target, now)
         else:

@@ -12,6 +12,7 @@ import msgspec
 
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import Closure
+from weftnet.mesh.connection.key_handshake import Hello
 
 
 class Dial(msgspec.Struct, frozen=True):
@@ -55,12 +56,12 @@ class Close:
 class ConnectionAdded:
     """A new connection to a neighbour, whose overlays may now start.
 
-    ``key`` is the session key for datagrams, None when they are unencrypted: no password, or both
-    ends trust the path. ``transcript`` is the digest from which the keys of other ciphers are
-    derived, empty without a password. ``overlays`` are those that both ends have, in order.
-    ``compatible``: control messages have the older form. ``features`` are the keys of the
-    neighbour's introduction that Weave Net does not have. ``source`` is the address of our end.
-    ``offered`` are all overlays of the neighbour. ``renews_keys``: both ends do.
+    ``key`` is the session key for datagrams, None when they are unencrypted: neither password nor
+    host keys, or both ends trust the path. ``transcript`` is the digest from which the keys of
+    other ciphers are derived, empty if not ``encrypted``. ``overlays`` are those that both ends
+    have, in order. ``compatible``: control messages have the older form. ``features`` are the keys
+    of the neighbour's introduction that Weave Net does not have. ``source`` is the address of our
+    end. ``offered`` are all overlays of the neighbour. ``renews_keys``: both ends do.
     """
 
     conn: int
@@ -169,6 +170,23 @@ class PasswordMismatch(msgspec.Struct, frozen=True):
     addr: str
 
 
+class KeyRefused(msgspec.Struct, frozen=True):
+    """The refusal of a peer at ``addr`` for its host key, or with ``by_peer`` of ours by it."""
+
+    addr: str
+    reason: str
+    by_peer: bool
+
+
+class JoinRequested(msgspec.Struct, frozen=True):
+    """The request of a host at ``addr`` to join with this ``key``; call ``respond_to_join``."""
+
+    conn: int
+    addr: str
+    key: bytes
+    request: Hello
+
+
 Event = (
     Dial
     | LookUp
@@ -188,4 +206,6 @@ Event = (
     | LimitReached
     | SourceLimited
     | PasswordMismatch
+    | KeyRefused
+    | JoinRequested
 )

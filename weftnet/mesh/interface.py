@@ -21,6 +21,7 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.connection import ConnectionState
+from weftnet.mesh.connection.key_handshake import Hello, Keyless, Roster
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of
@@ -90,10 +91,53 @@ class Mesh:
         core = self._core
         assert core.options.password, "encryption begins only with a new run"
         options = dataclasses.replace(core.options, password=password, old_password=old)
-        self.options = core.options = core.factory.options = options
+        self.options = core.options = core.keys.options = options
         for connection in core.connections():
             if not connection.change_passwords(options.passwords):
                 core.closed(connection.ident, self.now(), "the password has changed")
+        self._flush()
+
+    # --- host keys -------------------------------------------------------------------------------
+
+    @property
+    def roster(self) -> Roster | None:
+        """The member list; None in a network without host keys."""
+        return self._core.keys.roster
+
+    @property
+    def is_member(self) -> bool:
+        """True if this host's key is listed."""
+        return self._core.keys.is_member
+
+    @property
+    def accepts_keyless(self) -> bool:
+        """True if peers need no host key; they need the password if there is one."""
+        return self._core.keys.accepts_keyless
+
+    @property
+    def may_encrypt(self) -> bool:
+        """True with a password or host keys."""
+        return self.options.password is not None or self.roster is not None
+
+    @property
+    def must_encrypt(self) -> bool:
+        """True if no peer gets an unencrypted connection."""
+        keyless = Keyless.ALL if self.roster is None else self.roster.keyless
+        return self.options.password is not None or keyless is not Keyless.ALL
+
+    @property
+    def versions(self) -> tuple[int, int]:
+        """The lowest and the highest version of the protocol that this node speaks."""
+        return self._core.keys.versions()
+
+    def set_roster(self, roster: Roster) -> None:
+        """Use a new or changed member list, and close the connections that it does not allow."""
+        self._core.set_roster(roster, self.now())
+        self._flush()
+
+    def respond_to_join(self, conn: int, response: Hello) -> None:
+        """Send the response to a request to join, and close its connection."""
+        self._core.respond_to_join(conn, response, self.now())
         self._flush()
 
     # --- what peers say about themselves ---------------------------------------------------------
@@ -279,9 +323,10 @@ class Mesh:
 class ConnectionStatus(msgspec.Struct, frozen=True):
     """One of our connections.
 
-    ``sealed``: datagrams are encrypted; None without a password. ``overlays`` are those that both
-    ends have, ``offered`` all that the other end has. ``features`` are the keys of the other end's
-    introduction that Weave Net does not have. ``key_age_s`` is that of the TCP stream's key.
+    ``sealed``: datagrams are encrypted; None if messages are not, either. ``overlays`` are those
+    that both ends have, ``offered`` all that the other end has. ``features`` are the keys of the
+    other end's introduction that Weave Net does not have. ``key_age_s`` is that of the TCP stream's
+    key.
     """
 
     conn: int
@@ -300,6 +345,8 @@ class ConnectionStatus(msgspec.Struct, frozen=True):
     renews_keys: bool = False
     #: It was established, and is "pending" only while its datagrams have stopped.
     is_silent: bool = False
+    #: The host key that the peer has proved; empty without one.
+    peer_key: bytes = b""
 
 
 class TargetStatus(msgspec.Struct, frozen=True):
@@ -337,12 +384,13 @@ def connection_statuses(core: MeshCore, now: float) -> list[ConnectionStatus]:
             connection.overlays,
             frozenset(connection.features.extra if connection.features else ()),
             (connection.features.overlays if connection.features else None) or (),
-            None if core.options.password is None else not connection.trusted,
+            not connection.trusted if connection.encrypted else None,
             now - connection.opened_at,
             connection.has_old_password,
             None if connection.renewal is None else now - connection.renewal.current.made_at,
             connection.renews_keys,
             connection.is_silent,
+            connection.peer_key,
         )
         for connection in core.local
         if connection.peer is not None

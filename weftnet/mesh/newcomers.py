@@ -23,7 +23,7 @@ from weftnet.mesh.connection.protocol import Tag
 from weftnet.mesh.dialer import Dialer
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.topology_gossip import TopologyGossiper
-from weftnet.mesh.options import MeshOptions
+from weftnet.mesh.host_keys import HostKeys
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.changes import TopologyChanges
 from weftnet.mesh.topology.peer import Peer
@@ -46,7 +46,7 @@ class Newcomers:
     def __init__(
         self,
         core: CoreConnections,
-        options: MeshOptions,
+        keys: HostKeys,
         admission: Admission,
         peers: Peers,
         dialer: Dialer,
@@ -59,7 +59,8 @@ class Newcomers:
         #: Returns whether the route to an address, from one of ours, leads into the overlay.
         self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
         self._core = core
-        self._options = options
+        self._keys = keys
+        self._options = keys.options
         self._admission = admission
         self._peers = peers
         self._dialer = dialer
@@ -175,6 +176,8 @@ class Newcomers:
         if self.is_recursive(host_of(connection.addr), connection.source):
             return Closure(CloseReason.RECURSIVE)
         if features.name != ours.name:
+            if (refused := self._keys.refusal(connection, features.name)) is not None:
+                return refused
             known = features.name in self._peers or features.name in self._address_cache
             if connection.accept_new or known:
                 return None

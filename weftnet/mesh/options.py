@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from weftnet.base.names import PeerName
-from weftnet.mesh.connection.intro import VERSION_MAX, VERSION_MIN, VERSION_SEALED
+from weftnet.mesh.connection.intro import VERSION_MIN, VERSION_SEALED
 from weftnet.options.common import DEFAULT_PORT
 from weftnet.options.node import MeshSettings
 
@@ -59,6 +59,6 @@ class MeshOptions(MeshSettings):
 
     @property
     def versions(self) -> tuple[int, int]:
-        """The lowest and the highest version to speak."""
+        """The lowest and the highest version to speak without host keys."""
         lowest = VERSION_SEALED if self.password else VERSION_MIN
-        return (self.version_min or lowest, VERSION_MAX)
+        return (self.version_min or lowest, VERSION_SEALED)

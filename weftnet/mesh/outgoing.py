@@ -9,6 +9,7 @@ Source of truth: docs/protocol/mesh.md#dialling.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -18,6 +19,7 @@ from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer, DialerConnection
 from weftnet.mesh.endpoints import family_of
+from weftnet.mesh.host_keys import UPGRADE_INTERVAL_S, HostKeys
 from weftnet.mesh.thin.thin_mesh import ThinMesh
 from weftnet.mesh.timers import CoreTimers, Due
 from weftnet.mesh.topology.local_peer import LocalPeer
@@ -46,6 +48,7 @@ class OutgoingConnections:
         thin: ThinMesh,
         peers: Peers,
         local: LocalPeer,
+        keys: HostKeys,
         numbers: Iterator[int],
         timers: CoreTimers,
         out: list[events.Event],
@@ -55,6 +58,7 @@ class OutgoingConnections:
         self._thin = thin
         self._peers = peers
         self._local = local
+        self._keys = keys
         self._numbers = numbers
         self._timers = timers
         self._out = out
@@ -78,6 +82,12 @@ class OutgoingConnections:
             self._dialer.forget([text])
         self.evaluate_soon(now)
 
+    def retry(self, addrs: Iterable[str], now: float) -> None:
+        """Dial these addresses without waiting for their back-off."""
+        for addr in addrs:
+            self._dialer.retry(addr, now)
+            self.evaluate_soon(now)
+
     def looked_up(self, text: str, peer: ConfiguredPeer | None, now: float) -> None:
         """Handle the result of a lookup; None for a name without an address."""
         self._looking_up.discard(text)
@@ -91,7 +101,7 @@ class OutgoingConnections:
         An attempt that the other family has overtaken is closed before the peer learns who we are.
         """
         attempt = self._attempts.pop(ident, None)
-        if attempt is None or self._dialer.answered(attempt.addr):
+        if attempt is None or attempt.is_upgrade or self._dialer.answered(attempt.addr):
             return attempt
         self._out.append(events.Close(ident, "the other family answered first"))
         self.evaluate_soon(now)
@@ -99,7 +109,11 @@ class OutgoingConnections:
 
     def failed(self, ident: int, reason: str, now: float) -> None:
         """Record a failed attempt, and schedule the next."""
-        if (attempt := self._attempts.pop(ident, None)) is not None:
+        if (attempt := self._attempts.pop(ident, None)) is None:
+            return
+        if attempt.is_upgrade:
+            self.upgrade_ended(now)
+        else:
             self._dialer.attempt_failed(attempt.addr, reason, now)
             self._thin.dial_failed(attempt.addr, now)
             self.evaluate_soon(now)
@@ -173,9 +187,30 @@ class OutgoingConnections:
         if earliest is not None:
             self._timers.set(Due.DIAL, earliest)
         for attempt in attempts:
-            ident = next(self._numbers)
-            self._attempts[ident] = attempt
-            self._out.append(events.Dial(ident, attempt.addr))
+            self._dial(attempt)
+
+    def upgrade_soon(self, now: float) -> None:
+        """Schedule :meth:`upgrade`, since the member list or a connection has changed."""
+        if self._keys.roster is not None:
+            self._timers.set_by(Due.UPGRADE, now + UPGRADE_INTERVAL_S)
+
+    def upgrade_ended(self, now: float) -> None:
+        """Go on to the next connection, after an attempt of :meth:`upgrade`."""
+        self._keys.upgrade_ended()
+        self.upgrade_soon(now)
+
+    def upgrade(self, now: float) -> None:
+        """Dial a listed neighbour again whose connection has no host keys."""
+        found = self._keys.next_upgrade(self._local, now)
+        if isinstance(found, Attempt):
+            self._dial(found)
+        elif found < math.inf:
+            self._timers.set_by(Due.UPGRADE, found)
+
+    def _dial(self, attempt: Attempt) -> None:
+        ident = next(self._numbers)
+        self._attempts[ident] = attempt
+        self._out.append(events.Dial(ident, attempt.addr))
 
     def look_up_unresolved(self) -> None:
         """Look up again the names that have no usable address."""

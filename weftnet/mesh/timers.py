@@ -21,6 +21,7 @@ class Due(enum.Enum):
     DECIDE = enum.auto()
     DIRECTORY = enum.auto()
     DETOURS = enum.auto()
+    UPGRADE = enum.auto()
 
 
 #: The core's deadlines: those of its tasks, and those of connections by their number.

@@ -290,10 +290,37 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     no_password: bool = _security(
         "--no-password",
         False,
-        "Turn encryption off. A node that has had a password needs this once to start without one.",
+        "Start without a password, and so unencrypted unless the node has host keys. A node that "
+        "has had either needs this once to start with neither.",
         envvar="WEFT_NO_PASSWORD",
         pod_term="WEFT_NO_PASSWORD",
         chart=Chart("encryption.disabled"),
+    )
+    no_host_keys: bool = _security(
+        "--no-host-keys",
+        False,
+        "Delete this host's key and member list, and connect only by the password. For the way "
+        "back from host keys, after weft admin unlock.",
+    )
+    members_kubeconfig: Path | None = _security(
+        "--members-kubeconfig",
+        None,
+        "On a host outside a Kubernetes cluster with host keys: read the cluster's members with "
+        "this kubeconfig.",
+        metavar="FILE",
+        show_default="none",
+    )
+    host_keys: bool = _security(
+        "--host-keys",
+        False,
+        "With --kubernetes: encrypt all traffic, with a key for each Node and without a Secret. "
+        "Elsewhere weft invite does that.",
+        pod="WEFT_HOST_KEYS",
+        pod_term="WEFT_HOST_KEYS",
+        chart=Chart(
+            "encryption.hostKeys",
+            "Encrypt all traffic, with a key for each Node and without a Secret.",
+        ),
     )
     old_password_file: Path | None = _security(
         "--old-password-file",
@@ -599,9 +626,25 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
 class LaunchOptions(RouterOptions, ControlOptions):
     """The options of both processes, and those of ``weft launch`` itself.
 
-    Only launch takes the password, which must not appear in the command line of control or router.
+    Only launch takes the password and the token, which must not appear in the command line of
+    control or router.
     """
 
+    join: str | None = _common(
+        "--join",
+        None,
+        'Join the network of the host on which weft invite has printed this token; "-" reads it '
+        "from standard input. A node that runs already joins without a restart.",
+        metavar="TOKEN",
+        show_default="none",
+    )
+    join_file: Path | None = _security(
+        "--join-file",
+        None,
+        "Join by the token in this file. A token with several uses is not accepted by --join.",
+        metavar="FILE",
+        show_default="none",
+    )
     password: str | None = _security(
         "--password",
         None,

@@ -1,4 +1,4 @@
-"""The record that a node has had a password: the empty file ``<db-prefix>encrypted``.
+"""The record that a node has had a password or host keys: the empty file ``<db-prefix>encrypted``.
 
 It is not part of the state file, which a node on standby cannot open, and which an operator moves
 away when it is damaged. Older releases ignore the record.
@@ -21,7 +21,7 @@ class PasswordRecord:
         self.path = Path(f"{db_prefix}encrypted")
 
     def exists(self) -> bool:
-        """Return whether the node had a password when it last ran."""
+        """Return whether the node encrypted when it last ran."""
         return os.path.lexists(self.path)
 
     def save(self, has_password: bool) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import NodeWarning
 
 #: A path is slow if its latency is this many times the median of all paths, and at least SLOW_MS.
@@ -155,7 +156,7 @@ class Overview(msgspec.Struct, frozen=True):
     pairs of them without one, as pairs of keys. Only the informative ones are there: those of the
     chosen host, the gaps of a nearly full mesh, the links of a small sparse one. ``records`` are
     the DNS names that a search found. ``addresses`` and ``containers`` are None if the node manages
-    none.
+    none, and ``members`` without host keys.
     """
 
     version: str
@@ -167,6 +168,7 @@ class Overview(msgspec.Struct, frozen=True):
     warnings: tuple[NodeWarning, ...] = ()
     addresses: Addresses | None = None
     containers: tuple[Container, ...] | None = None
+    members: MembersView | None = None
 
     @property
     def here(self) -> Host:

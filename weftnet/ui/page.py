@@ -10,6 +10,7 @@ from urllib.parse import urlencode
 import msgspec
 
 from weftnet.base.ip import split_host_port
+from weftnet.contract.members import KEY_SHOWN_LEN, MembersView, Role
 from weftnet.ui.findings import findings
 from weftnet.ui.formatting import count, latency, natural, rate, short_id
 from weftnet.ui.layout import WIDTH
@@ -32,6 +33,7 @@ _COMMAND: Final = re.compile(r"'((?:weft|sysctl|modprobe|ip) [^']+)'")
 #: The pictures' own margins, which the page does not need.
 _MARGIN: Final = 12
 _HOSTS_SHOWN: Final = 6
+_MEMBERS_SHOWN: Final = 100
 _HOST_COLUMNS: Final = (
     "Host",
     "State",
@@ -106,6 +108,8 @@ def page(
     if view.containers is not None:
         _add_containers(main, view.containers, containers)
     _add_hosts(main, view, query, hosts)
+    if view.members is not None:
+        _add_members(main, view.members, query)
     return html(root)
 
 
@@ -369,6 +373,20 @@ def _add_hosts(main: Element, view: Overview, query: Query, found: Sequence[Host
         _add_traffic(row, host.traffic)
         add(row, "td", f"{host.used:,} of {host.owned:,}" if host.owned else "–")
         add(row, "td", host.address or "–")
+
+
+def _add_members(main: Element, view: MembersView, query: Query) -> None:
+    found = [one for one in view.members if query.matches(one.nick_name, one.name, one.key)]
+    # of a long list, the hosts that are no ordinary members matter most
+    found = sorted(found, key=lambda one: one.role is Role.MEMBER)[:_MEMBERS_SHOWN]
+    section = _section(main, "members", f"Members ({_share(found, view.members)})")
+    add(section, "p", f"{view.summary}.", class_="quiet")
+    rows = _table(section, ("Host", "Name", "Key", "Role", "Signed by"))
+    for one in sorted(found, key=lambda one: (list(Role).index(one.role), natural(one.nick_name))):
+        row = add(rows, "tr", id=f"member-{one.name}-{one.key}")
+        add(row, "th", one.nick_name or "–", scope="row")
+        for text in (one.name, one.key[:KEY_SHOWN_LEN], one.role.value, one.signer):
+            add(row, "td", text or "–")
 
 
 def _table(section: Element, columns: Sequence[str]) -> Element:

@@ -159,7 +159,7 @@ def record(each: OwnConnection) -> dict[str, Any]:
             | {"PathMTU": None, "RTTMilliseconds": None, "Degraded": None, "NotFast": None}
             | cache_keys(None)
             | renewal_fields(view)
-            | {"Error": view.error, "RetryAt": retry_at}
+            | {"HostKey": None, "Error": view.error, "RetryAt": retry_at}
         )
     attrs = {"encrypted": True} if view.sealed else {}
     return common | {
@@ -176,6 +176,7 @@ def record(each: OwnConnection) -> dict[str, Any]:
         "NotFast": each.not_fast or None,
         **cache_keys(each.not_cached),
         **renewal_fields(view),
+        "HostKey": view.host_key.hex() or None,
         "Error": None,
         "RetryAt": None,
     }

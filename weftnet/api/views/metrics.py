@@ -31,6 +31,7 @@ from weftnet.api.views.warnings import warnings
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.ipc import RouterReport
+from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import WarningCode
 from weftnet.ipam.status import IpamView
 
@@ -65,6 +66,8 @@ class _Node(Collector):
         if self._view.containers is not None:
             yield from _containers(self._view.containers)
         yield from _node(self._view)
+        if self._view.members is not None:
+            yield from _members(self._view.members)
         if self._view.host is not None:
             yield from host.metrics(self._view.host)
         if self._view.policy is not None:
@@ -196,6 +199,17 @@ def _node(view: NodeView) -> Iterator[Metric]:
     for code in WarningCode:  # zeros too, so that an alert's series does not vanish
         family.add_metric((code, code.severity), counts[code])
     yield family
+
+
+def _members(view: MembersView) -> Iterator[Metric]:
+    hosts = GaugeMetricFamily(
+        "weft_members", "Hosts in the member list, by role.", labels=("role",)
+    )
+    for role, count in view.counts.items():
+        hosts.add_metric((role,), count)
+    yield hosts
+    yield _gauge("weft_members_locked", "1 when only hosts with a key connect.", int(view.locked))
+    yield _gauge("weft_tokens", "Tokens of this host that are still valid.", view.tokens)
 
 
 def _connections(view: NodeView) -> Iterator[Metric]:

@@ -27,6 +27,7 @@ from weftnet.base.ip import split_host_port
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract import flow_cache
+from weftnet.contract.members import MembersView
 from weftnet.ipam.status import IpamStatus
 from weftnet.policy.watch.fair_log import fair_selection
 from weftnet.policy.watch.records import ClusterDenials, Denial
@@ -92,7 +93,16 @@ def overview(
         containers=None
         if attached is None
         else tuple(_container(each, traffic) for each in attached),
+        members=view.members and _members(view.members),
     )
+
+
+def _members(view: MembersView) -> MembersView:
+    rows = (
+        replace(each, nick_name=printable(each.nick_name), signer=printable(each.signer))
+        for each in view.members
+    )
+    return replace(view, members=tuple(rows))
 
 
 def counts(

@@ -35,11 +35,12 @@ from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import FAMILIES, AddressPlan
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import COUNTER_NAMES
+from weftnet.contract.members import MembersView
 from weftnet.contract.offloads import degradation
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, State
 
-_PARTS: Final = frozenset(("IPAM", "DNS", "DockerDriver", "Proxy", "Plugin"))
+_PARTS: Final = frozenset(("IPAM", "DNS", "DockerDriver", "Members", "Proxy", "Plugin"))
 
 
 def build(view: NodeView) -> dict[str, Any]:
@@ -61,6 +62,7 @@ def build(view: NodeView) -> dict[str, Any]:
         **({} if view.ipam is None else {"IPAM": _ipam(view.ipam.status, view.plan)}),
         **({} if view.names is None else {"DNS": names.report(view.names)}),
         **({} if view.docker is None else {"DockerDriver": msgspec.to_builtins(view.docker)}),
+        **({} if view.members is None else {"Members": _members(view.members)}),
         **_warnings(view),
         "Pids": {"Control": view.control_pid, "Router": view.router_pid},
         "UptimeSeconds": report.uptime_s if report else None,
@@ -73,6 +75,18 @@ def build(view: NodeView) -> dict[str, Any]:
         "Sequence": {"Control": view.snapshot.seq, "Router": report.seq if report else None},
         "Counters": _counters(report.counters) if report else {},
         "Forwarders": _forwarders(view),
+    }
+
+
+def _members(members: MembersView) -> dict[str, Any]:
+    """Return the member list by its numbers; ``GET /members`` has each host."""
+    return {
+        "Network": members.network,
+        "Locked": members.locked,
+        "Key": members.key,
+        "Counts": {role.value: count for role, count in members.counts.items()},
+        "Tokens": members.tokens,
+        "Summary": members.summary,
     }
 
 

@@ -62,6 +62,7 @@ def summary(view: NodeView) -> str:
         + _line("Peers", f"{len(member.peers)}{_peer_connections(view)}")
         + _line("TrustedSubnets", ", ".join(member.trusted_subnets) or "none")
         + _line("Router", _router(view))
+        + (_line("Members", view.members.summary) if view.members else "")
         + _paths_summary(view)
         + (_line("Floods", floods) if view.floods and (floods := view.floods.summary) else "")
         + (_line("Offloads", offloads.summary(view.report)) if view.report else "")

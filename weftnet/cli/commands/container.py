@@ -18,6 +18,8 @@ needs --privileged --net=host --pid=host -v /:/host:rslave, and sees the host's 
 
 Examples:
 
+  weft docker-node --join TOKEN
+
   weft docker-node --password-file /etc/weft/password 192.0.2.10
 """
 

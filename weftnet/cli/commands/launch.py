@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -34,7 +36,8 @@ _LAUNCH = """
 Start a node on this host, and connect it to the peers that you name. It runs in the background with
 --detach, otherwise until Ctrl-C.
 
-One peer is enough to join a network; on the first host, name none. All nodes need the same
+On the first host, name no peer. There, weft invite prints the command for each further host, which
+joins encrypted. Without a token, one peer is enough to join a network, and all nodes need the same
 password, or none. The node restarts its own processes if they fail, and runs until weft stop.
 
 --detach stores the options and peers in /etc/weft/weft.env, and prints what changes. A launch
@@ -43,6 +46,8 @@ without any uses the stored ones.
 Examples:
 
   weft launch
+
+  weft launch --detach --join TOKEN
 
   weft launch --detach 192.0.2.10
 
@@ -86,13 +91,32 @@ Examples:
 @takes(LaunchOptions)
 def launch(options: LaunchOptions, context: typer.Context) -> None:
     """Start and supervise control and router."""
+    log.setup(options.log_level, options.log_format)
+    if _print_only(options):
+        return
+    if options.join is None and options.join_file is None:
+        _launch(options, context, lambda _: contextlib.nullcontext())
+        return
+    from weftnet.cli.launch import joining
+    from weftnet.control.run_lock import RunLock
+
+    options, token = joining.take_token(options)
+    if token and not options.standby and RunLock(options.control_socket).holder() is not None:
+        joining.join_running(options, token)
+    else:
+        _launch(options, context, partial(joining.offering, token))
+
+
+def _launch(
+    options: LaunchOptions,
+    context: typer.Context,
+    offering: Callable[[str], contextlib.AbstractContextManager[None]],
+) -> None:
+    """Start a node. ``offering`` keeps a token ready for the control with a ``--db-prefix``."""
     from weftnet.cli.launch.supervisor import Supervisor
     from weftnet.control.node_lock import NodeLock
     from weftnet.migration.conflicts import check_devices
 
-    log.setup(options.log_level, options.log_format)
-    if _print_only(options):
-        return
     # an additional node has its own socket; a service or pod has got its settings already
     has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
     is_managed = options.kubernetes or context.obj == AS_SERVICE
@@ -108,7 +132,9 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
 
         for line in variable_warnings(os.environ, in_pod=False):
             typer.echo(f"weft: {line}", err=True)
-        detach(options, Launch(context, options, Stored()) if has_stored else None)
+        planned = Launch(context, options, Stored()) if has_stored else None
+        with offering((options if planned is None else planned.options()).db_prefix):
+            detach(options, planned)
         for line in find_dependents(options):  # the node logs them, where nobody looks now
             typer.echo(f"weft: {line}", err=True)
         return
@@ -116,7 +142,10 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     if not options.adopt:
         check_devices(options.capture, options.bridge)
     replaces = (options.host, options.port) if options.adopt else None
-    with NodeLock(options.control_socket, standby=options.standby, replaces=replaces) as lock:
+    with (
+        NodeLock(options.control_socket, standby=options.standby, replaces=replaces) as lock,
+        offering(options.db_prefix),
+    ):
         supervisor = Supervisor(
             control_argv(options),
             router_argv(options),
@@ -142,6 +171,10 @@ def control(options: ControlOptions) -> None:
             from weftnet.kube.control import KubeControl
 
             kind = KubeControl
+        elif options.members_kubeconfig is not None:
+            from weftnet.kube.outside import OutsideControl
+
+            kind = OutsideControl
 
     log.setup(options.log_level, options.log_format)
     if _print_only(options):
@@ -188,7 +221,7 @@ def router(options: RouterOptions) -> None:
 def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOptions:
     """Return the options of a launch in the foreground, which changes no stored ones."""
     from weftnet.cli.launch.stored import Launch, Stored, notify
-    from weftnet.control.password import VARIABLE, forgotten_password
+    from weftnet.control.password import VARIABLE, forgotten_password, uses_host_keys
 
     planned = Launch(context, options, Stored())
     file = planned.stored.file
@@ -199,7 +232,7 @@ def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOption
     password = options.password or found.password
     # older releases have left no record for control to check
     sources = (password, found.password_file, os.environ.get(VARIABLE), found.no_password)
-    if file.has_password() and not any(sources):
+    if file.has_password() and not any(sources) and not uses_host_keys(found):
         raise forgotten_password(in_pod=False)
     return replace(found, password=password)
 
@@ -231,6 +264,10 @@ def _check_static(options: ControlOptions) -> None:
     if options.static is not None and options.peers:
         raise ConfigError(
             "--static: the peers file lists all peers; give no others on the command line"
+        )
+    if options.static is not None and options.members_kubeconfig is not None:
+        raise ConfigError(
+            "--static: a node with a peers file has no members; omit --members-kubeconfig"
         )
     if options.static is not None and options.kubernetes:
         raise ConfigError(

@@ -26,6 +26,7 @@ from weftnet.control.password import VARIABLE, find_password
 from weftnet.control.run_lock import RunLock, already_running
 from weftnet.linux.syscalls import pidfd_open
 from weftnet.options.node import LaunchOptions, RouterOptions
+from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 
 #: The log of a node without systemd.
@@ -48,9 +49,10 @@ def detach(options: LaunchOptions, launch: Launch | None = None) -> None:
     variables = {} if launch is None else launch.stored.file.variables
     environ = os.environ | {k: v for k, v in variables.items() if not os.environ.get(k)}
     once = ["--no-password"] if options.no_password else []
-    record = PasswordRecord(options.db_prefix)
+    record, files = PasswordRecord(options.db_prefix), KeyFiles(options.db_prefix)
     with ExitStack() as undo:
-        undo.callback(record.save, record.exists())  # it has to fit the options that stay
+        had_password = record.exists()  # it has to fit the options that stay
+        undo.callback(lambda: record.save(had_password or files.members.exists()))
         if launch is None:
             _start([*once, *command_line(given(options))], environ)
         else:

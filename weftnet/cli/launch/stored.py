@@ -28,7 +28,7 @@ ENV_FILE: Final = Path("/etc/weft/weft.env")
 #: For a node in namespaces of its own, as in a lab, which shares /etc with the host's node.
 GUEST_FILE: Final = Path(f"{DEFAULT_PREFIX}launch.env")
 #: Options that say how to launch this once, and are never stored.
-_ONCE: Final = frozenset(("detach", "no_stored_options", "no_password"))
+_ONCE: Final = frozenset(("detach", "no_stored_options", "no_password", "join", "join_file"))
 _PASSWORDS: Final = ("password", "password_file", "old_password_file")
 
 #: Field of LaunchOptions → its words on a command line, for the options that are set.

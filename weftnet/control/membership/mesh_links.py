@@ -137,15 +137,13 @@ class _Topology(NamedTuple):
 class MeshLinks:
     """The sleeve sides by connection number. ``offer`` is this node's value of the cipher feature.
 
-    ``not_fast``, ``clear`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
+    ``not_fast`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
     """
 
-    def __init__(
-        self, mesh: Mesh, offer: str, not_fast: str = "", *, clear: bool = True, paths: bool = False
-    ) -> None:
+    def __init__(self, mesh: Mesh, offer: str, not_fast: str = "", *, paths: bool = False) -> None:
         self._paths = paths
         self._mesh = mesh
-        self._clear = clear
+        self._revoked: frozenset[bytes] = frozenset()
         self._not_fast = not_fast
         self._offer = offer
         self._links: dict[int, Link] = {}
@@ -180,6 +178,10 @@ class MeshLinks:
         self._links.pop(event.conn, None)
         if event.closure.policy.aborted:
             self._aborted.add(event.peer)
+
+    def roster_changed(self, revoked: Iterable[PeerName]) -> None:
+        """Replace the peers that the router has to drop."""
+        self._revoked = frozenset(name.octets for name in revoked)
 
     def routes_changed(self) -> bool:
         """Copy the mesh's routes, which apply until the next call.
@@ -255,7 +257,7 @@ class MeshLinks:
         link.overlaps = OVERLAP in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
             link.bridge_mtu = WEAVE_NET_MTU  # until a VXLAN heartbeat shows the real one
-        if event.key is None and self._mesh.options.password is not None:
+        if event.key is None and event.encrypted:
             link.trusted = tuple(map(str, self._mesh.options.trusted_subnets))
         if event.outbound:
             # datagrams go to the port dialled for TCP; a peer that dialled us has to send first
@@ -336,7 +338,7 @@ class MeshLinks:
             seq=1,
             name=mesh.options.name.octets,
             nick=mesh.options.nick,
-            sealed=mesh.options.password is not None,
+            sealed=mesh.may_encrypt,
             peers=topology.peers,
             connections=tuple(
                 link.connection() for link in sorted(links, key=lambda link: link.peer.octets)
@@ -346,10 +348,12 @@ class MeshLinks:
             cut=_octets(self._aborted),
             young=self.young,
             drains=True,
-            clear=self._clear,
+            clear=not mesh.must_encrypt or bool(mesh.options.trusted_subnets),
             not_fast=self._not_fast,
             paths=self._paths,
             trusted=tuple(map(str, mesh.options.trusted_subnets)),
+            revoked=self._revoked,
+            mixed=mesh.may_encrypt and not mesh.must_encrypt,
         )
 
     def _topology(self) -> _Topology:

@@ -15,12 +15,11 @@ from __future__ import annotations
 
 import ipaddress
 import logging
-import os
 import random
 import time
 import zlib
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -28,10 +27,9 @@ import anyio
 import anyio.to_thread
 from anyio.abc import TaskStatus
 
-from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import Membership, Remedies
-from weftnet.base.address_plan import AddressPlan
+from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
+from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.signals import Signal
@@ -46,7 +44,6 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control import identity
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.control.direct_paths import DirectPathService
 from weftnet.control.membership.mesh_links import MeshLinks
@@ -63,14 +60,12 @@ from weftnet.control.membership.mesh_warnings import (
     unreached,
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
-from weftnet.control.password import Password, check_password, take_password
+from weftnet.control.password import Password
 from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.control.streams.service import StreamService
-from weftnet.crypto.ciphers import FEATURE, offer
+from weftnet.crypto.ciphers import FEATURE
 from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
-from weftnet.host.files import HostFiles
-from weftnet.ipam.settings import IpamSettings
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
 from weftnet.linux.underlay import is_recursive
@@ -78,6 +73,7 @@ from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.features import IPV6, OVERLAP, UPDATES
 from weftnet.mesh.connection.intro import VERSION_SEALED
+from weftnet.mesh.connection.key_handshake import Roster
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
 from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
@@ -88,12 +84,8 @@ from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions, Network
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peers import SHORT_IDS
-from weftnet.migration.conflicts import refuse_running
-from weftnet.migration.take_over import Adoption, open_state
 from weftnet.options.declaration import declared
-from weftnet.options.node import ControlOptions, MembershipOptions, MeshSettings
-from weftnet.state.own_bridge import save_bridge
-from weftnet.state.password_record import PasswordRecord
+from weftnet.options.node import MembershipOptions, MeshSettings
 from weftnet.state.store import StateStore
 
 #: Longest time that the start waits for the first peers: enough to learn that the name is
@@ -105,7 +97,9 @@ _STORE_AFTER_S: Final = 2.0
 PREVIOUS_CONTROL_S: Final = 10.0
 #: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
 CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
-
+#: The setting with the address of the host whose token has admitted this one.
+_INVITER: Final = "inviter"
+_UNCLONE: Final = "run 'weft reset --force' on the copy, and join it with a new token"
 
 _UNSEALED: Final = NodeWarning(
     WarningCode.OLD_PROTOCOL,
@@ -132,6 +126,10 @@ class MeshSignals:
         self.peer_timed_out = Signal[[PeerName]]()
         #: The router's desired state has changed.
         self.snapshot_changed = Signal[[Snapshot]]()
+        #: The member list has changed.
+        self.roster_changed = Signal[[]]()
+        #: Any event of the mesh.
+        self.mesh_event = Signal[[events.Event]]()
         #: A neighbour has sent an overlay control message for the router.
         self.overlay_message = Signal[[OverlayMessage]]()
 
@@ -141,6 +139,7 @@ class MeshService:
 
     ``to_router`` is for direct paths; see :class:`~weftnet.control.direct_paths.PathOffers`.
     ``ciphers`` are offered to peers, and ``prefix``, the IPv6 prefix of containers, is announced.
+    ``keys``: a member list follows before the start.
     """
 
     def __init__(
@@ -152,6 +151,8 @@ class MeshService:
         to_router: Callable[[OpenPath | PathRefused], bool] | None = None,
         ciphers: str = "",
         prefix: ipaddress.IPv6Network | None = None,
+        *,
+        keys: bool = False,
     ) -> None:
         if settings.resume and settings.peers:
             raise ConfigError(
@@ -213,16 +214,13 @@ class MeshService:
         self._silent = SilentNeighbours(settings.port)
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
         self._not_fast = "--no-fastdp" if settings.no_fastdp else ""
-        sealed = bool(password.value)
+        sealed = bool(password.value) or keys
         self._fast_check = None if self._not_fast else FastPathCheck(settings.port, sealed=sealed)
-        clear = not sealed or bool(options.trusted_subnets)
         #: None if the node opens no direct paths.
         self.paths: DirectPathService | None = None
         if to_router is not None and options.discovery and not settings.no_direct_paths:
             self.paths = DirectPathService(self.node, ciphers, to_router)
-        self._links = MeshLinks(
-            self.node, ciphers, self._not_fast, clear=clear, paths=bool(self.paths)
-        )
+        self._links = MeshLinks(self.node, ciphers, self._not_fast, paths=bool(self.paths))
         #: None if the node sends no frames over TCP.
         self.streams = None if settings.no_tcp_fallback else StreamService(self.node)
         if self.streams is not None:
@@ -249,7 +247,7 @@ class MeshService:
 
     def _warnings(self) -> list[NodeWarning]:
         now = self.node.now()
-        found = [*self._password_warnings, *self._fixed_warnings, *self._recent.current(now)]
+        found = [*self._chosen_warnings(), *self._recent.current(now)]
         if (trouble := self._store.stall_reason()) is not None:
             found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, trouble, "check the disk"))
         return [
@@ -263,6 +261,13 @@ class MeshService:
             *no_relay(self.node),
         ]
 
+    def _chosen_warnings(self) -> list[NodeWarning]:
+        """List the warnings about the options; in a locked network the password admits nobody."""
+        node = self.node
+        if not node.accepts_keyless:
+            return list(self._fixed_warnings)
+        return [*self._password_warnings, *self._fixed_warnings]
+
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Take part in the mesh until cancelled.
 
@@ -271,9 +276,10 @@ class MeshService:
         Raises:
             ConfigError: the user's input is invalid; see the module.
         """
-        for warning in (*self._password_warnings, *self._fixed_warnings):
+        for warning in self._chosen_warnings():
             log.warning(warning.line)
         peers, neighbours = await self._choose_peers(), self._store.neighbours()
+        peers = await self._with_inviter(peers)
         if self._fast_check is not None:
             await self._offer_fast_path(self._fast_check)
         async with anyio.create_task_group() as tasks:
@@ -302,7 +308,7 @@ class MeshService:
             log.info("the kernel's fast path is not used", extra=kv(reason=refused))
             return
         self.node.prefer_overlay(FAST, encrypted_too=not unsealed)
-        if unsealed and self.node.options.password is not None:
+        if unsealed and self.node.may_encrypt:
             log.info("the router encrypts datagrams, not the kernel", extra=kv(reason=unsealed))
 
     def change_password(self, password: Password) -> None:
@@ -310,6 +316,31 @@ class MeshService:
         assert password.value is not None
         self._password_warnings = password.warnings
         self.node.change_passwords(password.value, password.old)
+
+    def set_roster(self, roster: Roster) -> None:
+        """Enforce a new or changed member list, in the mesh and in the router."""
+        self._links.roster_changed(roster.revoked)
+        self.node.set_roster(roster)
+        self._publish()
+        self.signals.roster_changed.emit()
+
+    def store_inviter(self, address: tuple[str, int]) -> str:
+        """Make a host's inviter a configured peer at every start; return its text. Blocks.
+
+        Without any configured peer, the host could begin an address ring of its own.
+        """
+        text = address[0] if address[1] == self._settings.port else join_host_port(*address)
+        self._store.set_setting(_INVITER, text)
+        return text
+
+    async def connect_inviter(self, address: tuple[str, int]) -> None:
+        """Store the inviter of the running node, and connect to it. Raises ConfigError."""
+        text = await anyio.to_thread.run_sync(self.store_inviter, address)
+        if not self.node.is_configured(address[0]):
+            if errors := await self.connect([text], replace=False):
+                raise ConfigError(errors[0])
+        else:  # an earlier refusal may have left a long pause
+            await self.connect(list(self.node.configured_peers()), replace=False)
 
     def stopped(self) -> None:
         """Store that the shutdown was clean."""
@@ -359,7 +390,13 @@ class MeshService:
                     stored = addrs
 
     async def _store_peers(self, texts: list[str]) -> None:
-        await anyio.to_thread.run_sync(self._store.set_peers, texts)
+        def store() -> None:
+            self._store.set_peers(texts)
+            if (inviter := self._store.setting(_INVITER)) in before and inviter not in texts:
+                self._store.forget_setting(_INVITER)
+
+        before = self.node.configured_peers()
+        await anyio.to_thread.run_sync(store)
 
     # --- the start -------------------------------------------------------------------------------
 
@@ -379,6 +416,11 @@ class MeshService:
         new = [text for text in given if text not in before]
         found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
         return found
+
+    async def _with_inviter(self, peers: list[ConfiguredPeer]) -> list[ConfiguredPeer]:
+        """Add the host whose token has admitted this one, unless it is among ``peers``."""
+        found, _ = await resolve_all(filter(None, [self._store.setting(_INVITER)]))
+        return [*peers, *(one for one in found if all(one.ip not in each.ips for each in peers))]
 
     async def wait_for_first_attempts(self) -> None:
         """Wait for the first connection attempt to each configured peer, with a timeout."""
@@ -445,6 +487,7 @@ class MeshService:
 
     def _notify_services(self, event: events.Event) -> None:
         self._silent.handle(event, self.node.now())
+        self.signals.mesh_event.emit(event)
         for service in (self.paths, self.streams):
             if service is not None:
                 service.handle_mesh_event(event)
@@ -457,6 +500,8 @@ class MeshService:
                 self._limit_reached(host_of(addr), limit)
             case events.PasswordMismatch(addr=addr):
                 self._password_refused(host_of(addr))
+            case events.KeyRefused(addr=addr, reason=reason):
+                self._recent.key_refused(host_of(addr), reason, self.node.now())
             case _:
                 pass
 
@@ -477,11 +522,18 @@ class MeshService:
         who = format_peer(event.peer, event.nick)
         where = f"at {event.addr}" if event.addr else "in this network"
         text = f"another router {where} has the name of this one, {who}"
+        remedy, own_remedy = "give one of them another --name", "give this host another name"
+        if self.node.is_member:
+            text, remedy, own_remedy = (
+                f"{text}, and its key, as on a cloned disk",
+                _UNCLONE,
+                _UNCLONE,
+            )
         if self.node.is_target(event.refused_by or event.addr):
-            self._refused_name = f"--name: {text}; give this host another name"
+            self._refused_name = f"--name: {text}; {own_remedy}"
         if event.refused_by:
             self.signals.duplicate_name.emit(True)
-        warning = NodeWarning(WarningCode.NAME_COLLISION, text, "give one of them another --name")
+        warning = NodeWarning(WarningCode.NAME_COLLISION, text, remedy)
         refuser = event.refused_by and host_of(event.refused_by)
         self._recent.add_refusal(warning, None, refuser, self.node.now())
         log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
@@ -490,7 +542,10 @@ class MeshService:
         hosts = sorted({host_of(addr) for addr in event.addrs})
         where = " and ".join(hosts)
         text = f"routers at {where} share the name {event.peer}"
-        warning = NodeWarning(WarningCode.NAME_COLLISION, text, "give one another --name")
+        remedy = "give one another --name"
+        if (roster := self.node.roster) is not None and roster.has_key(event.peer):
+            text, remedy = f"{text}, and its key, as on a cloned disk", _UNCLONE
+        warning = NodeWarning(WarningCode.NAME_COLLISION, text, remedy)
         self._recent.add_refusal(warning, event.peer, host_of(event.addrs[1]), self.node.now())
         log.error("two other routers share a name", extra=kv(peer=event.peer, addrs=where))
 
@@ -553,47 +608,6 @@ class MeshService:
     def _publish(self) -> None:
         self._dirty.clear()
         self.signals.snapshot_changed.emit(self._links.take_snapshot())
-
-
-def open_mesh(
-    options: ControlOptions,
-    plan: AddressPlan,
-    allocation: IpamSettings | None,
-    held: ExitStack,
-    remedies: Remedies,
-    to_router: Callable[[OpenPath | PathRefused], bool],
-) -> tuple[MeshService, StateStore]:
-    """Read the password, open or adopt the state file, choose the name, and make the service.
-
-    The state file is put on ``held``. Raises ConfigError if an option or the state is invalid.
-    """
-    password = take_password(options.password_file, os.environ, options.old_password_file)
-    check_password(options, password)
-    password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
-    parse_subnets(options.trusted_subnets)  # refuse a mistake before a state file is made
-    given = None if options.name is None else identity.parse_name(options.name)
-    files = HostFiles.of(options.host_root, options.proc_path)
-    fresh = partial(identity.weave_name, files) if options.adopt else identity.random_name
-    adoption = None
-    if options.adopt:
-        refuse_running((options.host, options.port), loopback_ports(options.http_addr))
-        bridge = identity.bridge_mac(options.bridge)
-        adoption = Adoption(
-            files,
-            options.adopt_db,
-            lambda left: identity.choose_name(given, bridge, left, fresh),
-            None if allocation is None else allocation.universe.range,
-            has_pods=options.kubernetes,
-        )
-    elif options.adopt_db is not None:
-        raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
-    store = held.enter_context(open_state(options.db_prefix, adoption))
-    name = identity.assign_name(store, given, options.bridge, fresh)
-    ciphers = os.environ.get(CIPHERS_VARIABLE) or offer()
-    mesh = MeshService(options, name, password, store, to_router, ciphers, plan.prefix)
-    PasswordRecord(options.db_prefix).save(password.value is not None)
-    save_bridge(store, options.bridge)
-    return mesh, store
 
 
 def _too_few_files(connections: int) -> NodeWarning:

@@ -67,8 +67,8 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
     """Return the state of the mesh."""
     options = mesh.options
     return Membership(
-        protocol=options.versions,
-        encryption=options.password is not None,
+        protocol=mesh.versions,
+        encryption=mesh.must_encrypt,
         discovery=options.discovery,
         targets=mesh.configured_peers(),
         peers=peers.of(mesh),
@@ -109,6 +109,7 @@ def _connections(mesh: Mesh) -> Iterable[ConnectionView]:
             key_age_s=own.key_age_s,
             renews_keys=own.renews_keys,
             is_silent=own.is_silent,
+            host_key=own.peer_key,
         )
     for target in mesh.targets():
         yield ConnectionView(

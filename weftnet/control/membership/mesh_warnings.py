@@ -49,6 +49,7 @@ class RecentWarnings:
         self._refused: dict[str, float] = {}
         self._others_at: float | None = None
         self._limited: dict[str, float] = {}
+        self._key_refusals: dict[str, tuple[str, float]] = {}
         #: The connection whose refusal has caused a warning: its peer if known, and its host.
         self._causes: dict[NodeWarning, tuple[PeerName | None, str]] = {}
 
@@ -68,6 +69,7 @@ class RecentWarnings:
 
     def admitted(self, peer: PeerName, host: str) -> None:
         """End the warnings about refusals of a connection that is now established."""
+        self._key_refusals.pop(host, None)
         for warning, cause in list(self._causes.items()):
             if host and cause in ((peer, host), (None, host)):
                 del self._causes[warning]
@@ -83,6 +85,11 @@ class RecentWarnings:
         self._refused[address] = now
         return is_new
 
+    def key_refused(self, address: str, reason: str, now: float) -> None:
+        """Note a connection that has failed for a host key; only the last few are named."""
+        others = [each for each in self._key_refusals.items() if each[0] != address]
+        self._key_refusals = dict([*others, (address, (reason, now))][-_EACH_MAX:])
+
     def limited(self, address: str, now: float) -> None:
         """Note an address that has opened too many connections; only the last one is named."""
         self._limited = {address: now}
@@ -95,6 +102,13 @@ class RecentWarnings:
             where = ", ".join(refused) + (" and others" if others else "")
             text = f"refused for another password, or for none: {where}"
             found.append(NodeWarning(WarningCode.PASSWORD_MISMATCH, text, SAME_PASSWORD))
+        found += (
+            NodeWarning(
+                WarningCode.KEY_REFUSED, f"no connection with {address}: {why}", "", address
+            )
+            for address, (why, at) in self._key_refusals.items()
+            if now - at < WARNING_S
+        )
         found += (
             NodeWarning(
                 WarningCode.MESH_CLIENT_LIMITED,

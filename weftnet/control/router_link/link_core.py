@@ -292,7 +292,7 @@ class LinkCore:
         if self.snapshot is not sent:  # also report connections aborted meanwhile
             cut = tuple(sorted({*self.snapshot.cut, *state.cut}))
             state = msgspec.structs.replace(state, cut=cut)
-        changed = state.nick != sent.nick or diff(sent, state) is not None
+        changed = _settings(state) != _settings(sent) or diff(sent, state) is not None
         self.snapshot = msgspec.structs.replace(state, seq=sent.seq + changed)
         return self._send_changes()
 
@@ -311,7 +311,7 @@ class LinkCore:
         if self._router is None or self._held:
             return []
         sent, self._sent = self._sent, self.snapshot
-        if self.snapshot.nick != sent.nick:  # a delta has no nickname
+        if _settings(self.snapshot) != _settings(sent):
             return [self._send_snapshot(self._router)]
         delta = diff(sent, self.snapshot)
         return [] if delta is None else [Send(self._router, encode(delta))]
@@ -360,6 +360,11 @@ class LinkCore:
         return [] if self._router is None else [Send(self._router, data, may_drop=True)]
 
 
+def _settings(state: Snapshot) -> tuple[object, ...]:
+    """Return the fields that may change while control runs, and that a delta does not have."""
+    return state.nick, state.sealed, state.clear, state.mixed
+
+
 def without_keys(state: Snapshot) -> Snapshot:
     """Return the state without encrypted connections and their routes, with a new number."""
     kept = tuple(each for each in state.connections if not each.key)
@@ -405,5 +410,6 @@ def diff(old: Snapshot, new: Snapshot) -> Delta | None:
         cut=tuple(name for name in old_connections if name in new.cut),
         unicast=None if old.unicast == new.unicast else new.unicast,
         broadcast=None if old.broadcast == new.broadcast else new.broadcast,
+        revoked=None if old.revoked == new.revoked else new.revoked,
     )
     return None if delta == Delta(seq=delta.seq) else delta

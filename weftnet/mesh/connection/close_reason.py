@@ -35,6 +35,9 @@ class CloseReason(enum.StrEnum):
     NO_RESPONSE = "no response to a heartbeat after the peer reconnected"
     PROTOCOL_ERROR = "protocol error"
     PASSWORD_MISMATCH = "password mismatch"
+    NOT_A_MEMBER = "not a member"
+    LOCKED = "the network was locked; connecting again with host keys"
+    JOIN_ANSWERED = "request to join answered"
     NONCES_EXHAUSTED = "nonces exhausted"
     KEY_EXPIRED = EXPIRED
     QUEUE_FULL = "the send queue is full: the peer does not read its messages"
@@ -57,6 +60,7 @@ class Redial(enum.Enum):
     """When to dial an address again after its connection was closed."""
 
     BACK_OFF = enum.auto()
+    NOW = enum.auto()
     #: With a short back-off, since the cause may be repaired at any moment.
     SOON = enum.auto()
     #: Not until the user adds the address again.
@@ -86,6 +90,9 @@ POLICIES: Final = {
     CloseReason.NO_RESPONSE: ClosePolicy(notify=True, aborted=True),
     CloseReason.PROTOCOL_ERROR: ClosePolicy(notify=True),
     CloseReason.PASSWORD_MISMATCH: ClosePolicy(Redial.SOON, notify=True),
+    CloseReason.NOT_A_MEMBER: ClosePolicy(Redial.SOON, notify=True),
+    CloseReason.LOCKED: ClosePolicy(Redial.NOW, aborted=True, failure=False),
+    CloseReason.JOIN_ANSWERED: ClosePolicy(failure=False),
     CloseReason.NONCES_EXHAUSTED: ClosePolicy(),
     CloseReason.KEY_EXPIRED: ClosePolicy(Redial.SOON, notify=True),
     CloseReason.QUEUE_FULL: ClosePolicy(),

@@ -37,7 +37,14 @@ from weftnet.crypto.tcp import TAG_LEN, TcpOpener, TcpSealer
 from weftnet.mesh.connection.close_reason import CloseNotice, CloseReason, Closure
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import BODY_LEN_MAX
-from weftnet.mesh.connection.intro import OTHER_PASSWORD, Intro, IntroDone, IntroState
+from weftnet.mesh.connection.intro import (
+    OTHER_PASSWORD,
+    VERSION_KEYS,
+    Intro,
+    IntroDone,
+    IntroState,
+)
+from weftnet.mesh.connection.key_handshake import Hello
 from weftnet.mesh.connection.protocol import Tag
 from weftnet.mesh.endpoints import family_of
 from weftnet.mesh.gossip.gossip import SendQueue
@@ -75,8 +82,8 @@ class Connection:
     """The state of one connection. ``addr`` is the remote ``IP:port``.
 
     ``target`` is the address that was dialled, None for inbound. ``accept_new``: the peer may be
-    one that we do not know yet. ``trusts``: ``addr`` lies in a trusted subnet. ``offered`` are the
-    overlays that we offered to the other end.
+    one that we do not know yet. ``trusts``: ``addr`` lies in a trusted subnet. ``is_upgrade``: it
+    is to replace a connection without host keys.
     """
 
     def __init__(
@@ -91,7 +98,7 @@ class Connection:
         accept_new: bool,
         conn_id: int,
         trusts: bool,
-        offered: tuple[str, ...],
+        is_upgrade: bool = False,
     ) -> None:
         self.ident = ident
         self.addr = addr
@@ -99,7 +106,7 @@ class Connection:
         self.accept_new = accept_new
         self.conn_id = conn_id
         self.trusts = trusts
-        self.offered = offered
+        self.is_upgrade = is_upgrade
         self.opened_at = now
         self.state = ConnectionState.HANDSHAKING
         self.queue = SendQueue(ourself)
@@ -107,7 +114,7 @@ class Connection:
         self.features: Features | None = None
         self.uid = 0
         self._session_key: bytes | None = None
-        #: The keys of the messages; None without a password.
+        #: The keys of the messages; None if they are unencrypted.
         self.renewal: Renewal | None = None
         self.overlays: tuple[str, ...] = ()
         self.compatible = False
@@ -156,6 +163,21 @@ class Connection:
         return self.renewal is not None
 
     @property
+    def offered(self) -> tuple[str, ...]:
+        """The overlays that we offer to the other end."""
+        return self._intro.features.overlays or ()
+
+    @property
+    def speaks_keys(self) -> bool:
+        """True once both ends have chosen the version with host keys."""
+        return self._intro.version == VERSION_KEYS
+
+    @property
+    def peer_key(self) -> bytes:
+        """The host key that the peer has proved; empty without one."""
+        return self._intro.peer_key
+
+    @property
     def has_old_password(self) -> bool:
         """True if the peer has only the old password."""
         return (
@@ -164,7 +186,7 @@ class Connection:
 
     @property
     def transcript(self) -> bytes:
-        """The digest of the introduction; empty without a password."""
+        """The digest of the introduction; empty if the connection is unencrypted."""
         return b"" if self._done is None else self._done.transcript
 
     @property
@@ -206,7 +228,7 @@ class Connection:
         return None if self.trusted else key
 
     def _begin_renewal(self, key: bytes, theirs: Features, now: float) -> None:
-        agreed = KEY_RENEWAL in theirs.extra and self._intro.offers(KEY_RENEWAL)
+        agreed = KEY_RENEWAL in theirs.extra and KEY_RENEWAL in self._intro.features.extra
         self._session_key = key
         self.renewal = Renewal.begin(key, now, initiates=agreed and self.outbound, agreed=agreed)
 
@@ -222,6 +244,8 @@ class Connection:
 
     def change_passwords(self, passwords: tuple[bytes, ...]) -> bool:
         """Prove a new first password to the peer; return whether the connection may stay."""
+        if self.speaks_keys:
+            return True
         before, self._passwords = self._passwords, passwords
         if self._done is None:
             return set(self._intro.passwords) <= set(passwords)
@@ -267,8 +291,8 @@ class Connection:
 
     # --- reading ---------------------------------------------------------------------------------
 
-    def receive(self, data: bytes, now: float) -> Iterator[IntroDone | Message]:
-        """Yield the introduction and the messages that ``data`` completes, in order.
+    def receive(self, data: bytes, now: float) -> Iterator[IntroDone | Hello | Message]:
+        """Yield the introduction and the messages that ``data`` completes, or a request to join.
 
         The caller has to act on each before it asks for the next.
 
@@ -280,12 +304,16 @@ class Connection:
             done = self._intro.receive(data)
             if before is IntroState.HEADER and self._intro.state is not IntroState.HEADER:
                 self._read_deadline = now + READ_TIMEOUT_S
+            if before is not self._intro.state is IntroState.JOINING and self._intro.hello:
+                yield self._intro.hello
             if done is None:
                 return
+            self._passwords = () if done.peer_key else self._passwords
             self._done = replace(done, key=None)
             self.features = done.features
             if done.key is not None:
                 self._begin_renewal(done.key, done.features, now)
+            if done.key is not None and not done.peer_key:
                 used = self._intro.passwords[done.old_password]
                 self._proofs = (self._proof(used, of_dialer=not self.outbound),)
             self.uid = self.conn_id ^ done.features.conn_id
@@ -305,7 +333,7 @@ class Connection:
                 continue
             if message[0] == Tag.KEY_RENEWAL and self.renewal is not None and self.renewal.agreed:
                 self._follow_renewal(self.renewal, self.renewal.receive(message[1:], now))
-            elif message[0] == Tag.PASSWORD_PROOF and self.renews_keys:
+            elif message[0] == Tag.PASSWORD_PROOF and self.renews_keys and self._proofs:
                 self._proofs = (self._proofs[-1], message[1 : 1 + _PROOF_LEN])
             else:
                 yield Message(message[0], message[1:])
@@ -314,7 +342,8 @@ class Connection:
         try:
             return done.opener.open(body)
         except DecryptError as err:
-            if self.received_at is None:  # in version 1 only the first message proves the password
+            # in version 1 only the first message proves the password
+            if self.received_at is None and not self.peer_key:
                 raise PasswordMismatchError(OTHER_PASSWORD) from err
             raise
 
@@ -332,6 +361,10 @@ class Connection:
         return Closure(CloseReason.END_OF_STREAM, REFUSED if self.received_at is None else "")
 
     # --- writing ---------------------------------------------------------------------------------
+
+    def respond_to_join(self, response: Hello) -> None:
+        """Make the response to a request to join the last bytes of the connection."""
+        self._intro.respond_to_join(response)
 
     def confirm(self, now: float) -> None:
         """Mark the connection as added, and start its heartbeats."""

@@ -5,14 +5,17 @@ from __future__ import annotations
 import ipaddress
 import random
 
+from msgspec.structs import replace
+
 from weftnet.base.ip import Family
+from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
 from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.features import IPV6, Features
-from weftnet.mesh.connection.intro import Intro
+from weftnet.mesh.connection.intro import Intro, KeyTerms
 from weftnet.mesh.dialer import Attempt
 from weftnet.mesh.endpoints import family_of, split_addr
-from weftnet.mesh.options import MeshOptions
+from weftnet.mesh.host_keys import HostKeys
 from weftnet.mesh.topology.peer import Peer
 
 
@@ -20,9 +23,9 @@ class ConnectionFactory:
     """The factory of a router's connections. ``ourself`` has the current short ID."""
 
     def __init__(
-        self, options: MeshOptions, ourself: Peer, address_cache: AddressCache, rng: random.Random
+        self, keys: HostKeys, ourself: Peer, address_cache: AddressCache, rng: random.Random
     ) -> None:
-        self.options = options
+        self._keys = keys
         self._ourself = ourself
         self._address_cache = address_cache
         self._rng = rng
@@ -33,10 +36,9 @@ class ConnectionFactory:
 
     def make(self, ident: int, addr: str, attempt: Attempt | None, now: float) -> Connection:
         """Make a connection to ``addr`` (``IP:port``); ``attempt`` is None for an inbound one."""
-        options = self.options
+        options = self._keys.options
         conn_id = self._rng.getrandbits(64)
         trusts = self._trusts(addr)
-        offered = self._overlays(trusts)
         required = {IPV6: "true"} if family_of(addr) is Family.IPV6 else {}
         features = Features(
             options.name,
@@ -45,16 +47,22 @@ class ConnectionFactory:
             conn_id,
             self._ourself.short_id,
             trusts,
-            offered,
+            self._overlays(sealed=not trusts and options.password is not None),
             dict(options.features) | required,
         )
+        key_terms = None
+        if (roster := self._keys.roster) is not None:
+            extra = {**features.extra, KEY_RENEWAL: "true"}
+            overlays = self._overlays(sealed=not trusts)
+            key_terms = KeyTerms(roster, replace(features, overlays=overlays, extra=extra))
         intro = Intro(
             features,
             outbound=attempt is not None,
             password=options.password,
             old_password=options.old_password,
-            versions=options.versions,
+            versions=self._keys.versions(attempt),
             required=IPV6 if required else "",
+            key_terms=key_terms,
         )
         return Connection(
             ident,
@@ -68,14 +76,13 @@ class ConnectionFactory:
             or attempt.addr in self._address_cache.referrals,
             conn_id=conn_id,
             trusts=trusts,
-            offered=offered,
+            is_upgrade=attempt is not None and attempt.is_upgrade,
         )
 
-    def _overlays(self, trusts: bool) -> tuple[str, ...]:
+    def _overlays(self, *, sealed: bool) -> tuple[str, ...]:
         """Return the overlays to offer, which depend on the encryption of datagrams."""
-        unencrypted = trusts or self.options.password is None
-        more = self.unencrypted_overlays if unencrypted else self.sealed_overlays
-        return (*more, *self.options.overlays)
+        more = self.sealed_overlays if sealed else self.unencrypted_overlays
+        return (*more, *self._keys.options.overlays)
 
     def _trusts(self, addr: str) -> bool:
         """Return whether an address lies in a trusted subnet."""
@@ -83,4 +90,4 @@ class ConnectionFactory:
         if split is None:
             return False
         ip = ipaddress.ip_address(split[0])
-        return any(ip in network for network in self.options.trusted_subnets)
+        return any(ip in network for network in self._keys.options.trusted_subnets)

@@ -5,6 +5,9 @@
                            01 <public key>                       1 + 32 bytes
     then, framed           feature map (gob), sealed as message 0 if encrypted
 
+    or, version 3          TLS between host keys (:mod:`weftnet.mesh.connection.key_handshake`)
+    then, framed           feature map (gob), sealed as message 0 with the exporter's key
+
     or, version 1          feature map (gob), unencrypted, with the public key among the features;
                            the messages are further values of the same gob stream
 
@@ -29,9 +32,14 @@ import enum
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
-from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtocolError
+from weftnet.base.errors import (
+    CryptoError,
+    NotAMemberError,
+    PasswordMismatchError,
+    RemoteProtocolError,
+)
 from weftnet.base.go import gob
 from weftnet.crypto.ciphers import transcript
 from weftnet.crypto.handshake import KEY_LEN, KeyPair, session_key
@@ -45,13 +53,14 @@ from weftnet.mesh.connection.framing import (
     PlainSealer,
     frame,
 )
+from weftnet.mesh.connection.key_handshake import Hello, KeyHandshake, Roster
 
 MAGIC: Final = b"weave"
 HEADER_LEN: Final = 7
 VERSION_MIN: Final = 1
-VERSION_MAX: Final = 2
-#: The first version that seals the introduction.
+#: The first version that seals the introduction, and the highest without host keys.
 VERSION_SEALED: Final = 2
+VERSION_KEYS: Final = 3
 FEATURES_LEN_MAX: Final = 64 * 1024
 OTHER_PASSWORD: Final = "Unable to decrypt TCP msg (other password?)"
 _PUBLIC_KEY: Final = "PublicKey"
@@ -81,7 +90,8 @@ class IntroDone:
     ``key`` is the session key, None without a password. ``transcript`` is the digest of both ends'
     keys and features (:func:`weftnet.crypto.ciphers.transcript`), empty without a password and in
     version 1. ``frames`` continues reading where the introduction ended; ``frame`` frames a body to
-    send. ``old_password``: the peer does not have the new password.
+    send. ``old_password``: the peer does not have the new password. With host keys, ``key`` and
+    ``transcript`` come from TLS, and ``peer_key`` is the peer's public key.
     """
 
     features: Features
@@ -92,6 +102,14 @@ class IntroDone:
     frames: FrameReader
     frame: Callable[[bytes], bytes] = frame
     old_password: bool = False
+    peer_key: bytes = b""
+
+
+class KeyTerms(NamedTuple):
+    """What version 3 needs: the member list, and our features for an encrypted connection."""
+
+    roster: Roster
+    features: Features
 
 
 class IntroState(enum.Enum):
@@ -100,6 +118,9 @@ class IntroState(enum.Enum):
     HEADER = enum.auto()
     FLAG = enum.auto()
     KEY = enum.auto()
+    TLS = enum.auto()
+    #: Nothing: the other end waits for the response to its request to join.
+    JOINING = enum.auto()
     FEATURES = enum.auto()
     DONE = enum.auto()
 
@@ -113,6 +134,7 @@ def choose_version(ours: tuple[int, int], header: bytes) -> int:
     """Return the highest version that both ends speak; ``ours`` is the range (min, max).
 
     Raises:
+        NotAMemberError: one end requires host keys, and the other has none.
         RemoteProtocolError: the other end speaks another protocol, or no version in common.
     """
     if header[: len(MAGIC)] != MAGIC:
@@ -126,6 +148,10 @@ def choose_version(ours: tuple[int, int], header: bytes) -> int:
             f"remote version range [{theirs[0]},{theirs[1]}] is incompatible with ours "
             f"[{ours[0]},{ours[1]}]"
         )
+        if ours[0] == VERSION_KEYS > theirs[1]:
+            raise NotAMemberError(f"the peer has no host key: {text}")
+        if theirs[0] == theirs[1] == VERSION_KEYS > ours[1]:
+            raise NotAMemberError(f"the peer requires a host key: {text}", by_peer=True)
         if VERSION_MIN <= theirs[1] < ours[0]:
             text += f" (--min-protocol-version {theirs[1]} accepts that peer)"
         raise RemoteProtocolError(text)
@@ -143,6 +169,7 @@ class Intro:
     accepted as well. Without ``keys`` a new key pair is made. ``versions`` are the lowest and the
     highest version that we speak. As the dialer, we send our features only to an end that has the
     feature ``required``: any other would add the connection, perhaps in place of a good one.
+    ``key_terms`` are needed if ``versions`` include 3.
     """
 
     def __init__(
@@ -153,9 +180,18 @@ class Intro:
         password: bytes | None = None,
         old_password: bytes | None = None,
         keys: KeyPair | None = None,
-        versions: tuple[int, int] = (VERSION_MIN, VERSION_MAX),
+        versions: tuple[int, int] = (VERSION_MIN, VERSION_SEALED),
         required: str = "",
+        key_terms: KeyTerms | None = None,
     ) -> None:
+        self._key_terms = key_terms
+        self._handshake: KeyHandshake | None = None
+        #: The other end's message inside TLS, and its host key.
+        self.hello: Hello | None = None
+        self.peer_key = b""
+        #: The version that both ends speak; 0 before the header.
+        self.version = 0
+        self._tls_transcript = b""
         self._required = required if outbound else ""
         self._features = features
         self._versions = versions
@@ -185,9 +221,10 @@ class Intro:
         """The accepted passwords, the new one first."""
         return tuple(each for each in (self._password, self._old_password) if each)
 
-    def offers(self, feature: str) -> bool:
-        """Return whether our own introduction has a feature."""
-        return feature in self._features.extra
+    @property
+    def features(self) -> Features:
+        """Our own features, which depend on the version."""
+        return self._features
 
     def bytes_to_send(self) -> bytes:
         """Return the bytes to write now; the header comes first."""
@@ -216,10 +253,17 @@ class Intro:
     def _advance(self) -> None:
         """Process the parts before the features, as far as they have arrived."""
         if self.state is IntroState.HEADER and len(self._buffer) >= HEADER_LEN:
-            if choose_version(self._versions, self._take(HEADER_LEN)) >= VERSION_SEALED:
+            self.version = choose_version(self._versions, self._take(HEADER_LEN))
+            if self.version == VERSION_KEYS:
+                self._begin_tls()
+            elif self.version == VERSION_SEALED:
                 self._send_flag()
             else:
                 self._send_clear_features()
+        if self.state is IntroState.TLS:
+            self._continue_tls()
+        if self.state is IntroState.JOINING and self._buffer:
+            raise RemoteProtocolError("peer sent more than its request to join")
         if self.state is IntroState.FLAG and self._buffer:
             self._check_flag(self._take(1)[0])
         if self.state is IntroState.KEY and len(self._buffer) >= KEY_LEN:
@@ -237,7 +281,44 @@ class Intro:
             )
         if self.state is IntroState.FEATURES and self._their_public:
             return PasswordMismatchError("EOF (closed before the peer's features: other password?)")
+        if self.state is IntroState.FEATURES and self.peer_key:
+            return RemoteProtocolError("EOF (closed before the peer's features: key not listed?)")
         return RemoteProtocolError("EOF")
+
+    def respond_to_join(self, response: Hello) -> None:
+        """Send the response to a request to join, after which the connection has to be closed."""
+        assert self._handshake is not None
+        self._handshake.tls.send(response.encode())
+        self._out += self._handshake.tls.bytes_to_send()
+
+    def _begin_tls(self) -> None:
+        if self._key_terms is None:
+            raise AssertionError("version 3 was offered without a member list")
+        roster, self._features = self._key_terms
+        self._password = self._old_password = None
+        self._handshake = KeyHandshake(roster, self._features.name, outbound=self._outbound)
+        self.state = IntroState.TLS
+
+    def _continue_tls(self) -> None:
+        assert self._handshake is not None
+        tls = self._handshake.tls
+        try:
+            self.hello = self._handshake.receive(self._buffer)
+        finally:
+            self._out += tls.bytes_to_send()
+        if self.hello is None:
+            return
+        self.peer_key = tls.peer_key
+        if self.hello.secret and not self._outbound:
+            self.state = IntroState.JOINING
+            return
+        self._handshake = None
+        self._tls_transcript = tls.export("transcript")
+        self._use_key(tls.export("session"))
+        if self._required:
+            self.state = IntroState.FEATURES
+        else:
+            self._send_features()
 
     def _take(self, length: int) -> bytes:
         taken = bytes(self._buffer[:length])
@@ -291,9 +372,12 @@ class Intro:
         if _marked(their_public) == _marked(self._keys.public):
             raise RemoteProtocolError("peer reflected our public key")
         self._their_public = their_public
-        self._key = session_key(self._keys.private, their_public, password)
-        self._sealer = TcpSealer(self._key, self._outbound)
-        self._opener = TcpOpener(self._key, self._outbound)
+        self._use_key(session_key(self._keys.private, their_public, password))
+
+    def _use_key(self, key: bytes) -> None:
+        self._key = key
+        self._sealer = TcpSealer(key, self._outbound)
+        self._opener = TcpOpener(key, self._outbound)
 
     def _send_features(self) -> None:
         self._feature_message = gob.string_map_stream(self._features.to_map())
@@ -308,6 +392,8 @@ class Intro:
         if not self._feature_message and not self._required:
             self._send_features()
         features = Features.from_map(gob.string_map(gob.Decoder(message).next()))
+        if self.hello is not None and features.name.octets != self.hello.name:
+            raise NotAMemberError(f"the peer's key is not listed with the name {features.name}")
         if not self._feature_message and self._required in features.extra:
             self._send_features()
         self._frames.limit = BODY_LEN_MAX
@@ -321,12 +407,15 @@ class Intro:
             self._opener,
             self._frames,
             old_password=self._used_old,
+            peer_key=self.peer_key,
         )
 
     def _open_features(self, body: bytes) -> bytes:
         try:
             return self._opener.open(body)
         except CryptoError as err:
+            if self.peer_key:
+                raise
             if self._old_password is None or self._feature_message:
                 raise PasswordMismatchError(OTHER_PASSWORD) from err
         self._used_old = True
@@ -371,7 +460,7 @@ class Intro:
     def _transcript(self, their_message: bytes) -> bytes:
         ours, theirs = self._public(), self._their_public
         if ours is None:
-            return b""
+            return self._tls_transcript
         if self._outbound:
             return transcript(ours, theirs, self._feature_message, their_message)
         return transcript(theirs, ours, their_message, self._feature_message)

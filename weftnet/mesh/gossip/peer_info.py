@@ -27,6 +27,7 @@ MESSAGE_LEN_MAX: Final = (RECORDS_MAX + 1) * RECORD_LEN_MAX
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Short = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]
+_Key = Annotated[bytes, msgspec.Meta(max_length=32)]
 
 
 class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -52,6 +53,9 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     digests: bool = False
     #: The neighbours with which it exchanges frames over TCP.
     streams: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=STREAMS_MAX)] = ()
+    #: While a network with host keys is unlocked: its public root key, and the peer's host key.
+    root: _Key = b""
+    key: _Key = b""
 
     @property
     def ips(self) -> tuple[str, ...]:

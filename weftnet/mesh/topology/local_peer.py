@@ -1,7 +1,8 @@
 """This router's own connections, with the rule for duplicates and the connection limit.
 
 Both ends compute the same UID for a connection, so both keep the same one of two, in whatever order
-the connections arrive. Of two families IPv4 stays, which old routers can see.
+the connections arrive. One with host keys stays before one without, and of two families IPv4 stays,
+which old routers can see.
 
 Source of truth: docs/protocol/mesh.md#duplicate-connections.
 """
@@ -63,7 +64,7 @@ class LocalPeer:
         existing = self._connections.get(new.peer.name)
         if existing is None:
             return Comparison()
-        ours, theirs = ((each.family.version, each.uid) for each in (new, existing))
+        ours, theirs = ((not one.peer_key, one.family.version, one.uid) for one in (new, existing))
         if ours < theirs:
             return Comparison(displaced=existing, duplicate=text)
         if ours > theirs:

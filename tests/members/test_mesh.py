@@ -1,0 +1,298 @@
+"""Host keys on the simulated mesh: handshake, replication, partitions, and migration."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.members.hosts import (
+    ROOT,
+    KeyedHost,
+    admit,
+    appointed,
+    founder,
+    host_of,
+    joined,
+    key_of,
+    members_of,
+    revoke,
+)
+from tests.sim.mesh.net import Net, name_of
+from weftnet.contract.warnings import WarningCode
+from weftnet.members import status
+from weftnet.members.member_list import MemberList
+from weftnet.members.replication import Check
+from weftnet.members.roster import SignedRoster
+from weftnet.mesh import events
+from weftnet.mesh.connection import intro, key_handshake
+from weftnet.mesh.connection.key_handshake import Keyless
+
+pytestmark = pytest.mark.sim
+
+PASSWORD = {"password": b"secret"}
+
+
+def network(count, *, line=False, **options):
+    """Start an admin and its members; in a line each is connected only to the one before."""
+    net, admin = Net(), founder()
+    rosters = {1: admin} | {number: joined(admin, number) for number in range(2, count + 1)}
+    hosts = {
+        n: KeyedHost(net, n, each, discovery=not line, **options) for n, each in rosters.items()
+    }
+    for number in range(2, count + 1):
+        hosts[number].host.connect(number - 1 if line else 1)
+    net.run(10)
+    assert net.agree()
+    return net, hosts
+
+
+def refusals(host: KeyedHost) -> str:
+    return "\n".join(each.reason for each in host.host.seen(events.KeyRefused))
+
+
+def test_members_connect_with_keys_and_get_the_whole_list():
+    _, hosts = network(4)
+    for number, each in hosts.items():
+        assert each.keyed_neighbours() == [other for other in hosts if other != number]
+        assert members_of(each.roster) == [1, 2, 3, 4]
+    added = [one for each in hosts.values() for one in each.host.added.values()]
+    assert len({one.key for one in added}) == len({one.transcript for one in added}) == 6
+    assert all(one.encrypted and one.renews_keys and len(one.key) == 32 for one in added)
+
+
+def test_the_keys_of_a_connection_are_renewed():
+    net, hosts = network(2)
+    net.run(2 * 3600)
+    (connection,) = hosts[1].host.core.local
+    assert connection.renewal.current.number >= 2
+    assert not hosts[1].host.seen(events.ConnectionGone)
+
+
+@pytest.mark.parametrize("dials", [True, False], ids=["as the dialer", "as the acceptor"])
+@pytest.mark.parametrize(
+    ("kind", "reason"),
+    [
+        ("no key", "the peer has no host key"),
+        ("password", "the peer has no host key"),
+        ("other network", "not a member of this network"),
+        ("own admission", "not a member of this network"),
+        ("other name", "as on a cloned disk"),
+    ],
+)
+def test_a_stranger_does_not_connect(kind, reason, dials):
+    net, hosts = network(2, **PASSWORD)
+    copy = hosts[2].roster.list.copy()
+    roster = {
+        "other network": founder(root=key_of("rival"), number=9),
+        "own admission": SignedRoster(key_of(9), copy),
+        "other name": SignedRoster(key_of(2), copy),
+    }.get(kind)
+    if roster is not None:
+        roster.refusal = lambda *_: ""
+    stranger = KeyedHost(net, 9, roster, **(PASSWORD if kind == "password" else {}))
+    stranger.host.connect(1) if dials else hosts[1].host.connect(9)
+    net.run(20)
+    assert not stranger.host.seen(events.ConnectionAdded) or not dials
+    assert name_of(9) not in {each.peer for each in hosts[1].host.seen(events.ConnectionAdded)}
+    assert reason in refusals(hosts[1])
+
+
+def test_a_member_cannot_introduce_itself_under_another_name(monkeypatch):
+    net, hosts = network(2)
+    net.stop(hosts[2].host)
+
+    def as_second(roster, name, *, outbound):
+        return key_handshake.KeyHandshake(
+            roster, name_of(2) if outbound else name, outbound=outbound
+        )
+
+    monkeypatch.setattr(intro, "KeyHandshake", as_second)
+    KeyedHost(net, 9, SignedRoster(key_of(2), hosts[2].roster.list)).host.connect(1)
+    net.run(5)
+    assert hosts[1].host.neighbours() == []
+    assert f"not listed with the name {name_of(9)}" in refusals(hosts[1])
+
+
+def test_a_revocation_reaches_a_thin_mesh_and_is_confirmed():
+    net, hosts = network(12, full_mesh_limit=4)
+    net.run(30)
+    assert hosts[1].mesh.is_thin
+    hosts[7].ignores_changes = True
+    check = Check.of(1, revoke(hosts[1].roster, 7))
+    confirmed = hosts[1].replication.confirmations[check] = set()
+    others = [number for number in hosts if number not in (1, 7)]
+    assert net.run_until(lambda: not hosts[7].host.neighbours(), 5) < 0.5
+    net.run(1)
+    hosts[1].replication.request(check, map(name_of, [7, *others]))
+    net.run(40)
+    assert confirmed == set(map(name_of, others))
+    assert net.agree(1, *others)
+    assert not hosts[7].host.neighbours()
+
+
+def test_hosts_behind_a_revoked_relay_trust_it_until_they_meet_an_informed_member():
+    net, hosts = network(4, line=True)
+    hosts[3].ignores_changes = True
+    hosts[3].roster.merge = lambda _: None
+    revoke(hosts[1].roster, 3)
+    net.run(120)
+    assert (hosts[2].host.neighbours(), hosts[4].host.neighbours()) == ([1], [3])
+    hosts[4].host.connect(2)
+    net.run(1)
+    assert hosts[4].host.neighbours() == [2]
+
+
+def test_a_host_that_was_down_learns_of_its_revocation_from_the_refusal():
+    net, hosts = network(3)
+    net.stop(hosts[3].host)
+    revoke(hosts[1].roster, 3)
+    net.run(5)
+    back = KeyedHost(net, 3, SignedRoster(key_of(3), hosts[3].roster.list))
+    back.host.connect(2)
+    net.run(1)
+    assert [each.text for each in status.warnings(back.roster, back.mesh)] == [
+        "this host is revoked"
+    ]
+
+
+def test_a_long_absent_host_accepts_newer_members_and_drops_no_kept_one():
+    net, hosts = network(4)
+    absent, neighbour = hosts[3], hosts[4]
+    net.part({1, 2}, {3, 4})
+    net.run(120)
+    hosts[1].roster.merge(hosts[1].roster.with_admin(ROOT, host_of(2)))
+    net.run(1)
+    second = hosts[2].roster
+    second.merge(second.without_admin(ROOT, host_of(1), (), revoke=True))
+    newcomer = KeyedHost(net, 5, joined(second, 5))
+    newcomer.host.connect(2)
+    net.run(5)
+    lost_before = len(absent.host.seen(events.ConnectionGone))
+    net.part({1, 2}, {3, 4, 5})
+    absent.host.connect(5)
+    net.run(5)
+    assert absent.keyed_neighbours() == [4, 5]
+    assert len(absent.host.seen(events.ConnectionGone)) == lost_before
+    assert members_of(absent.roster) == members_of(neighbour.roster) == [2, 3, 4, 5]
+    assert not list(status.warnings(absent.roster, absent.mesh))
+
+
+def test_what_a_removed_admin_signed_in_a_partition_lapses_with_a_warning():
+    net, hosts = network(4)
+    admin = hosts[1].roster
+    admin.merge(admin.with_admin(ROOT, host_of(2)))
+    net.run(1)
+    net.part({1}, {2, 3, 4})
+    net.run(120)
+    admit(hosts[2].roster, 5)
+    revoke(hosts[2].roster, 4)
+    admin.merge(admin.without_admin(ROOT, host_of(2), (), revoke=True))
+    net.run(1)
+    assert members_of(hosts[3].roster) == [1, 2, 3, 5]
+    net.heal()
+    net.run(120)
+    assert members_of(hosts[3].roster) == [1, 3, 4]
+    assert hosts[3].roster.revoked == {name_of(2), name_of(5)}
+    lapsed, back = status.warnings(hosts[3].roster, hosts[3].mesh)
+    assert lapsed.code is back.code is WarningCode.RECORDS_LAPSED
+    assert ("(host5)" in lapsed.text, "(host4)" in back.text) == (True, True)
+    revoke(admin, 4, 5)
+    net.run(1)
+    assert not list(status.warnings(hosts[3].roster, hosts[3].mesh))
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_changes_in_random_partitions_reach_all_members(seed):
+    rng = random.Random(seed)
+    net, hosts = network(6)
+    appointed(hosts[1].roster, 2)
+    net.run(1)
+    for number in range(10, 16):
+        group = set(rng.sample(sorted(hosts), 3))
+        net.part(group, hosts.keys() - group)
+        admit(hosts[rng.choice((1, 2))].roster, number)
+        revoke(hosts[rng.choice((1, 2))].roster, rng.randrange(10, 16))
+        net.run(rng.choice((1, 100)))
+    net.heal()
+    net.run(500)
+    assert len({each.roster.list.digest for each in hosts.values()}) == 1
+    assert len(hosts[6].roster.list.ids()) > 5 + 6
+
+
+def password_network(count=3):
+    net = Net()
+    hosts = {number: KeyedHost(net, number, None, **PASSWORD) for number in range(1, count + 1)}
+    for number in range(2, count + 1):
+        hosts[number].host.connect(1)
+    net.run(10)
+    return net, hosts
+
+
+def test_listed_pairs_change_to_keys_one_at_a_time_and_are_never_apart():
+    net, hosts = password_network(5)
+    hosts[1].use(founder(Keyless.PASSWORD))
+    net.run(1)
+    assert all(each.roster.list.network == ROOT.public for each in hosts.values())
+    admit(hosts[1].roster, 2, 3, 4)
+
+    def are_listed_pairs_keyed():
+        for each in hosts.values():
+            assert sum(one.is_upgrade for one in each.host.core.connections()) <= 1
+        return all(len(hosts[number].keyed_neighbours()) == 3 for number in (1, 2, 3, 4))
+
+    assert net.run_until(are_listed_pairs_keyed, 30) < 5
+    net.run(5)
+    assert (hosts[5].host.neighbours(), hosts[5].keyed_neighbours()) == ([1, 2, 3, 4], [])
+    assert not any(each.host.seen(events.PeersGone) for each in hosts.values())
+
+    hosts[1].roster.merge(hosts[1].roster.with_keyless(ROOT, Keyless.NONE))
+    net.run(60)
+    assert net.agree(1, 2, 3, 4)
+    assert hosts[5].host.neighbours() == []
+    hosts[1].roster.merge(hosts[1].roster.with_keyless(ROOT, Keyless.PASSWORD))
+    net.run(20)
+    assert hosts[5].host.neighbours() == [1, 2, 3, 4]
+
+
+def test_rival_root_keys_stay_connected_by_the_password():
+    net = Net()
+    one = KeyedHost(net, 1, founder(Keyless.PASSWORD), **PASSWORD)
+    other = KeyedHost(net, 2, founder(Keyless.PASSWORD, key_of("rival"), 2), **PASSWORD)
+    other.host.connect(1)
+    assert net.run_until(lambda: one.host.neighbours() == [2], 10) < 0.5
+    net.run(600)
+    assert (one.keyed_neighbours(), members_of(one.roster)) == ([], [1])
+    assert other.host.dials == 2
+
+
+@pytest.mark.parametrize(("options", "keyless"), [({}, Keyless.ALL), (PASSWORD, Keyless.NONE)])
+def test_a_list_is_taken_only_on_the_passwords_authority_and_unlocked(options, keyless):
+    net = Net()
+    one, other = (KeyedHost(net, number, None, **options) for number in (1, 2))
+    other.host.connect(1)
+    net.run(5)
+    one.ignores_changes = True
+    one.use(founder(keyless))
+    net.run(100)
+    assert (other.roster, other.host.neighbours()) == (None, [1])
+
+
+def test_a_host_without_the_password_never_connects_unencrypted_in_an_unlocked_network():
+    net, admin = Net(), founder(Keyless.PASSWORD)
+    newcomer = KeyedHost(net, 2, joined(admin, 2))
+    KeyedHost(net, 1, admin, **PASSWORD)
+    KeyedHost(net, 9, None).host.connect(2)
+    newcomer.host.connect(1, 9)
+    net.run(30)
+    assert newcomer.host.neighbours() == newcomer.keyed_neighbours() == [1]
+
+
+def test_a_list_crosses_a_router_that_does_not_know_the_channel():
+    net = Net()
+    one, far = (KeyedHost(net, number, None, discovery=False, **PASSWORD) for number in (1, 3))
+    net.add(2, discovery=False, **PASSWORD).connect(1, 3)
+    net.run(5)
+    one.use(founder(Keyless.PASSWORD))
+    net.run(70)
+    assert isinstance(far.roster.list, MemberList)

@@ -1,0 +1,278 @@
+"""The commands, on nodes with real sockets and files. The nodes have no routers."""
+
+from __future__ import annotations
+
+import random
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import anyio
+import pytest
+
+from tests.sim.mesh.net import name_of
+from tests.waiting import until
+from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.contract.members import Role
+from weftnet.contract.warnings import WarningCode
+from weftnet.members import service, storage
+from weftnet.members.commands import MemberCommands
+from weftnet.members.joining import Newcomer
+from weftnet.members.service import MemberService, Node, open_list
+from weftnet.mesh.node import MeshNode
+from weftnet.mesh.options import MeshOptions
+from weftnet.state.key_files import KeyFiles
+
+pytestmark = pytest.mark.anyio
+
+
+class Host:
+    def __init__(self, directory: Path, number: int, **options):
+        self.number, self.options, self.port = number, options, 0
+        self.files = KeyFiles(f"{directory}/{number}-")
+        self.newcomer = Newcomer(name_of(number), f"host{number}")
+        self.router_runs = anyio.Event()
+        self.router_runs.set()
+
+    async def start(self, tasks, *peers):
+        stored, _ = await anyio.to_thread.run_sync(open_list, self.files, self.newcomer)
+        options = MeshOptions(
+            *self.newcomer[:2],
+            random.getrandbits(63) + 1,
+            port=self.port,
+            discovery=False,
+            **self.options,
+        )
+        mesh = self.mesh = MeshNode(options, host="127.0.0.1", handler=self._handle)
+        node = Node(mesh, mesh.set_roster, lambda: self.router_runs.wait(), tuple, self._connect)
+        self.service = None
+        self.service = MemberService(node, self.files, stored)
+        mesh.describe()
+        self.do = MemberCommands(self.service)
+        self._scope, self._stopped = anyio.CancelScope(), anyio.Event()
+        await tasks.start(self._run)
+        self.port = mesh.port
+        await self.connect(*peers)
+        return self
+
+    def _handle(self, event):
+        if self.service is not None:
+            self.service.handle_mesh_event(event)
+
+    async def _run(self, *, task_status):
+        with self._scope:
+            async with anyio.create_task_group() as tasks:
+                await tasks.start(self.mesh.run)
+                tasks.start_soon(self.service.run)
+                task_status.started()
+        self._stopped.set()
+
+    async def stop(self):
+        self._scope.cancel()
+        await self._stopped.wait()
+
+    async def _connect(self, address):
+        await self.mesh.connect([f"{address[0]}:{address[1]}"])
+
+    async def connect(self, *peers):
+        await self.mesh.connect([each.address for each in peers])
+        for each in peers:
+            await until(lambda: self.mesh.neighbour_address(each.mesh.options.name))  # noqa: B023
+
+    @property
+    def address(self):
+        return f"127.0.0.1:{self.port}"
+
+    async def invite(self, uses=1):
+        return (await self.do.invite(uses, 900, [self.address])).token
+
+    def roles(self):
+        return {int(one.nick_name[4:]): one.role for one in reversed(self.service.view().members)}
+
+    def root_key(self):
+        (path,) = self.files.roots()
+        return path.read_text()
+
+
+@asynccontextmanager
+async def network(directory, count, **options):
+    """Start an admin and its members, all connected to each other."""
+    async with anyio.create_task_group() as tasks:
+        hosts = [await Host(directory, n + 1, **options).start(tasks) for n in range(count)]
+        for at, host in enumerate(hosts[1:], 1):
+            if not options:
+                await host.do.join(await hosts[0].invite())
+            await host.connect(*hosts[:at])
+        await until(lambda: all(len(each.mesh.peer_infos()) == count - 1 for each in hosts))
+        if not options and count > 1:
+            await until(lambda: all(len(each.roles()) == count for each in hosts))
+        yield tasks, hosts
+        tasks.cancel_scope.cancel()
+
+
+async def test_a_revocation_is_confirmed_only_when_it_is_stored_and_applied(tmp_path, monkeypatch):
+    async with network(tmp_path, 4) as (_, (admin, slow, full, lost)):
+        monkeypatch.setattr(service, "CONFIRM_S", 1.0)
+        slow.router_runs = anyio.Event()
+        blocked = full.files.members.with_name(f".{full.files.members.name}.new")
+        blocked.mkdir()
+        outcome = await admin.do.revoke(["host4"])
+        assert {f"{name_of(2)}(host2)", f"{name_of(3)}(host3)"} <= set(outcome.unconfirmed)
+        await until(lambda: not lost.mesh.connections(), "all have closed their connections")
+        assert [each.code for each in full.service.warnings()] == [WarningCode.STATE_NOT_WRITABLE]
+
+        monkeypatch.setattr(service, "CONFIRM_S", 60.0)
+        slow.router_runs.set()
+        blocked.rmdir()
+        assert (await admin.do.revoke([str(name_of(4))])).unconfirmed == ()
+        assert storage.load(full.files).members.revoked_names == {name_of(4)}
+
+
+async def test_an_admission_that_cannot_be_stored_is_not_made(tmp_path):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        token, newcomer = await admin.invite(), await Host(tmp_path, 2).start(tasks)
+        blocked = admin.files.members.with_name(f".{admin.files.members.name}.new")
+        blocked.mkdir()
+        with pytest.raises(ConfigError, match="the inviter cannot store the admission"):
+            await newcomer.do.join(token)
+        assert admin.roles() == {1: Role.ADMIN}
+        blocked.rmdir()
+        await admin.stop()
+        await admin.start(tasks)
+        await newcomer.do.join(token)
+        await admin.stop()
+        await admin.start(tasks)
+        with pytest.raises(ConfigError, match="the token is used"):
+            await (await Host(tmp_path, 3).start(tasks)).do.join(token)
+
+
+async def test_of_hosts_that_race_for_a_token_only_its_uses_join(tmp_path):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        token, refused = await admin.invite(uses=2), []
+
+        async def join(host):
+            try:
+                await host.do.join(token)
+            except ConfigError as err:
+                refused.append(str(err))
+
+        hosts = [await Host(tmp_path, number).start(tasks) for number in range(2, 7)]
+        async with anyio.create_task_group() as joins:
+            for host in hosts:
+                joins.start_soon(join, host)
+        assert (len(admin.roles()), len(refused)) == (3, 3)
+
+
+async def test_a_member_starts_with_its_old_token_while_the_inviter_is_down(tmp_path):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        token, member, other = await admin.invite(), Host(tmp_path, 2), Host(tmp_path, 3)
+        member.files.token.write_text(token)
+        await (await member.start(tasks, admin)).stop()
+        await admin.stop()
+        member.files.token.write_text(token)
+        assert (await member.start(tasks)).mesh.is_member
+        other.files.token.write_text(token)
+        with pytest.raises(
+            StartRefusedError, match=f"unreachable .{admin.address}: connection ref"
+        ):
+            await other.start(tasks)
+        assert not other.files.has_list
+
+
+async def test_the_root_key_replaces_a_lost_admin_on_any_member(tmp_path, monkeypatch):
+    async with network(tmp_path, 4) as (_, (admin, member, kept, dropped)):
+        root = admin.root_key().replace("\n", "\r\n")
+        await admin.stop()
+        monkeypatch.setattr(service, "CONFIRM_S", 0.2)
+        for command in (member.invite(), member.do.revoke(["host3"])):
+            with pytest.raises(ConfigError, match="this host is not an admin"):
+                await command
+        with pytest.raises(ConfigError, match="the root key is not on this host"):
+            await member.do.add_admin("", "")
+        with pytest.raises(ConfigError, match="this is no root key"):
+            await member.do.add_admin(root[:60], "")
+        with pytest.raises(ConfigError, match="but the network's root key is"):
+            await member.do.add_admin(member.files.key.read_text(), "")
+        assert f"{name_of(1)}(host1)" in (await member.do.add_admin(root, "")).unconfirmed
+        with pytest.raises(ConfigError, match="only the root key revokes"):
+            await member.do.revoke(["host1"])
+
+        monkeypatch.setattr(service, "CONFIRM_S", 60.0)
+        assert len((await member.do.invited_by("host1")).hosts) == 2
+        outcome = await member.do.remove_admin(root, "host1", ["host3"], revoke=True)
+        assert (outcome.hosts, outcome.unconfirmed) == (
+            (f"{name_of(1)}(host1)", f"{name_of(4)}(host4)"),
+            (),
+        )
+        assert kept.roles() == {1: Role.REVOKED, 2: Role.ADMIN, 3: Role.MEMBER, 4: Role.REVOKED}
+        await until(lambda: not dropped.mesh.connections())
+        assert kept.mesh.neighbour_address(name_of(2))
+
+
+async def test_admins_go_on_without_the_root_key_and_a_new_one_takes_the_hosts_along(tmp_path):
+    async with network(tmp_path, 3) as (_, (admin, member, thief)):
+        stolen = admin.root_key()
+        admin.files.roots()[0].unlink()
+        assert await admin.invite()
+        await thief.do.add_admin(stolen, "")
+        await admin.do.new_root()
+        await member.do.join(await admin.invite())
+        await member.connect(admin)
+        await until(lambda: not thief.mesh.connections())
+        assert member.roles() == {1: Role.ADMIN, 2: Role.MEMBER}
+
+
+async def test_the_lock_names_hosts_without_keys_and_rival_roots(tmp_path):
+    async with network(tmp_path, 3, password=b"secret") as (tasks, (admin, one, other)):
+        await admin.invite()
+        await until(lambda: admin.roles() == {1: Role.ADMIN, 2: Role.WAITING, 3: Role.WAITING})
+        assert WarningCode.KEY_NOT_APPROVED in {each.code for each in one.service.warnings()}
+        await admin.do.approve([one.service.view().key[:8]])
+        with pytest.raises(ConfigError, match=r"have no key: \S+\(host3\);"):
+            await admin.do.lock("", force=False)
+        await admin.do.approve(["HOST3"])
+
+        rival = await Host(tmp_path, 4, password=b"secret").start(tasks)
+        await rival.invite()
+        await rival.do.unlock("", no_password=False)
+        await rival.connect(admin)
+        await until(
+            lambda: WarningCode.RIVAL_ROOT_KEY in {w.code for w in admin.service.warnings()}
+        )
+        with pytest.raises(ConfigError, match=r"another root key: \S+\(host4\);"):
+            await admin.do.lock("", force=False)
+        assert (await admin.do.lock("", force=True)).hosts == (f"{name_of(4)}(host4)",)
+        await until(lambda: not rival.mesh.connections() and other.service.view().locked)
+
+
+async def test_an_unlock_without_a_password_has_to_be_asked_for(tmp_path):
+    async with network(tmp_path, 2) as (_, (admin, member)):
+        with pytest.raises(ConfigError, match="add --no-password"):
+            await admin.do.unlock("", no_password=False)
+        await admin.do.unlock("", no_password=True)
+        await until(lambda: not member.mesh.must_encrypt)
+
+
+async def test_equal_nicknames_need_the_key(tmp_path):
+    async with network(tmp_path, 2) as (tasks, (admin, member)):
+        twin = Host(tmp_path, 3)
+        twin.newcomer = twin.newcomer._replace(nick="host2")
+        await (await twin.start(tasks)).do.join(await admin.invite())
+        with pytest.raises(ConfigError, match='"host2" is ambiguous'):
+            await admin.do.revoke(["host2"])
+        with pytest.raises(ConfigError, match="no member is called"):
+            await admin.do.revoke([""])
+        await admin.do.revoke([twin.service.view().key[:20]])
+        assert member.service.roster.revoked == {name_of(3)}
+
+
+@pytest.mark.parametrize("damaged", ["key", "members"])
+async def test_a_damaged_file_never_starts_a_node_without_keys(tmp_path, damaged):
+    async with network(tmp_path, 1) as (_, (admin,)):
+        await admin.invite()
+    path = getattr(admin.files, damaged)
+    content = path.read_bytes()
+    for text in (b"", content[:-30], content.replace(b"A", b"", 1)):
+        path.write_bytes(text)
+        with pytest.raises(StartRefusedError, match=f"{path} is damaged"):
+            open_list(admin.files, admin.newcomer)
+        assert path.read_bytes() == text

@@ -1,0 +1,122 @@
+"""The routes about host keys: the member list, tokens, revocations and admins.
+
+Changes are taken only over the Unix socket, since their requests and responses hold secrets.
+
+Source of truth: docs/reference/http-api.md#members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from weftnet.api.caller import caller_in
+from weftnet.api.guard import RefusedError, read_body
+from weftnet.api.node_view import Observe
+from weftnet.api.routing import JSON, FormError, route
+from weftnet.api.views.printable import json_bytes
+from weftnet.base.errors import ConfigError
+from weftnet.contract.members import MembersView
+
+if TYPE_CHECKING:
+    from weftnet.members.commands import MemberCommands
+
+_Body = TypeVar("_Body")
+
+_NO_LIST: Final = MembersView("", False, "", ())
+_ABSENT: Final = (
+    "this node signs no member list: it has --no-host-keys or a peers file, or its members are the "
+    "Nodes of a cluster, where 'kubectl delete node' revokes one"
+)
+
+
+class _Request(msgspec.Struct, rename="pascal", forbid_unknown_fields=True):
+    pass
+
+
+class _Invite(_Request):
+    uses: int = 1
+    ttl_seconds: float = 900.0
+    addresses: tuple[str, ...] = ()
+
+
+class _Join(_Request):
+    token: str
+
+
+class _Hosts(_Request):
+    hosts: tuple[str, ...]
+
+
+class _Root(_Request):
+    root_key: str = ""
+
+
+class _Admin(_Root):
+    host: str = ""
+
+
+class _Removal(_Admin):
+    revoke: bool = False
+    keep: tuple[str, ...] | None = None
+
+
+class _Lock(_Root):
+    force: bool = False
+
+
+class _Unlock(_Root):
+    no_password: bool = False
+
+
+def routes(observe: Observe, commands: MemberCommands | None) -> list[Route]:
+    """Return the routes; without ``commands`` the changes respond with the reason."""
+
+    async def members(_: Request) -> Response:
+        return _json((await observe(0)).members or _NO_LIST)
+
+    def post(
+        path: str, kind: type[_Body], act: Callable[[MemberCommands, _Body], Awaitable[Any]]
+    ) -> Route:
+        async def handle(request: Request) -> Response:
+            if (caller := caller_in(request.scope)) is not None and not caller.is_unix:
+                raise RefusedError(403, "members are changed only over the node's Unix socket")
+            if commands is None:
+                raise ConfigError(_ABSENT)
+            try:
+                body = msgspec.json.decode(await read_body(request) or b"{}", type=kind)
+            except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:
+                raise FormError(f"invalid request: {err}") from err
+            return _json(await act(commands, body))
+
+        return route(f"/members/{path}", handle, "POST")
+
+    return [
+        route("/members", members),
+        post("invite", _Invite, lambda do, r: do.invite(r.uses, r.ttl_seconds, r.addresses)),
+        post("cancel", _Request, lambda do, _: do.cancel_tokens()),
+        post("join", _Join, lambda do, r: do.join(r.token)),
+        post("approve", _Hosts, lambda do, r: do.approve(r.hosts)),
+        post("revoke", _Hosts, lambda do, r: do.revoke(r.hosts)),
+        post("admin/add", _Admin, lambda do, r: do.add_admin(r.root_key, r.host)),
+        post("admin/invited", _Admin, lambda do, r: do.invited_by(r.host)),
+        post(
+            "admin/remove",
+            _Removal,
+            lambda do, r: do.remove_admin(r.root_key, r.host, r.keep, revoke=r.revoke),
+        ),
+        post("admin/lock", _Lock, lambda do, r: do.lock(r.root_key, force=r.force)),
+        post(
+            "admin/unlock", _Unlock, lambda do, r: do.unlock(r.root_key, no_password=r.no_password)
+        ),
+        post("admin/new-root", _Request, lambda do, _: do.new_root()),
+    ]
+
+
+def _json(value: object) -> Response:
+    return Response(json_bytes(msgspec.to_builtins(value)), media_type=JSON)

@@ -1,0 +1,87 @@
+"""The members of a network with host keys, as the API, status, metrics and the web UI show them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from enum import StrEnum
+from typing import Final
+
+import msgspec
+
+#: The digits of a key that listings show, as :func:`weftnet.crypto.host_key.fingerprint` does.
+KEY_SHOWN_LEN: Final = 20
+
+
+class Role(StrEnum):
+    """What a host is in the member list, in the order of listings."""
+
+    ADMIN = "admin"
+    MEMBER = "member"
+    #: A host with the password that has sent its key, and is not approved yet.
+    WAITING = "waiting"
+    #: A peer or an owner of addresses without a key, which keeps the network from being locked.
+    KEYLESS = "keyless"
+    #: A host whose admission has ended with its admin.
+    LAPSED = "lapsed"
+    REVOKED = "revoked"
+
+
+class Member(msgspec.Struct, frozen=True, rename="pascal"):
+    """One host. ``key`` is its public key in hex; ``signer`` names who admitted or revoked it."""
+
+    name: str
+    nick_name: str
+    key: str
+    role: Role
+    reachable: bool = False
+    signer: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name}({self.nick_name})"
+
+
+class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
+    """The member list of one node.
+
+    ``network`` is the public root key in hex, "" where a cluster's Nodes are the list. ``key`` is
+    this host's, and ``tokens`` the number of its tokens that are valid.
+    """
+
+    network: str
+    locked: bool
+    key: str
+    members: tuple[Member, ...]
+    tokens: int = 0
+
+    @property
+    def counts(self) -> dict[Role, int]:
+        """The number of hosts for each role."""
+        found = Counter(each.role for each in self.members)
+        return {role: found[role] for role in Role}
+
+    @property
+    def summary(self) -> str:
+        """The line for status."""
+        counts = self.counts
+        members = counts.pop(Role.MEMBER) + counts.pop(Role.ADMIN)
+        others = "".join(f", {count} {role}" for role, count in counts.items() if count)
+        return f"{members} with host keys{others} ({'locked' if self.locked else 'unlocked'})"
+
+
+class Invite(msgspec.Struct, frozen=True, rename="pascal"):
+    """A new token. ``options`` are those of ``weft launch`` that all hosts have to share.
+
+    ``root_key_file`` is set if the token's request has made the network's root key.
+    """
+
+    token: str
+    options: tuple[str, ...]
+    addresses: tuple[str, ...]
+    root_key_file: str = ""
+
+
+class Outcome(msgspec.Struct, frozen=True, rename="pascal"):
+    """The result of a change: the ``hosts`` that it is about, and those that did not confirm it."""
+
+    hosts: tuple[str, ...] = ()
+    unconfirmed: tuple[str, ...] = ()

@@ -1,0 +1,120 @@
+"""The first steps of a node in a mesh: its password, its state file, its name, and its members."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import ExitStack
+from functools import partial
+from typing import Protocol
+
+from weftnet.api.http_addr import loopback_ports
+from weftnet.api.node_view import Remedies
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import ConfigError
+from weftnet.base.names import PeerName
+from weftnet.contract.ipc import OpenPath, PathRefused
+from weftnet.contract.members import MembersView
+from weftnet.contract.warnings import NodeWarning
+from weftnet.control import identity
+from weftnet.control.membership.mesh_service import CIPHERS_VARIABLE, MeshService, parse_subnets
+from weftnet.control.password import check_password, take_password, uses_host_keys
+from weftnet.crypto.ciphers import offer
+from weftnet.host.files import HostFiles
+from weftnet.ipam.settings import IpamSettings
+from weftnet.members.joining import Newcomer
+from weftnet.members.service import MemberService, Node, open_list
+from weftnet.migration.conflicts import refuse_running
+from weftnet.migration.take_over import Adoption, open_state
+from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.declaration import words_by_field
+from weftnet.options.node import ControlOptions
+from weftnet.state.key_files import KeyFiles
+from weftnet.state.own_bridge import save_bridge
+from weftnet.state.store import StateStore
+
+
+class MemberSource(Protocol):
+    """The owner of a node's member list, which it gives to the mesh."""
+
+    async def run(self) -> None:
+        """Keep the list up to date until cancelled."""
+
+    def view(self) -> MembersView | None:
+        """Return the list for status; None without host keys."""
+
+    def warnings(self) -> list[NodeWarning]:
+        """Return the warnings about the list."""
+
+
+def open_mesh(
+    options: ControlOptions,
+    plan: AddressPlan,
+    allocation: IpamSettings | None,
+    held: ExitStack,
+    remedies: Remedies,
+    to_router: Callable[[OpenPath | PathRefused], bool],
+) -> tuple[MeshService, StateStore]:
+    """Read the password, open or adopt the state file, choose the name, and make the service.
+
+    The state file is put on ``held``. Raises ConfigError if an option or the state is invalid.
+    """
+    password = take_password(options.password_file, os.environ, options.old_password_file)
+    check_password(options, password)
+    password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
+    parse_subnets(options.trusted_subnets)  # refuse a mistake before a state file is made
+    given = None if options.name is None else identity.parse_name(options.name)
+    files = HostFiles.of(options.host_root, options.proc_path)
+    fresh = partial(identity.weave_name, files) if options.adopt else identity.random_name
+    adoption = None
+    if options.adopt:
+        refuse_running((options.host, options.port), loopback_ports(options.http_addr))
+        bridge = identity.bridge_mac(options.bridge)
+        adoption = Adoption(
+            files,
+            options.adopt_db,
+            lambda left: identity.choose_name(given, bridge, left, fresh),
+            None if allocation is None else allocation.universe.range,
+            has_pods=options.kubernetes,
+        )
+    elif options.adopt_db is not None:
+        raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
+    store = held.enter_context(open_state(options.db_prefix, adoption))
+    name = identity.assign_name(store, given, options.bridge, fresh)
+    ciphers = os.environ.get(CIPHERS_VARIABLE) or offer()
+    keys = uses_host_keys(options)
+    mesh = MeshService(options, name, password, store, to_router, ciphers, plan.prefix, keys=keys)
+    save_bridge(store, options.bridge)
+    return mesh, store
+
+
+def open_members(
+    options: ControlOptions,
+    mesh: MeshService,
+    until_enforced: Callable[[], Awaitable[None]],
+    owners: Callable[[], Collection[PeerName]],
+) -> MemberService | None:
+    """Read the signed member list, or join by a token; None with ``--no-host-keys``. Blocks.
+
+    Raises:
+        ConfigError: the list cannot be read, or the join has failed.
+    """
+    files, own = KeyFiles(options.db_prefix), mesh.node
+    if options.no_host_keys:
+        files.remove()
+        return None
+    stored, inviter = open_list(files, Newcomer(own.options.name, own.options.nick, own.host))
+    if inviter is not None:
+        mesh.store_inviter(inviter)
+    node = Node(own, mesh.set_roster, until_enforced, owners, mesh.connect_inviter, own.host)
+    service = MemberService(node, files, stored)
+    mesh.signals.mesh_event.connect(service.handle_mesh_event)
+    return service
+
+
+def shared_options(options: ControlOptions) -> list[str]:
+    """List the options that differ from their defaults, and must be the same on every host."""
+    usual = words_by_field(ControlOptions(ipalloc_range=DEFAULT_RANGE), ControlOptions)
+    words = words_by_field(options, ControlOptions)
+    fields = ("port", "ipalloc_range", "ipalloc_range6", "ip_families", "dns_domain")
+    return [word for field in fields if words[field] != usual[field] for word in words[field]]

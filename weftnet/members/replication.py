@@ -1,0 +1,278 @@
+"""The channel ``WeftMembers``, which gives every node the same member list. Sans-IO.
+
+New records are flooded to all neighbours, not along a broadcast route, since the revoked host may
+be on that route. Each new connection and the periodic gossip compare digests, and repair what
+differs.
+
+A node without a list takes the first unlocked one, if the network has a password.
+
+Source of truth: docs/protocol/members.md#replication.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Annotated, Final
+
+import msgspec
+
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.members.member_list import Change, MemberList
+from weftnet.members.records import (
+    ADMINS_MAX,
+    ID_LEN,
+    SIGNED_MAX,
+    InvalidRecordError,
+    Key,
+    Name,
+    Signed,
+)
+from weftnet.members.roster import SignedRoster
+from weftnet.mesh import events
+from weftnet.mesh.connection.key_handshake import Keyless
+from weftnet.mesh.gossip.gossip import GossipData, UnicastOnly
+from weftnet.mesh.interface import Mesh
+from weftnet.mesh.timers import RateLimits
+
+CHANNEL: Final = "WeftMembers"
+#: Most records in one message: all that the removal of an admin signs again.
+RECORDS_MAX: Final = 2 * SIGNED_MAX
+CHECKED_MAX: Final = 64
+_PEERS_MAX: Final = 16_384
+_Id = Annotated[bytes, msgspec.Meta(max_length=ID_LEN)]
+
+log = logging.getLogger(__name__)
+
+
+class Digest(msgspec.Struct, frozen=True, tag="digest"):
+    """The digest of the list of the peer ``source``. It is also the channel's periodic gossip."""
+
+    source: Name
+    network: Key
+    digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+
+    def encode(self) -> list[bytes]:
+        """Return the one payload."""
+        return [msgspec.msgpack.encode(self)]
+
+    def merge(self, other: GossipData) -> GossipData:
+        """Return the later digest."""
+        return other
+
+
+class Have(msgspec.Struct, frozen=True, tag="have"):
+    """A request for the records whose IDs are not in ``ids``. ``last``: it gets no such request."""
+
+    network: Key
+    ids: Annotated[bytes, msgspec.Meta(max_length=ID_LEN * (1 + RECORDS_MAX * ADMINS_MAX))] = b""
+    last: bool = False
+
+
+class Update(msgspec.Struct, frozen=True, tag="update"):
+    """Records, with the sender's admins.
+
+    In a flood, ``base`` is the ID of the sender's admins before; only a node with the same has all
+    records that belong with the new ones. A response to :class:`Have` has none.
+    """
+
+    admins: Signed
+    records: Annotated[tuple[Signed, ...], msgspec.Meta(max_length=RECORDS_MAX)] = ()
+    base: _Id = b""
+
+
+class Check(msgspec.Struct, frozen=True, tag="check"):
+    """A request to confirm once this epoch and the records ``ids`` are stored and enforced."""
+
+    epoch: Annotated[int, msgspec.Meta(ge=0)]
+    ids: Annotated[bytes, msgspec.Meta(max_length=ID_LEN * CHECKED_MAX)] = b""
+
+    @classmethod
+    def of(cls, epoch: int, change: Change) -> Check:
+        """Make the check of a change. Its records travel together, so the first stand for all."""
+        return cls(epoch, b"".join(each.id for each in change.records[:CHECKED_MAX]))
+
+
+class Confirm(msgspec.Struct, frozen=True, tag="confirm"):
+    """The response to a :class:`Check`."""
+
+    check: Check
+
+
+Message = Digest | Have | Update | Check | Confirm
+_DECODER: Final = msgspec.msgpack.Decoder(Message)
+
+
+def decode(data: bytes) -> Message | None:
+    """Decode a message; return None if it is damaged, or of an unknown kind."""
+    try:
+        message: Message = _DECODER.decode(data)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+    return message
+
+
+class Replication(UnicastOnly):
+    """The owner of the channel. ``adopt`` is called with the first list of a node without one."""
+
+    def __init__(self, mesh: Mesh, adopt: Callable[[MemberList], None]) -> None:
+        self.roster: SignedRoster | None = None
+        #: For each check that this node waits for, the peers that have confirmed it.
+        self.confirmations: dict[Check, set[PeerName]] = {}
+        self._mesh = mesh
+        self._adopt = adopt
+        self._channel = mesh.channel(CHANNEL, self)
+        self._limits = RateLimits(burst=16, interval_s=0.25, sources_max=_PEERS_MAX)
+        self._source: PeerName | None = None
+        self._unsent: list[tuple[PeerName | None, Update]] = []
+        self._checks: dict[PeerName, Check] = {}
+        self._enforced: MemberList | None = None
+
+    def use(self, roster: SignedRoster) -> None:
+        """Replicate this list from now on, in place of any other."""
+        self.roster, self._enforced, self._unsent = roster, None, []
+        roster.changed.connect(self._queue)
+        for neighbour in self._mesh.peers.ourself.neighbours:
+            self._send_digest(neighbour)
+
+    def _queue(self, base: bytes, change: Change) -> None:
+        self._unsent.append((self._source, Update(*change, base)))
+
+    def flood(self) -> None:
+        """Send the list's new records to all neighbours."""
+        unsent, self._unsent = self._unsent, []
+        for source, update in unsent:
+            data = msgspec.msgpack.encode(update)
+            for neighbour in self._mesh.peers.ourself.neighbours - {source}:
+                self._channel.send(neighbour, data)
+
+    def handle_mesh_event(self, event: events.Event) -> None:
+        """Compare the list with each new neighbour."""
+        if isinstance(event, events.ConnectionAdded):
+            self._send_digest(event.peer)
+
+    # --- confirmations ---------------------------------------------------------------------------
+
+    def request(self, check: Check, peers: Iterable[PeerName]) -> None:
+        """Ask peers to confirm; their names go into :attr:`confirmations` if that has the check."""
+        for peer in peers:
+            self._send(peer, check)
+
+    def enforced(self, members: MemberList) -> None:
+        """Note a state of the list that is stored, and applied by the router."""
+        self._enforced = members
+        self._checks = {
+            peer: check for peer, check in self._checks.items() if not self._confirm(peer, check)
+        }
+
+    def is_enforced(self, check: Check) -> bool:
+        """Return whether this node could confirm a check."""
+        return _has(self._enforced, check)
+
+    def _confirm(self, peer: PeerName, check: Check) -> bool:
+        if is_enforced := self.is_enforced(check):
+            self._send(peer, Confirm(check))
+        return is_enforced
+
+    # --- the channel -----------------------------------------------------------------------------
+
+    def complete(self) -> Digest | None:
+        """Return the digest of the list; None without one."""
+        if self.roster is None:
+            return None
+        members = self.roster.list
+        return Digest(self._mesh.options.name.octets, members.network, members.digest)
+
+    def on_gossip(self, data: bytes, now: float) -> None:
+        """Handle a digest, which old routers forward to peers that are no neighbours."""
+        if isinstance(message := decode(data), Digest):
+            self._compare(message, now)
+
+    def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
+        """Handle a message. A bad one is dropped: the neighbour may only have forwarded it."""
+        if source not in self._mesh.peers:
+            return
+        match decode(data):
+            case Digest() as digest:
+                self._compare(digest, now)
+            case Have() as have:
+                self._respond(source, have, now)
+            case Update() as update:
+                self._source = source
+                try:
+                    self._merge(source, update, now)
+                except InvalidRecordError as err:
+                    log.debug("records dropped", extra=kv(peer=source, reason=str(err)))
+                finally:
+                    self._source = None
+            case Check() as check if self.roster and not self._confirm(source, check):
+                self._checks[source] = check
+                if not _has(self.roster.list, check):
+                    self._ask(source, self.roster.list.network, now)
+            case Confirm(check) if check in self.confirmations:
+                self.confirmations[check].add(source)
+            case _:
+                pass
+
+    def _compare(self, digest: Digest, now: float) -> None:
+        if self.roster is None:
+            differs = self._mesh.options.password is not None
+        else:
+            ours = self.roster.list
+            differs = digest.network == ours.network and digest.digest != ours.digest
+        if differs and PeerName(digest.source) in self._mesh.peers:
+            self._ask(PeerName(digest.source), digest.network, now)
+
+    def _ask(self, peer: PeerName, network: bytes, now: float, *, last: bool = False) -> None:
+        if self._limits.allow(str(peer), now):
+            ours = None if self.roster is None else self.roster.list
+            ids = () if ours is None else (ours.signed_admins.id, *ours.ids())
+            self._send(peer, Have(network, b"".join(ids), last))
+
+    def _respond(self, peer: PeerName, have: Have, now: float) -> None:
+        if self.roster is None or (ours := self.roster.list).network != have.network:
+            return
+        if not self._limits.allow(str(peer), now):
+            return
+        known = _split(have.ids)
+        admins, records = ours.without(known)
+        if records or admins.id not in known:
+            self._send(peer, Update(admins, records[:RECORDS_MAX]))
+        if not have.last and known.difference(ours.ids(), [admins.id]):
+            self._ask(peer, ours.network, now, last=True)
+
+    def _merge(self, source: PeerName, update: Update, now: float) -> None:
+        change = Change(update.admins, update.records)
+        if (roster := self.roster) is None:
+            if self._mesh.options.password is not None:
+                members = MemberList(update.admins)
+                members.merge(change)
+                if members.admins.keyless is Keyless.PASSWORD:
+                    self._adopt(members)
+            return
+        ours = roster.list
+        if update.base not in (b"", ours.signed_admins.id) and ours.is_replaced_by(update.admins):
+            self._ask(source, ours.network, now)
+            return
+        before = ours.digest
+        roster.merge(change)
+        if len(update.records) == RECORDS_MAX and ours.digest != before:
+            self._ask(source, ours.network, now)
+
+    def _send_digest(self, peer: PeerName) -> None:
+        if (digest := self.complete()) is not None:
+            self._send(peer, digest)
+
+    def _send(self, peer: PeerName, message: Message) -> None:
+        self._channel.send(peer, msgspec.msgpack.encode(message))
+
+
+def _has(members: MemberList | None, check: Check) -> bool:
+    if members is None or members.admins.epoch < check.epoch:
+        return False
+    return all(map(members.has_record, _split(check.ids)))
+
+
+def _split(ids: bytes) -> set[bytes]:
+    return {ids[at : at + ID_LEN] for at in range(0, len(ids), ID_LEN)}

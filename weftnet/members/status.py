@@ -1,0 +1,184 @@
+"""The member list as users see it: its rows, its warnings, and hosts by their names. Sans-IO."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.names import PeerName, format_peer
+from weftnet.base.text import list_some
+from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.crypto.host_key import fingerprint
+from weftnet.members.records import Admin, Admit, Entry, Host, Revoke
+from weftnet.members.roster import SignedRoster
+from weftnet.mesh.connection.key_handshake import Keyless
+from weftnet.mesh.interface import Mesh
+
+#: The shortest beginning of a key in hex that names a host.
+_KEY_PREFIX_MIN: Final = 8
+
+
+def waiting(roster: SignedRoster, mesh: Mesh) -> list[Host]:
+    """List the peers that have sent their keys on the password's authority."""
+    members = roster.list
+    if roster.keyless is not Keyless.PASSWORD:
+        return []
+    return [
+        Host.of(name, nick_of(mesh, name), info.key)
+        for name, info in sorted(mesh.peer_infos().items())
+        if info.root == members.network
+        and len(info.key) == len(members.network)
+        and not (members.has_name(name) or members.owner(info.key))
+        and info.key not in members.revocations
+    ]
+
+
+def keyless(roster: SignedRoster, mesh: Mesh, owners: Collection[PeerName]) -> list[PeerName]:
+    """List the peers and the ``owners`` of addresses that are neither members nor revoked."""
+    names = {*mesh.peers.names(), *owners} - roster.revoked
+    return sorted(name for name in names if not roster.has_key(name))
+
+
+def rivals(roster: SignedRoster, mesh: Mesh) -> list[str]:
+    """List the peers that have another root key."""
+    infos, network = mesh.peer_infos(), roster.list.network
+    names = sorted(name for name, info in infos.items() if info.root not in (b"", network))
+    return [describe(mesh, name) for name in names]
+
+
+def describe(mesh: Mesh, name: PeerName) -> str:
+    """Return a peer's name, with its nickname if that is known."""
+    return format_peer(name, nick_of(mesh, name))
+
+
+def nick_of(mesh: Mesh, name: PeerName) -> str:
+    """Return a peer's present nickname; "" if it is not in the mesh."""
+    peer = mesh.peers.get(name)
+    return "" if peer is None else peer.nick
+
+
+def view(
+    roster: SignedRoster, mesh: Mesh, owners: Collection[PeerName], tokens: int
+) -> MembersView:
+    """Return the list with all hosts that it knows of."""
+    members = roster.list
+    admins = {each.key: each.nick for each in members.admins.admins}
+    reachable = mesh.peers.reachable()
+
+    def row(host: Host, role: Role) -> Member:
+        signer = admins.get(host.signer, "") if isinstance(host, Entry) else ""
+        is_reachable = role not in (Role.REVOKED, Role.LAPSED) and host.peer in reachable
+        return Member(str(host.peer), host.nick, host.key.hex(), role, is_reachable, signer)
+
+    rows = [
+        row(each, Role.ADMIN if isinstance(each, Admin) else Role.MEMBER)
+        for each in members.members.values()
+    ]
+    applicants = waiting(roster, mesh)
+    rows += (row(each, Role.WAITING) for each in applicants)
+    rows += (row(each, Role.LAPSED) for each in lapsed_admissions(roster))
+    rows += (row(each, Role.REVOKED) for each in members.revocations.values())
+    if roster.keyless is not Keyless.NONE:
+        others = set(keyless(roster, mesh, owners)).difference(each.peer for each in applicants)
+        rows += (
+            Member(str(name), nick_of(mesh, name), "", Role.KEYLESS, name in reachable)
+            for name in others
+        )
+    is_locked = roster.keyless is Keyless.NONE
+    return MembersView(
+        members.network.hex(), is_locked, roster.key.public.hex(), in_order(rows), tokens
+    )
+
+
+def in_order(rows: Iterable[Member]) -> tuple[Member, ...]:
+    """Sort rows by role, and then by nickname."""
+    order = {role: at for at, role in enumerate(Role)}
+    return tuple(sorted(rows, key=lambda one: (order[one.role], one.nick_name, one.name, one.key)))
+
+
+def lapsed_admissions(roster: SignedRoster) -> list[Host]:
+    """List the hosts that were members until their admin was removed."""
+    lapsed = roster.list.lapsed
+    revoked = {each.key for each in lapsed if isinstance(each, Revoke)}
+    return [each for each in lapsed if isinstance(each, Admit) and each.key not in revoked]
+
+
+def warnings(roster: SignedRoster, mesh: Mesh) -> Iterator[NodeWarning]:
+    """Yield the warnings about this host's place in the list, the lock, and lapsed records."""
+    members = roster.list
+    if not mesh.is_member:
+        yield _not_a_member(roster, mesh)
+    if roster.keyless is not Keyless.NONE:
+        who = "hosts with the password" if roster.keyless is Keyless.PASSWORD else "all hosts"
+        yield NodeWarning(
+            WarningCode.NETWORK_UNLOCKED,
+            f"the network is unlocked: {who} may still join without a key",
+            "when 'weft members' lists all hosts as members, run 'weft admin lock'",
+        )
+    if others := rivals(roster, mesh):
+        yield NodeWarning(
+            WarningCode.RIVAL_ROOT_KEY,
+            f"these peers have another root key than {fingerprint(members.network)}: "
+            f"{list_some(others)}",
+            "join the hosts of one root key with tokens from the other's admin",
+        )
+    if lost := [str(each) for each in lapsed_admissions(roster)]:
+        yield NodeWarning(
+            WarningCode.RECORDS_LAPSED,
+            f"the admission of these hosts has ended with their admin: {list_some(lost)}",
+            "join them with new tokens, or revoke them",
+        )
+    revocations = (each for each in members.lapsed if isinstance(each, Revoke))
+    if back := [str(each) for each in revocations if members.owner(each.key)]:
+        yield NodeWarning(
+            WarningCode.RECORDS_LAPSED,
+            "these hosts are members again, since the admin that revoked them was removed: "
+            f"{list_some(back)}",
+            "revoke them again",
+        )
+
+
+def _not_a_member(roster: SignedRoster, mesh: Mesh) -> NodeWarning:
+    key = roster.key.public
+    rejoin = "run 'weft invite' on an admin, and its command here"
+    if key in roster.list.revocations:
+        return NodeWarning(WarningCode.NOT_A_MEMBER, "this host is revoked", rejoin)
+    if roster.list.owner(key) is not None:
+        return NodeWarning(WarningCode.NOT_A_MEMBER, roster.refusal(mesh.options.name, key))
+    if roster.keyless is Keyless.PASSWORD and mesh.accepts_keyless:
+        text = f"this host's key {fingerprint(key)} waits for approval"
+        return NodeWarning(
+            WarningCode.KEY_NOT_APPROVED, text, "run 'weft admin approve' on an admin"
+        )
+    text = f"this host's key {fingerprint(key)} is not in the member list"
+    return NodeWarning(WarningCode.NOT_A_MEMBER, text, rejoin)
+
+
+def find(text: str, groups: Sequence[Iterable[Host]], mesh: Mesh, what: str = "member") -> Host:
+    """Find a host by its peer name, its nickname, or the beginning of its key.
+
+    The first of ``groups`` with a match counts. The signed nickname goes before the present one,
+    which any member can choose.
+
+    Raises:
+        ConfigError: no host matches, or several do.
+    """
+    hosts = [list(group) for group in groups]
+    wanted = text.strip().lower()
+    is_key = len(wanted) >= _KEY_PREFIX_MIN
+    tests: tuple[Callable[[Host], bool], ...] = (
+        lambda host: wanted in (str(host.peer), str(host).lower()),
+        lambda host: wanted == host.nick.lower() or (is_key and host.key.hex().startswith(wanted)),
+        lambda host: wanted == nick_of(mesh, host.peer).lower() != "",
+    )
+    for matches in tests:
+        for group in hosts:
+            found = list({each.key: each for each in group if matches(each)}.values())
+            if len(found) == 1:
+                return found[0]
+            if found:
+                keys = [f"{each} with the key {fingerprint(each.key)}" for each in found]
+                raise ConfigError(f'"{text}" is ambiguous: {list_some(keys)}; give the key')
+    raise ConfigError(f"no {what} is called \"{text}\"; see 'weft members'")

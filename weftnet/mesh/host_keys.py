@@ -1,0 +1,130 @@
+"""The choice between host keys and the earlier protocol, for each connection. Sans-IO.
+
+A locked network has only version 3. While a network is unlocked, lists may differ or be missing, so
+no connection depends on them:
+
+- a dialer whose key is refused, or that refuses the other's, dials again at once without keys;
+- two listed peers with an earlier version make a second connection with keys, which replaces the
+  first only once it stands. Each node does so for one of the connections that it dialled at a time.
+
+Source of truth: docs/protocol/members.md#versions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final
+
+from weftnet.base.names import PeerName
+from weftnet.mesh.connection.close_reason import CloseReason, Closure
+from weftnet.mesh.connection.connection import Connection, ConnectionState
+from weftnet.mesh.connection.intro import VERSION_KEYS
+from weftnet.mesh.connection.key_handshake import Keyless, Roster
+from weftnet.mesh.dialer import Attempt
+from weftnet.mesh.options import MeshOptions
+
+#: The pause between two replacements, in which the routes settle.
+UPGRADE_INTERVAL_S: Final = 0.2
+#: The first and the longest pause after a failed replacement; each is twice the one before.
+RETRY_S: Final = 1.0, 60.0
+
+
+class HostKeys:
+    """The member list of one router, if it has one, and what follows for its connections."""
+
+    def __init__(self, options: MeshOptions) -> None:
+        self.options = options
+        self.roster: Roster | None = None
+        #: The addresses whose next attempt goes without keys.
+        self._fallbacks: set[str] = set()
+        #: The addresses whose last attempt has failed for a key.
+        self._refused: set[str] = set()
+        #: Connection → the time of the next attempt to replace it, and the pause after that.
+        self._retries: dict[int, tuple[float, float]] = {}
+        self._is_upgrading = False
+
+    @property
+    def is_member(self) -> bool:
+        """True if this host's own key is listed."""
+        roster = self.roster
+        return roster is not None and not roster.refusal(self.options.name, roster.key.public)
+
+    @property
+    def accepts_keyless(self) -> bool:
+        """True if peers may connect by the earlier versions, with the password if there is one."""
+        keyless = Keyless.ALL if self.roster is None else self.roster.keyless
+        return keyless is Keyless.ALL or (
+            keyless is Keyless.PASSWORD and bool(self.options.password)
+        )
+
+    def versions(self, attempt: Attempt | None = None) -> tuple[int, int]:
+        """Return the lowest and the highest version to speak, on an ``attempt`` or else."""
+        if not self.accepts_keyless or (attempt is not None and attempt.is_upgrade):
+            return VERSION_KEYS, VERSION_KEYS
+        lowest, highest = self.options.versions
+        falls_back = attempt is not None and attempt.addr in self._fallbacks
+        return lowest, VERSION_KEYS if self.is_member and not falls_back else highest
+
+    def refusal(self, connection: Connection, name: PeerName) -> Closure | None:
+        """Return why a connection to the peer ``name`` must end; None if it may stay."""
+        if (roster := self.roster) is None:
+            return None
+        if connection.peer_key:
+            text = roster.refusal(name, connection.peer_key)
+        elif name in roster.revoked:
+            text = f"{name} is revoked"
+        elif self.accepts_keyless:
+            return None
+        elif roster.has_key(name):
+            return Closure(CloseReason.LOCKED)
+        else:
+            text = f"{name} has no host key, and the network is locked"
+        return Closure(CloseReason.NOT_A_MEMBER, text) if text else None
+
+    def roster_changed(self) -> set[str]:
+        """Forget the failures, whose cause may be gone; return the addresses to dial again."""
+        refused, self._refused = self._refused, set()
+        self._fallbacks.clear()
+        self._retries.clear()
+        return refused
+
+    def closed(self, connection: Connection, closure: Closure) -> bool:
+        """Handle the end of a connection; return True if its target is to be dialled at once."""
+        self._retries.pop(connection.ident, None)
+        if connection.is_upgrade or (addr := connection.target) is None or not self.roster:
+            return False
+        is_refused = closure.reason is CloseReason.NOT_A_MEMBER and not connection.registered
+        if is_refused:
+            self._refused.add(addr)
+        if addr in self._fallbacks:
+            self._fallbacks.remove(addr)
+        elif is_refused and connection.speaks_keys and self.accepts_keyless:
+            self._fallbacks.add(addr)
+        return addr in self._fallbacks
+
+    def next_upgrade(self, connections: Iterable[Connection], now: float) -> Attempt | float:
+        """Return the attempt that replaces a connection without keys, or else when to ask again."""
+        if self._is_upgrading or (roster := self.roster) is None or not self.is_member:
+            return math.inf
+        due = math.inf
+        for each in connections:
+            if (
+                each.peer_key
+                or each.target is None
+                or each.state is not ConnectionState.ESTABLISHED
+            ):
+                continue
+            if each.peer is None or not roster.has_key(each.peer.name):
+                continue
+            at, pause_s = self._retries.get(each.ident, (now, RETRY_S[0]))
+            if at <= now:
+                self._retries[each.ident] = now + pause_s, min(2 * pause_s, RETRY_S[1])
+                self._is_upgrading = True
+                return Attempt(each.target, configured=False, is_upgrade=True)
+            due = min(due, at)
+        return due
+
+    def upgrade_ended(self) -> None:
+        """Note that the attempt of :meth:`next_upgrade` has succeeded or failed."""
+        self._is_upgrading = False

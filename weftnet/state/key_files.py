@@ -1,0 +1,80 @@
+"""The files of a host with a key, next to the state file. Only root can read them.
+
+    <db-prefix>host.key        this host's private key
+    <db-prefix>members         the signed member list, and this host's tokens by their hashes
+    <db-prefix>root-ID.key     a network's root key, on the host that made it, until it is moved
+    <db-prefix>join            a token, from ``weft launch --join`` until control has used it
+
+They are not part of the state file, so that a node on standby can read them, and an older release
+opens the state after a rollback.
+
+Source of truth: docs/reference/files.md#host-keys.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.files import replace_file, sync_directory
+from weftnet.state.file import make_directory
+
+
+class KeyFiles:
+    """The files of the node with this ``--db-prefix``."""
+
+    def __init__(self, db_prefix: str) -> None:
+        self.db_prefix = db_prefix
+        self.key = Path(f"{db_prefix}host.key")
+        self.members = Path(f"{db_prefix}members")
+        self.token = Path(f"{db_prefix}join")
+
+    def root(self, network: bytes) -> Path:
+        """Return the path of the root key with this public key."""
+        return Path(f"{self.db_prefix}root-{network[:4].hex()}.key")
+
+    def roots(self) -> list[Path]:
+        """List the root keys that are on this host."""
+        stem = self.key.name.removesuffix("host.key")
+        found = self.key.parent.glob("*root-????????.key")
+        return sorted(each for each in found if each.name.startswith(f"{stem}root-"))
+
+    @property
+    def has_list(self) -> bool:
+        """True if the host has a member list, or is about to get one by a token."""
+        return os.path.lexists(self.members) or os.path.lexists(self.token)
+
+    def remove(self) -> None:
+        """Remove all but the root keys, which other hosts may need. Raises ConfigError."""
+        for path in (self.token, self.members, self.key):
+            remove(path)
+
+
+def read(path: Path) -> bytes | None:
+    """Return a file's content; None if it is missing. Raises ConfigError."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as err:
+        raise ConfigError(f"--db-prefix: cannot read {path}: {err.strerror}") from err
+
+
+def write(path: Path, content: bytes) -> None:
+    """Create or replace a file, durably. Raises ConfigError."""
+    try:
+        make_directory(path.parent)
+        replace_file(path, content)
+    except OSError as err:
+        raise ConfigError(f"--db-prefix: cannot write {path}: {err.strerror}") from err
+
+
+def remove(path: Path) -> None:
+    """Remove a file if it is there, durably. Raises ConfigError."""
+    try:
+        if os.path.lexists(path):
+            path.unlink(missing_ok=True)
+            sync_directory(path.parent)
+    except OSError as err:
+        raise ConfigError(f"--db-prefix: cannot remove {path}: {err.strerror}") from err
