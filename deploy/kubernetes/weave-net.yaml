@@ -95,6 +95,10 @@ rules:
   resources: [configmaps]
   resourceNames: [weave-net]
   verbs: [get, patch]
+- apiGroups: [""] # with host keys: those of hosts that are no Nodes
+  resources: [configmaps]
+  resourceNames: [weave-net-host-keys]
+  verbs: [list, watch]
 - apiGroups: [""] # rules with domain names: the cluster's DNS servers
   resources: [services]
   verbs: [list, watch]

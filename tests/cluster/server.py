@@ -46,7 +46,7 @@ LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-public/leases"
 _GROUP = "/apis/policy.networking.k8s.io"
 _DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-_MAP = "/api/v1/namespaces/kube-system/configmaps"
+CONFIG_MAPS = "/api/v1/namespaces/kube-system/configmaps"
 
 
 def listen(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
@@ -108,6 +108,7 @@ class ApiServer:
                 SYSTEM_SERVICES,
                 SLICES,
                 LEASES,
+                CONFIG_MAPS,
             )
         }
         self.collections[NAMESPACES].put(
@@ -138,8 +139,8 @@ class ApiServer:
                 Route("/api/v1/nodes/{name}/status", self._patch_status, methods=["PATCH"]),
                 Route("/api/v1/namespaces/kube-system/pods", self._list_daemon_pods),
                 Route(_REVIEWS, self._review_access, methods=["POST"]),
-                Route(_MAP, self._create_map, methods=["POST"]),
-                Route(f"{_MAP}/weave-net", self._one_map, methods=["GET", "PATCH"]),
+                Route(CONFIG_MAPS, self._create_map, methods=["POST"]),
+                Route(f"{CONFIG_MAPS}/weave-net", self._one_map, methods=["GET", "PATCH"]),
                 Route(NAMESPACES + "/{namespace}/events", self._create_event, methods=["POST"]),
                 Route(NAMESPACES + "/{namespace}/pods", self._serve_collection),
                 Route(LEASES, self._serve_leases, methods=["GET", "POST"]),
@@ -352,6 +353,8 @@ class ApiServer:
             node = self.nodes.get(request.path_params["name"])
             if node is None:
                 return _status(404, "no such node")
+            if request.query_params.get("dryRun"):
+                return JSONResponse(node)
             given = {one["type"]: one for one in node["status"].get("conditions", [])}
             given |= {one["type"]: one for one in body.get("status", {}).get("conditions", [])}
             if "metadata" in body:

@@ -6,11 +6,14 @@ from ipaddress import ip_network
 
 import pytest
 
+from tests.members.hosts import ROOT, admit, founder, key_of, revoke
 from tests.sim.mesh.net import PORT, Net, ip_of, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
 from weftnet.control import direct_paths
 from weftnet.control.direct_paths import PathOffers
+from weftnet.members.roster import SignedRoster
+from weftnet.mesh.connection.key_handshake import Keyless
 
 BOTH = "aes-256-gcm secretbox"
 
@@ -157,3 +160,83 @@ def test_one_peer_cannot_keep_control_busy():
         offer = direct_paths.encode(direct_paths.Offer(uid.to_bytes(8), 1))
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 5
+
+
+class KeyedLine(Line):
+    """A line whose hosts have changed from their password to host keys, and are locked."""
+
+    def __init__(self, **options):
+        super().__init__({"password": b"secret", **options})
+        self.admin = founder(Keyless.PASSWORD)
+        admit(self.admin, 2, 3)
+        for number, host in self.net.hosts.items():
+            host.mesh.set_roster(SignedRoster(key_of(number), self.admin.list))
+        self.net.run(5.0)
+        self.admin.merge(self.admin.with_keyless(ROOT, Keyless.NONE))
+
+    def record_unicasts(self, number):
+        seen, deliver = [], self.offers[number].on_unicast
+
+        def record(source, data, now):
+            seen.append(data)
+            deliver(source, data, now)
+            deliver(source, data, now)  # as a copy that has taken a detour
+
+        self.offers[number].on_unicast = record
+        return seen
+
+
+def test_members_agree_inside_tls():
+    line = KeyedLine()
+    first, last = line.record_unicasts(1), line.record_unicasts(3)
+    (ours, theirs), (again, _) = line.agree(), line.agree()
+    assert (ours.cipher, len(ours.key), ours.renews_keys) == ("aes-256-gcm", 32, True)
+    assert ours.key != again.key
+    assert (ours.grant.peer_key, theirs.grant.peer_key) == (key_of(3).public, key_of(1).public)
+    assert len(first) == len(last) == 4
+    assert not any(b"secretbox" in each for each in first + last)
+
+
+def test_members_in_a_trusted_subnet_agree_on_an_unencrypted_path():
+    ours, _ = KeyedLine(trusted_subnets=(ip_network("0.0.0.0/0"),)).agree()
+    assert (ours.key, ours.trusted) == (b"", ("0.0.0.0/0",))
+
+
+def test_crossing_offers_of_members_make_one_path():
+    line = KeyedLine()
+    line.want(3, 1)
+    line.agree()
+
+
+@pytest.mark.parametrize("impostor", [1, 3])
+def test_a_relay_cannot_negotiate_in_the_name_of_a_peer(impostor):
+    line = KeyedLine()
+    mesh = line.net.hosts[impostor].mesh
+    mesh.roster.key, mesh.roster.refusal = key_of(2), lambda *_: ""
+    line.want(1, 3)
+    line.net.run(1.0)
+    (refused,) = line.to_router[1]
+    assert "has the key of the member" in refused.reason
+    assert line.to_router[3] == []
+
+
+def test_a_locked_node_takes_no_offer_or_answer_by_the_password():
+    line = KeyedLine()
+    line.want(1, 3)
+    uid = line.offers[1]._sent[name_of(3)].offer.uid
+    answer = direct_paths.Answer(bytes(8), 1, public=bytes([9]) * 32, offer=uid)
+    line.offers[1].on_unicast(name_of(3), direct_paths.encode(answer), line.net.now)
+    assert line.to_router[1] == []
+
+    line = KeyedLine()
+    line.net.hosts[1].core.keys.roster = None
+    line.want(1, 3)
+    line.net.run(1.0)
+    assert line.to_router == {1: [PathRefused(name_of(3).octets, direct_paths.NO_KEY)], 3: []}
+
+
+def test_a_revoked_peer_gets_no_path():
+    line = KeyedLine()
+    revoke(line.admin, 3)
+    line.want(1, 3)
+    assert line.to_router[1] == [PathRefused(name_of(3).octets, direct_paths.NO_KEY)]

@@ -40,6 +40,8 @@ async def test_every_field_is_known(cluster: Cluster) -> None:
         ("list", "configmaps", False),
         ("create", "configmaps", False),
         ("patch", "configmaps/kube-proxy", False),
+        ("watch", "configmaps/weave-net-host-keys", True),
+        ("patch", "configmaps/weave-net-host-keys", False),
     ],
 )
 async def test_the_account_may_do_what_it_needs(

@@ -57,6 +57,25 @@ def test_floods_take_a_direct_path_when_control_has_no_route(deduplicates: bool)
     assert router.send(BROADCAST) == [(P1, P1), (P2, P2), by_path]
 
 
+def test_a_revoked_peer_is_dropped_whatever_is_retained_or_held() -> None:
+    router = Router()
+    keyed = tuple(connection(each, conn=at + 1, overlaps=True) for at, each in enumerate((P1, P2)))
+    router.snapshot(connections=keyed)
+    left = {"unicast": (UnicastRoute(P2, P2),), "broadcast": (BroadcastRoute(US, (P2,)),)}
+    router.delta(peers_gone=(P1, P3), connections_gone=(P1,), cut=(P1,), **left)
+    assert router.receive(P1, P1, 11), "the connection is retained"
+    assert router.receive(P2, P3, 33), "the route is held"
+
+    router.delta(revoked=frozenset({P1, P3}))
+    for _ in range(2):
+        assert router.send(BROADCAST) == [(P2, P2)]
+        assert not router.receive(P1, P1, 11)
+        assert not router.receive(P2, P3, 33)
+        router.delta()
+    router.delta(revoked=frozenset())
+    assert P1 not in router.table.neighbours, "a name that returns does not get its old key back"
+
+
 def test_only_neighbours_are_listened_to(router: Router) -> None:
     assert not router.receive(P3, P3, 33)
     assert not router.receive(US, P3, 33)

@@ -224,7 +224,7 @@ class ClusterKeys:
                         f"{PATH}/{node}/status",
                         query={"dryRun": "All"},
                         body=body,
-                        content_type="application/merge-patch+json",
+                        content_type="application/strategic-merge-patch+json",
                     )
                     self._is_unconfined = True
                 except ApiError as err:

@@ -36,8 +36,11 @@ encryption:
   # While the password changes, the one that is accepted as well.
   oldPassword: ""
   # Begin encryption, generated from weftnet/options by `make reference`.
-  # Turn encryption off. A node that has had a password needs this once to start without one.
+  # Start without a password, and so unencrypted unless the node has host keys. A node that has had either needs this once
+  # to start with neither.
   disabled: false
+  # Encrypt all traffic, with a key for each Node and without a Secret.
+  hostKeys: false
   # End of generated part.
 
 policy:

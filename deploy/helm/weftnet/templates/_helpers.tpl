@@ -123,6 +123,7 @@ securityContext:
 {{- $set := dict }}
 {{- /* Begin variables, generated from weftnet/options by `make reference`. */}}
 {{- if eq (toString (.Values.encryption).disabled) "true" }}{{ $_ := set $set "WEFT_NO_PASSWORD" 1 }}{{ end }}
+{{- if eq (toString (.Values.encryption).hostKeys) "true" }}{{ $_ := set $set "WEFT_HOST_KEYS" 1 }}{{ end }}
 {{- if .Values.range }}{{ $_ := set $set "IPALLOC_RANGE" .Values.range }}{{ end }}
 {{- if .Values.range6 }}{{ $_ := set $set "IPALLOC_RANGE6" .Values.range6 }}{{ end }}
 {{- if .Values.ipFamilies }}{{ $_ := set $set "IP_FAMILIES" .Values.ipFamilies }}{{ end }}

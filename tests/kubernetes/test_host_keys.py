@@ -1,0 +1,80 @@
+"""The chart's value ``encryption.hostKeys``. By its name, this runs before the shared cluster."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.helm import CHART, needs_helm
+from tests.kubernetes.test_helm_upgrade import SYSTEM, helm
+from tests.netns.support import netns
+from tests.waiting import until
+from weftnet.cluster.nodes import HOST_KEY
+from weftnet.lab.kubernetes import web
+from weftnet.lab.kubernetes.cluster import Cluster
+from weftnet.lab.kubernetes.node import KubeNode
+from weftnet.lab.kubernetes.traffic import flowing
+
+pytestmark = [*netns(1200), needs_helm, pytest.mark.alone]
+
+OUTSIDE = "--as=system:serviceaccount:kube-system:weave-net-outside"
+
+
+async def ask(node: KubeNode, *words: str):
+    return json.loads(await node.host.weft_command(*words, "--json"))
+
+
+async def token_of_pod(cluster: Cluster, node: KubeNode) -> str:
+    """Return a token such as the kubelet gives to the node's pod."""
+    (pod,) = (one for one in await cluster.network_pods() if one["spec"]["nodeName"] == node.name)
+    bound = ("--bound-object-kind=Pod", f"--bound-object-name={pod['metadata']['name']}")
+    return (await cluster.kubectl("create", "token", SYSTEM, "weave-net", *bound)).strip()
+
+
+async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
+    async with Cluster(2) as cluster:
+        first, second = cluster.nodes
+        await helm(cluster, "install", "weftnet", str(CHART))
+        servers = await web.start(cluster)
+
+        async def is_locked() -> bool:
+            return all([(await ask(node, "members"))["Locked"] for node in cluster.nodes])
+
+        async with flowing(cluster, servers) as silence:
+            await helm(cluster, "upgrade", "weftnet", str(CHART), "--set=encryption.hostKeys=true")
+            await until(is_locked, "the cluster locks itself", poll_s=1)
+        print(silence)
+        assert silence.longest_s < 3
+        (connection,) = await ask(first, "status", "connections")
+        assert connection["Encrypted"]
+        published = (await cluster.get("node", second.name))["metadata"]["annotations"][HOST_KEY]
+        assert published == f"{connection['Name']} {connection['HostKey']}"
+        assert "weave-passwd" not in await cluster.kubectl("get", SYSTEM, "secrets")
+        assert "cannot be watched" not in await first.host.weft_command("status")
+
+        token = f"--token={await token_of_pod(cluster, first)}"
+        patch = ("patch", token, "--subresource=status", "--dry-run=server", "node")
+        for key in (HOST_KEY, "weft/denials-key"):
+            for value in ("mine", None):
+                change = f"--patch={json.dumps({'metadata': {'annotations': {key: value}}})}"
+                assert (await cluster.ask(*patch, first.name, change)).returncode == 0
+                refused = await cluster.ask(*patch, second.name, change)
+                assert f"may change {HOST_KEY} and" in refused.stderr
+        for verb, what, allowed in (
+            ("watch", "nodes", "yes"),
+            ("watch", "configmaps/weave-net-host-keys", "yes"),
+            ("patch", "configmaps/weave-net-host-keys", "no"),
+            ("list", "configmaps", "no"),
+        ):
+            done = await cluster.ask("auth", "can-i", SYSTEM, OUTSIDE, verb, what)
+            assert done.stdout.strip() == allowed
+
+        async def is_revoked() -> bool:
+            listed = (await ask(first, "members"))["Members"]
+            return {each["NickName"]: each["Role"] for each in listed}[second.name] == "revoked"
+
+        await cluster.kubectl("delete", "node", second.name)
+        await until(is_revoked, "the deleted Node is revoked")
+        states = [each["State"] for each in await ask(first, "status", "connections")]
+        assert "established" not in states

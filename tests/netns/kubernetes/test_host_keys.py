@@ -1,0 +1,122 @@
+"""Host keys in a cluster: its Nodes and a ConfigMap are the member list."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+from tests.cluster.server import CONFIG_MAPS
+from tests.netns.encryption.test_host_keys import roles, until_keyed, until_warned, weft
+from tests.netns.kube import Cluster
+from tests.netns.kubernetes.nodes import NodePod, connected
+from tests.netns.support import netns
+from tests.waiting import until
+from weftnet.cluster.nodes import HOST_KEY
+from weftnet.kube.host_keys import OUTSIDE_HOSTS
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+
+pytestmark = netns()
+
+KEYS = {"WEFT_HOST_KEYS": "1"}
+
+
+def write_kubeconfig(cluster: Cluster, host: Host) -> str:
+    api = cluster.api
+    shutil.copy(api.account / "ca.crt", host.run_path)
+    server = {"server": f"https://{api.host}:{api.port}", "certificate-authority": "ca.crt"}
+    config = {
+        "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}],
+        "clusters": [{"name": "a", "cluster": server}],
+        "users": [{"name": "a", "user": {"token": api.token}}],
+    }
+    (host.run_path / "kubeconfig").write_text(json.dumps(config))
+    return f"--members-kubeconfig=/run/{host.name}/kubeconfig"
+
+
+async def until_locked(*hosts: Host, locked: bool = True) -> None:
+    async def have_that_state() -> bool:
+        return all([(await each.report())["Members"]["Locked"] is locked for each in hosts])
+
+    await until(have_that_state, f"locked is {locked}", poll_s=0.2)
+
+
+async def test_nodes_and_listed_hosts_are_the_members(tmp_path):
+    async with Lab(3, containers=0) as lab:
+        first, second, outside = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            for host in (first, second):
+                cluster.join(host)
+                cluster.start(host, **KEYS)
+            await cluster.serving(first)
+            await cluster.serving(second)
+            await connected(first, second)
+            await until_keyed(first, second)
+            assert "Encryption: enabled" in await first.weft_status()
+            assert "'kubectl delete node' revokes" in (await weft(first, "invite")).stderr
+
+            option = write_kubeconfig(cluster, outside)
+            await outside.start_weft(option, peers=[first.address], attach=False)
+            await until_warned(first, f"no connection with {outside.address}")
+            (patch,) = re.findall(r"-p '(.+)'", await outside.weft_status())
+            hosts = {"metadata": {"name": OUTSIDE_HOSTS}, **json.loads(patch)}
+            cluster.api.collections[CONFIG_MAPS].put(hosts)
+            await connected(outside, first, second)
+
+            cluster.api.delete_node(second.name)
+            await connected(first, outside)
+            await connected(outside, first)
+            assert await roles(outside) == {"h1": "member", "h2": "revoked", "h3": "member"}
+
+            # without the API server, the stored list admits and refuses the same hosts
+            await until(lambda: "host revoked" in first.weft.stderr())
+            cluster.api.refuses = 503
+            await first.stop_weft()
+            cluster.start(first, **KEYS)
+            await until(lambda: "connection established" in first.weft.stderr())
+            await second.connect(first.address)
+            await until_warned(first, f"its Node {second.name} was deleted")
+            await connected(first, outside)
+
+            cluster.api.refuses = 0
+            cluster.api.collections[CONFIG_MAPS].put({**hosts, "data": {}})
+            cluster.join(second, uid="again")
+            await connected(first, second)
+            await connected(outside)
+
+
+async def test_the_variable_is_set_and_taken_back_node_by_node(tmp_path, short_timers):
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            pods = {}
+
+            async def update(host: Host, name: str, **environ: str) -> None:
+                new = NodePod(cluster, host, name, {}, **environ)
+                await new.ready()
+                if (old := pods.get(host)) is not None:
+                    await old.delete()
+                    await until(lambda: "connection established" in new.process.stderr())
+                pods[host] = new
+
+            for host in lab.hosts:
+                cluster.join(host)
+                await update(host, "open")
+            await update(first, "keys", **KEYS)
+            await until_warned(first, f"until these have one: {second.name}")
+            await connected(first, second)
+            await update(second, "keys", **KEYS)
+            await until_keyed(first, second)
+            await until_locked(first, second)
+            await until_warned(first, f"may replace the annotation {HOST_KEY}")
+
+            forgotten = NodePod(cluster, first, "forgotten", {})
+            await forgotten.unready("has had host keys")
+            await forgotten.delete()
+            await update(first, "off", WEFT_NO_PASSWORD="1")
+            assert cluster.api.annotation(first.name, HOST_KEY) == f"{first.peer_name} none"
+            await until_locked(second, locked=False)
+            await update(second, "off", WEFT_NO_PASSWORD="1")
+            await connected(first, second)
+            assert not list(second.run_path.glob("weft-host.key"))
