@@ -28,6 +28,7 @@ from bench.policy.size import SizeResult
 from bench.startup.run import StartupResult
 from bench.system.ciphers import CipherResult
 from bench.system.families import FamilyResult
+from bench.system.keys import KeysResult
 from bench.system.networks import NetworksResult
 from bench.system.run import SystemResult
 from bench.targets import Goal
@@ -191,6 +192,13 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
         for variant, values in measured.items():
             # a separate key each, since these are only comparable with one another
             figures.put(f"cipher_{variant}_{name}", statistics.median(values), values)
+
+
+def add_keys(figures: Figures, result: KeysResult) -> None:
+    """Add the figures of host keys."""
+    tcp = result.tcp1_gbps
+    _ratio(figures, "keys_tcp1_over_password", tcp["keys"], tcp["password"])
+    figures.put("revoke_ms", statistics.median(result.revoke_ms), result.revoke_ms)
 
 
 def add_families(figures: Figures, result: FamilyResult) -> None:

@@ -38,6 +38,7 @@ from bench.figures import (
     add_export,
     add_families,
     add_ipam,
+    add_keys,
     add_kubernetes,
     add_mesh,
     add_networks,
@@ -66,6 +67,8 @@ from bench.system.ciphers import CipherResult
 from bench.system.ciphers import run as run_ciphers
 from bench.system.families import FamilyResult
 from bench.system.families import run as run_families
+from bench.system.keys import KeysResult
+from bench.system.keys import run as run_keys
 from bench.system.networks import NetworksResult
 from bench.system.networks import run as run_networks
 from bench.system.run import SystemResult
@@ -187,6 +190,13 @@ PARTS: Final = {
             CipherResult,
             lambda: run_ciphers(BUILD),
             add_ciphers,
+        ),
+        Part(
+            "keys",
+            "TCP with host keys and with a password; a revocation among ten nodes",
+            KeysResult,
+            lambda: anyio.run(run_keys),
+            add_keys,
         ),
         Part(
             "families",

@@ -22,7 +22,7 @@ from weftnet.lab.lab import Lab
 from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 
 _NODES: Final = 8
-_THIN: Final = ("--full-mesh-limit=4", "--flood-limit=4")
+THIN: Final = ("--full-mesh-limit=4", "--flood-limit=4")
 _TIMEOUT_S: Final = 120.0
 #: A mesh counts as stable when its routes have not changed for this long.
 _STABLE_S: Final = 6.0
@@ -61,8 +61,8 @@ def _freeze(_lab: Lab, host: Host) -> None:
 
 async def _fail_relay(fault: Callable[[Lab, Host], None]) -> float:
     async with Lab(_NODES) as lab:
-        await lab.start_weft(*_THIN, mesh=True, connect_timeout_s=None)
-        relay = await _busiest_relay(lab)
+        await lab.start_weft(*THIN, mesh=True, connect_timeout_s=None)
+        relay = await busiest_relay(lab, among=lab.hosts)
         others = [each for each in lab.containers if each.host is not relay]
         for each in others:
             # By default the kernel repeats an ARP request after a second, and queues datagrams
@@ -99,11 +99,11 @@ async def _upgrade_relay(rounds: int) -> tuple[list[float], int, int]:
     """Return the longest gap of each round in ms, and the lost and doubled datagrams of all."""
     gaps_ms, lost, doubled = [], 0, 0
     async with Lab(_NODES) as lab:
-        await lab.start_weft(*_THIN, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*THIN, mesh=True, connect_timeout_s=None)
         for _ in range(rounds):
-            relay = await _busiest_relay(lab)
+            relay = await busiest_relay(lab, among=lab.hosts)
             others = [each for each in lab.containers if each.host is not relay]
-            standby = await relay.stand_by(*_THIN, peers=lab.targets(relay))
+            standby = await relay.stand_by(*THIN, peers=lab.targets(relay))
             with NumberedTraffic(others, [BROADCAST]) as traffic:
                 await relay.hand_over(standby)
                 await anyio.sleep(_AFTER_S)
@@ -114,8 +114,12 @@ async def _upgrade_relay(rounds: int) -> tuple[list[float], int, int]:
     return gaps_ms, lost, doubled
 
 
-async def _busiest_relay(lab: Lab) -> Host:
-    """Wait until the mesh is thin and stable; return the host that relays for most pairs."""
+async def busiest_relay(lab: Lab, among: Sequence[Host]) -> Host:
+    """Wait until the mesh is thin and stable; return the host that relays for most pairs.
+
+    Raises:
+        WeftError: the mesh does not become thin and stable.
+    """
     before = None
     with anyio.move_on_after(_TIMEOUT_S):
         while True:
@@ -123,7 +127,7 @@ async def _busiest_relay(lab: Lab) -> Host:
             routes = [(each.get("Route", "unreachable"), each.get("Via")) for each in paths]
             relays = Counter(via for route, via in routes if route == "idle")
             if routes == before and relays and "unreachable" not in dict(routes):
-                return max(lab.hosts, key=lambda host: relays[host.peer_name])
+                return max(among, key=lambda host: relays[host.peer_name])
             before = routes
             await anyio.sleep(_STABLE_S)
     raise WeftError(f"the mesh has not become thin and stable within {_TIMEOUT_S:g} s")

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.figures import Figures, add_families, add_system
-from bench.system import ciphers, families, paths, redis
+from bench.figures import Figures, add_families, add_keys, add_system
+from bench.system import ciphers, families, keys, paths, redis
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
 from bench.system.run import Settings, SystemBench
 from weftnet.lab.lab import Lab
@@ -89,3 +89,15 @@ async def test_both_families_are_measured() -> None:
     add_families(figures, await families.measure(SHORT))
     for name in ("tcp6_over_tcp4", "gcm_tcp6_over_tcp4", "underlay6_over_underlay4"):
         assert figures.values[name] > 0
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(400)
+@pytest.mark.anyio
+@pytest.mark.daily
+async def test_host_keys_are_measured() -> None:
+    figures = Figures()
+    revocation = await keys.measure_revocation()
+    add_keys(figures, keys.KeysResult(await keys.measure_tcp(SHORT), [revocation]))
+    assert figures.values["keys_tcp1_over_password"] > 0
+    assert figures.values["revoke_ms"] > 0

@@ -41,7 +41,7 @@ class Flow:
     """What one container has received from one sender for one destination.
 
     ``gap_s`` is the longest time without a datagram. ``last_loss_at`` is when the last lost one was
-    sent, by ``time.monotonic``; 0 if none was lost.
+    sent, and ``last_arrival_at`` when the last one arrived: by ``time.monotonic``, or 0 for none.
     """
 
     sender: str
@@ -51,6 +51,7 @@ class Flow:
     doubled: int
     gap_s: float
     last_loss_at: float
+    last_arrival_at: float
 
 
 def join_group(container: Container) -> socket.socket:
@@ -130,6 +131,7 @@ class NumberedTraffic:
             doubled=len(arrivals) - len(numbers),
             gap_s=max(later - earlier for earlier, later in pairwise(times)),
             last_loss_at=max(losses, default=0.0),
+            last_arrival_at=arrivals[-1][1] if arrivals else 0.0,
         )
 
     def _run(self) -> None:
