@@ -48,6 +48,7 @@ nav:
       - guides/peers.md
       - guides/scale.md
       - guides/encryption.md
+      - guides/members.md
       - guides/addresses.md
       - guides/networks.md
       - guides/docker.md
@@ -119,6 +120,7 @@ nav:
           - design/lab.md
       - Protocols:
           - protocol/mesh.md
+          - protocol/members.md
           - protocol/sleeve.md
           - protocol/floods.md
           - protocol/ping.md

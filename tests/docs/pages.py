@@ -11,7 +11,7 @@ import os
 import re
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -19,18 +19,22 @@ from tests.tree import ROOT
 
 DOCS: Final = ROOT / "docs"
 ANY_LINES: Final = "…"
+#: A token of ``weft invite``. In a command it stands for the last one that was printed.
+TOKEN: Final = "weft1…"
 
 _CONSOLE: Final = re.compile(r"^```console\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _STEP: Final = re.compile(r"^(?:\[(\w+)\])?\$ (.+)\n((?:(?!(?:\[\w+\])?\$ ).*\n)*)", re.MULTILINE)
 #: What differs from run to run: MAC addresses, IDs, versions, numbers, bars, who dialled, and what
 #: the kernel offloads.
 _VARIABLE: Final = re.compile(
-    r"(?:[0-9a-f]{2}:){5}[0-9a-f]{2}|\b[0-9a-f]{12,}\b|0x[0-9a-f]+|\d(?:[\d,.]*\d)?(?:e-\d+)?"
+    r"root-[0-9a-f]{8}|(?:[0-9a-f]{2}:){5}[0-9a-f]{2}|\b[0-9a-f]{12,}\b|0x[0-9a-f]+|\d(?:[\d,.]*\d)?(?:e-\d+)?"
     r"(?:\.dev[\w+.]+)?|[█░]+|^->|^<-|^Offloads: .*"
 )
+_REAL_TOKEN: Final = re.compile(r"weft1[a-z2-7]{60,}")
 #: Commands that change nothing, and so may be repeated until the network has converged.
 _QUERY: Final = re.compile(
-    r"^(?!podman run).*\b(weft (status|dns-|network (ls|ins)|ps --all)|ping |curl |tcpdump )"
+    r"^(?!podman run).*\b"
+    r"(weft (status|members|dns-|network (ls|ins)|ps --all)|ping |curl |tcpdump )"
 )
 _CONVERGENCE_S: Final = 90
 _RECORDING_CONVERGENCE_S: Final = 4
@@ -98,13 +102,16 @@ class Page:
         indices = range(len(self.steps()))[only]
         assert indices, f"{self} shows no output"
         recording = bool(os.environ.get("WEFT_RECORD"))
+        token = ""
         for index in indices:
             step = self.steps()[index]  # a recording moves the later ones
             wanted = None if recording and step.output.strip() == ANY_LINES else step.output
             timeout_s = _RECORDING_CONVERGENCE_S if recording else _CONVERGENCE_S
             deadline = time.monotonic() + (timeout_s if _QUERY.match(step.command) else 0)
             while True:
-                output = run(step)
+                output = run(replace(step, command=step.command.replace(TOKEN, token)))
+                token = next(iter(_REAL_TOKEN.findall(output)), token)
+                output = _REAL_TOKEN.sub(TOKEN, output)
                 agrees = wanted is not None and has_shape(output, wanted)
                 if agrees or time.monotonic() >= deadline:
                     break

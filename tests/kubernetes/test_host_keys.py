@@ -36,6 +36,12 @@ async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
     async with Cluster(2) as cluster:
         first, second = cluster.nodes
         await helm(cluster, "install", "weftnet", str(CHART))
+        # unlike the pods, kubectl reads what it patches
+        await cluster.kubectl(
+            "create", "clusterrole", "get", "--verb=get", "--resource=nodes/status"
+        )
+        account = "--serviceaccount=kube-system:weave-net"
+        await cluster.kubectl("create", "clusterrolebinding", "get", "--clusterrole=get", account)
         servers = await web.start(cluster)
 
         async def is_locked() -> bool:
@@ -45,13 +51,15 @@ async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
             await helm(cluster, "upgrade", "weftnet", str(CHART), "--set=encryption.hostKeys=true")
             await until(is_locked, "the cluster locks itself", poll_s=1)
         print(silence)
-        assert silence.longest_s < 3
+        assert silence.longest_s < 1
         (connection,) = await ask(first, "status", "connections")
         assert connection["Encrypted"]
         published = (await cluster.get("node", second.name))["metadata"]["annotations"][HOST_KEY]
         assert published == f"{connection['Name']} {connection['HostKey']}"
         assert "weave-passwd" not in await cluster.kubectl("get", SYSTEM, "secrets")
-        assert "cannot be watched" not in await first.host.weft_command("status")
+        status = await first.host.weft_command("status")
+        assert "cannot be watched" not in status
+        assert "host-keys-unconfined" not in status
 
         token = f"--token={await token_of_pod(cluster, first)}"
         patch = ("patch", token, "--subresource=status", "--dry-run=server", "node")

@@ -22,7 +22,7 @@ from tests.systemd.docker import (
     inspect,
     on_both,
 )
-from tests.systemd.examples import allow_ssh, shell_on
+from tests.systemd.examples import shell_on
 from tests.systemd.machine import Machine
 from tests.systemd.streams import check_cached
 from tests.waiting import until_sync
@@ -168,7 +168,6 @@ def test_tutorial(hosts: Hosts) -> None:
     page = Page("start/two-hosts.md")
     (excerpt,) = page.listings("yaml")
     assert excerpt in hosts[0].path(EXAMPLE).read_text()
-    allow_ssh(*hosts)
     try:
         page.replay(retrying_curl(hosts))
         for host in hosts:

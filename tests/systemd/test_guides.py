@@ -150,6 +150,29 @@ def test_encryption_and_addresses(hosts: list[Machine]) -> None:
 
 
 @two_hosts
+def test_members(hosts: list[Machine]) -> None:
+    admin, other = hosts
+    page, run = Page("guides/members.md"), shell_on(*hosts)
+    allow_ssh(*hosts)
+    page.section("Invite many hosts").replay(run)
+    address = admin.run("weft", "expose").strip()
+    other.run("weft", "expose")
+    other.run("ping", "-c", "1", "-w", "30", address)
+    page.section("Revoke a host").replay(run)
+    assert other.ask("ping", "-c", "1", "-w", "2", address).returncode == 1
+
+    other.shell(admin.run("weft", "invite"))
+    other.run("systemctl", "restart", "weft")
+    other.run("ping", "-c", "1", "-w", "30", address)
+    assert "weft1" not in other.shell("cat /etc/weft/weft.env; journalctl --unit=weft")
+    add, remove, revoke = page.section("Admins and the root key").commands()
+    assert "is no admin any more" in follow(admin, [add, remove, add])
+    assert "(host2) is revoked" in follow(admin, [revoke], host3="none")
+    admin.run("dpkg", "--purge", "weftnet")
+    assert re.fullmatch(r"weft-root-\w+\.key\n", admin.run("ls", "/var/lib/weave"))
+
+
+@two_hosts
 def test_monitoring_and_ipv6(hosts: list[Machine]) -> None:
     connect(*hosts)
     shows(hosts[0], "weft status connections", "fastdp")

@@ -182,3 +182,15 @@ def test_remove(hosts: Hosts) -> None:
         assert "weave" not in host.shell("ip link; iptables-save")
         assert "weft" not in host.shell("ls /var/lib/weave /etc/systemd/network")
     assert "weave" not in second.shell("docker network ls; nft list tables; ls /etc/docker/plugins")
+
+
+def test_join_by_a_token(hosts: Hosts) -> None:
+    first, second = hosts
+    run = f"docker run -d --name=weft {' '.join(ACCESS)} {NAME} docker-node"
+    first.shell(run)
+    until_printed(first, "docker exec weft weft status", "Router: ready")
+    second.shell(f"{run} {weft(first, 'invite').partition('--detach')[2]}")
+    until_printed(second, "docker exec weft weft status connections", "established encrypted")
+    first.run("docker", "stop", "weft")
+    second.run("docker", "restart", "weft")  # with the used token, and without the inviter
+    until_printed(second, "docker exec weft weft status", "Members: 2 with host keys (locked)")

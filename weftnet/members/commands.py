@@ -1,6 +1,6 @@
 """The commands that change the member list. Each raises ConfigError with a sentence for the user.
 
-Source of truth: docs/guides/encryption.md.
+Source of truth: docs/guides/members.md.
 """
 
 from __future__ import annotations

@@ -29,10 +29,12 @@ class Mode:
     password: str | None = None
     unencrypted: bool = True
     containers_spoof: bool = True
+    keys: bool = False
 
 
 MODES = {
     "no password": Mode(),
+    "host keys": Mode(keys=True, unencrypted=False),
     "password": Mode(password=PASSWORD, unencrypted=False),
     "trusted subnets": Mode(TRUSTED, PASSWORD),
     "port security": Mode(("--port-security", *TRUSTED), PASSWORD, containers_spoof=False),
@@ -57,8 +59,9 @@ async def network(request, anyio_backend):
     mode = MODES[request.param]
     async with Lab(3, containers=0) as lab:
         first, second, _ = lab.hosts
-        for host, peers in ((first, []), (second, [first.address])):
-            await host.start_weft(*mode.options, peers=peers, password=mode.password)
+        await first.start_weft(*mode.options, peers=[], password=mode.password)
+        joining = ["--join", await first.invite()] if mode.keys else [first.address]
+        await second.start_weft(*mode.options, *joining, peers=[], password=mode.password)
         await lab.converged(first, second, overlay="fastdp" if mode.unencrypted else "sleeve")
         victim, container = (lab.new_guest(host, f"c{host.index}") for host in (first, second))
         await victim.attach()
@@ -89,7 +92,7 @@ async def test_a_stranger_on_the_underlay(network: Network) -> None:
 
     await until(is_decided, "the first host admits or refuses it")
     names = {each["Name"] for each in (await first.report())["Router"]["Peers"]}
-    assert (third.peer_name in names) == (mode.password is None)
+    assert (third.peer_name in names) == (mode.password is None and not mode.keys)
     await third.stop_weft()
 
 
