@@ -144,6 +144,18 @@ def test_install(hosts: list[Machine]) -> None:
 def test_encryption_and_addresses(hosts: list[Machine]) -> None:
     allow_ssh(*hosts)
     Page("guides/encryption.md").replay(shell_on(*hosts))
+    admin, other = hosts
+    admin.run("weft", "invite")
+    shows(admin, "weft members", "waiting")
+    admin.shell("weft admin approve --yes && weft admin lock")
+    other.shell("weft stop; weft launch --detach --no-password; rm /etc/weft/password")
+    other.run("systemctl", "restart", "weft")
+    shows(other, "weft status connections", "established encrypted")
+    admin.run("weft", "admin", "unlock", "--no-password")
+    shows(other, "weft status", "(unlocked)")
+    for host, peer in ((admin, ""), (other, admin.address)):
+        host.shell(f"weft stop; weft launch --detach --no-host-keys --no-password {peer}")
+    shows(other, "weft status connections", "established fastdp")
     for host in hosts:
         host.run("weft", "reset", "--yes")
     Page("guides/addresses.md").replay(shell_on(*hosts))
