@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -191,15 +192,25 @@ class ClusterKeys:
         return set(self.roster.without_keys(names))
 
     async def _save(self) -> None:
-        while True:
-            await self._unstored.wait()
-            self._urgent.clear()
-            try:
-                await anyio.to_thread.run_sync(_write, self._store, self.roster.cached)
-            except ConfigError:  # a full disk is reported elsewhere
-                self._unstored.set()
-            await anyio.sleep(_POLL_S)
-            await self._urgent.wait(self._nodes.store_interval_s)
+        """Store a revocation or a lock at once, and other changes at intervals and at the end."""
+        stored = self.roster.cached
+        try:
+            while True:
+                await self._unstored.wait()
+                self._urgent.clear()
+                try:
+                    cached = self.roster.cached
+                    await anyio.to_thread.run_sync(_write, self._store, cached)
+                except ConfigError:  # a full disk is reported elsewhere
+                    self._unstored.set()
+                    await anyio.sleep(_POLL_S)
+                    continue
+                stored = cached
+                await self._urgent.wait(self._nodes.store_interval_s)
+        finally:
+            with suppress(ConfigError):
+                if (cached := self.roster.cached) != stored:
+                    _write(self._store, cached)
 
     def _refuse_token(self, event: events.Event) -> None:
         if isinstance(event, events.JoinRequested):
