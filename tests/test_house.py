@@ -17,7 +17,7 @@ ARROWS: dict[str, set[str]] = {
     "contract": {"base"},
     "linux": {"base", "native"},
     "native": {"base"},
-    "cluster": {"base", "contract"},
+    "cluster": {"base", "contract", "linux"},
     "ui": {"base", "contract"},
     "lab": {"base", "contract", "linux", "options"},
     "options": {"base", "linux"},

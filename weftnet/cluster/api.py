@@ -30,6 +30,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.reflector import Reflector
 from weftnet.cluster.store import Source, Store
+from weftnet.linux.syscalls import memfd_create
 
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _NAMESPACE: Final = "kube-system"
@@ -114,7 +115,7 @@ class Server(msgspec.Struct, frozen=True):
         else:
             context.load_default_certs()
         if given.client:  # the module reads a key only from a file
-            with os.fdopen(os.memfd_create("client"), "wb", buffering=0) as file:
+            with os.fdopen(memfd_create("client"), "wb", buffering=0) as file:
                 file.write(given.client)
                 context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
         return context
