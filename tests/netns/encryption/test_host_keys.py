@@ -269,7 +269,11 @@ async def test_from_a_password_to_host_keys_under_traffic_and_back(monkeypatch):
             )
             assert (await hub.ping(old.containers[0], count=2)).ok
 
+            async def has_left() -> bool:
+                return "keyless" not in (await roles(admin)).values()
+
             await old.stop_weft()
+            await until(has_left, "the old host has left the admin's topology")
             await until_keyed(admin, one, other)
             assert (await weft(admin, "admin", "lock")).returncode == 0
             await until(lambda: LOCKED in one.weft.stderr() + other.weft.stderr(), "the path ends")
