@@ -10,6 +10,9 @@ import msgspec
 
 #: The digits of a key that listings show, as :func:`weftnet.crypto.host_key.fingerprint` does.
 KEY_SHOWN_LEN: Final = 20
+#: The likely cause if two hosts have one key, and the remedy.
+CLONE_CAUSE: Final = "as on a cloned disk"
+CLONE_REMEDY: Final = "run 'weft reset --force' on the copy, and join it with a new token"
 
 
 class Role(StrEnum):

@@ -56,7 +56,10 @@ class WarningCode(StrEnum):
             "A host that is no member has tried to connect: it is revoked, belongs to another "
             "network, has no key, or has the key of another member, as a cloned disk does."
         ),
-        "Join that host with a token, after `weft reset` if it is a clone; or stop its node.",
+        (
+            "Join that host with a token, after `weft reset --force` if it is a clone; or stop its "
+            "node."
+        ),
     )
     KEY_NOT_APPROVED = (
         "key-not-approved",

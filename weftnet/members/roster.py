@@ -18,6 +18,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
 from weftnet.crypto.host_key import PrivateKey, fingerprint
 from weftnet.members.member_list import Change, MemberList
 from weftnet.members.records import (
@@ -34,9 +35,7 @@ from weftnet.members.records import (
 )
 from weftnet.mesh.connection.key_handshake import Keyless
 
-CLONED: Final = (
-    "as on a cloned disk; run 'weft reset --force' on the copy, and join it with a new token"
-)
+CLONED: Final = f"{CLONE_CAUSE}; {CLONE_REMEDY}"
 
 
 class _Credentials(msgspec.Struct, frozen=True):

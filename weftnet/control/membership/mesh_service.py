@@ -42,6 +42,7 @@ from weftnet.contract.ipc import (
     PathWanted,
     Snapshot,
 )
+from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
 from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.direct_paths import CHANNEL as PATHS
@@ -99,7 +100,6 @@ PREVIOUS_CONTROL_S: Final = 10.0
 CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
 #: The setting with the address of the host whose token has admitted this one.
 _INVITER: Final = "inviter"
-_UNCLONE: Final = "run 'weft reset --force' on the copy, and join it with a new token"
 
 _UNSEALED: Final = NodeWarning(
     WarningCode.OLD_PROTOCOL,
@@ -524,11 +524,8 @@ class MeshService:
         text = f"another router {where} has the name of this one, {who}"
         remedy, own_remedy = "give one of them another --name", "give this host another name"
         if self.node.is_member:
-            text, remedy, own_remedy = (
-                f"{text}, and its key, as on a cloned disk",
-                _UNCLONE,
-                _UNCLONE,
-            )
+            text = f"{text}, and its key, {CLONE_CAUSE}"
+            remedy = own_remedy = CLONE_REMEDY
         if self.node.is_target(event.refused_by or event.addr):
             self._refused_name = f"--name: {text}; {own_remedy}"
         if event.refused_by:
@@ -544,7 +541,7 @@ class MeshService:
         text = f"routers at {where} share the name {event.peer}"
         remedy = "give one another --name"
         if (roster := self.node.roster) is not None and roster.has_key(event.peer):
-            text, remedy = f"{text}, and its key, as on a cloned disk", _UNCLONE
+            text, remedy = f"{text}, and its key, {CLONE_CAUSE}", CLONE_REMEDY
         warning = NodeWarning(WarningCode.NAME_COLLISION, text, remedy)
         self._recent.add_refusal(warning, event.peer, host_of(event.addrs[1]), self.node.now())
         log.error("two other routers share a name", extra=kv(peer=event.peer, addrs=where))

@@ -304,7 +304,8 @@ class Connection:
             done = self._intro.receive(data)
             if before is IntroState.HEADER and self._intro.state is not IntroState.HEADER:
                 self._read_deadline = now + READ_TIMEOUT_S
-            if before is not self._intro.state is IntroState.JOINING and self._intro.hello:
+            is_joining = self._intro.state is IntroState.JOINING
+            if is_joining and before is not IntroState.JOINING and self._intro.hello:
                 yield self._intro.hello
             if done is None:
                 return
