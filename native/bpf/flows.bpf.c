@@ -250,7 +250,7 @@ SECTION("tc_port_in") int port_in(struct __sk_buff *skb)
     return deliver(skb, &packet, flow);
 }
 
-/* On the ingress of an uplink, where it sees all packets of the host. */
+/* On the ingress of an uplink, where it sees all UDP of the host. */
 SECTION("tc_uplink_in") int uplink_in(struct __sk_buff *skb)
 {
     struct wn_outer outer;
@@ -485,16 +485,28 @@ SECTION("tc_uplink_out") int uplink_out(struct __sk_buff *skb)
     return ORDINARY;
 }
 
-#define STUB(name, index)                                \
+/* Return false for most of the host's own packets, without a call of a helper: they are not UDP. */
+INLINE int may_be_tunnel(const struct __sk_buff *skb)
+{
+    const __u8 *ip = (const __u8 *)(long)skb->data + ETH_HLEN;
+    if (ip + IPV4_LEN > (const __u8 *)(long)skb->data_end)
+        return 1; /* the driver has left the headers in a page */
+    if (skb->protocol == be16(ETH_P_IP))
+        return ((const struct wn_ipv4 *)ip)->protocol == IPPROTO_UDP;
+    return skb->protocol == be16(ETH_P_IPV6) && ((const struct wn_ipv6 *)ip)->next_header == IPPROTO_UDP;
+}
+
+#define STUB(name, index, is_wanted)                     \
     SECTION("tc_" #name) int name(struct __sk_buff *skb) \
     {                                                    \
-        go_on(skb, &hooks, index);                       \
+        if (is_wanted)                                   \
+            go_on(skb, &hooks, index);                   \
         return ORDINARY;                                 \
     }
-STUB(port_in_stub, WN_HOOK_PORT_IN)
-STUB(port_out_stub, WN_HOOK_PORT_OUT)
-STUB(uplink_in_stub, WN_HOOK_UPLINK_IN)
-STUB(uplink_out_stub, WN_HOOK_UPLINK_OUT)
+STUB(port_in_stub, WN_HOOK_PORT_IN, 1)
+STUB(port_out_stub, WN_HOOK_PORT_OUT, 1)
+STUB(uplink_in_stub, WN_HOOK_UPLINK_IN, may_be_tunnel(skb))
+STUB(uplink_out_stub, WN_HOOK_UPLINK_OUT, may_be_tunnel(skb))
 
 /* Run once by the router, on no hook: 0 if this kernel can encapsulate an Ethernet frame. */
 SECTION("tc_probe") int probe(struct __sk_buff *skb)

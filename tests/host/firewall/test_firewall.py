@@ -88,11 +88,12 @@ async def test_applying_the_same_rules_changes_nothing() -> None:
 @in_netns
 async def test_damage_right_after_the_installation_is_repaired() -> None:
     """The damage comes before the firewall has read its own table back."""
-    firewall, transact = Firewall(HostRules(local_ranges=FULL.local_ranges)), nft.transact
+    rules = HostRules(exposed=FULL.exposed, local_ranges=FULL.local_ranges, joined=("lan",))
+    firewall, transact = Firewall(rules), nft.transact
     await firewall.reconcile()
     before = text()
     for damage in (
-        "nft delete chain ip weave joined",
+        "nft flush chain ip weave joined; nft delete chain ip weave joined",
         "nft delete set ip weave exposed-without-masquerade",
         "nft flush set ip weave weaver-no-masq-local",
         "nft flush chain ip weave input",
@@ -109,6 +110,20 @@ async def test_damage_right_after_the_installation_is_repaired() -> None:
         assert await firewall.reconcile() is True, damage
         assert text() == before
         assert await firewall.reconcile() is False
+
+
+@in_netns
+async def test_the_first_nat_chain_joins_the_chains_that_are_there() -> None:
+    """To delete a base chain would drop the packets in all netfilter queues."""
+    firewall = Firewall(HostRules())
+    await firewall.reconcile()
+    first_line = sh("nft -a list table ip weave").splitlines()[0]
+    assert "# handle" in first_line
+    firewall.rules = replace(firewall.rules, exposed=FULL.exposed)
+    await firewall.reconcile()
+    assert "masquerade" in sh("nft list chain ip weave postrouting")
+    assert await firewall.reconcile() is False
+    assert sh("nft -a list table ip weave").splitlines()[0] == first_line
 
 
 DAMAGE = [

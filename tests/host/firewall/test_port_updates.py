@@ -30,7 +30,13 @@ def with_ports(*numbers):
 
 
 async def installed():
-    return nft.fingerprint(await nft.list_table("bridge", "weave"))
+    """Return the table's content by chain, since the kernel lists chains as they were added."""
+
+    def place(entry):
+        ((kind, part),) = entry.items()
+        return kind, part.get("chain") or part.get("name", "")
+
+    return nft.fingerprint(sorted(await nft.list_table("bridge", "weave"), key=place))
 
 
 @in_netns

@@ -105,6 +105,20 @@ def test_nothing_is_exposed_at_first() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("rules", "chains"),
+    [
+        (HostRules(), []),
+        (HostRules(exposed=(PLAIN,), local_ranges=()), []),
+        (HostRules(exposed=(OVERLAY,)), ["postrouting"]),
+        (HostRules(joined=("docker0",)), ["joined"]),
+    ],
+)
+def test_there_is_no_nat_chain_without_a_nat_rule(rules: HostRules, chains: list[str]) -> None:
+    added = (each.get("add", {}).get("chain", {}) for each in ruleset.replace_table(rules))
+    assert [each["name"] for each in added if each.get("type") == "nat"] == chains
+
+
 def test_exposed_subnets() -> None:
     rules = HostRules(exposed=(OVERLAY, PLAIN), local_ranges=())
     assert comments(rules, "postrouting") == [

@@ -75,10 +75,10 @@ def desired_tables(
 def refill_table(old: list[Command], new: list[Command]) -> list[Command]:
     """Return a transaction from one of the :func:`desired_tables` to another. Pure.
 
-    It keeps the chains if both have the same. When a base chain goes, the kernel drops the packets
+    It keeps the chains unless one has to go. When a base chain goes, the kernel drops the packets
     in all netfilter queues of the namespace, such as the DNS responses that network policy reads.
     """
-    if _added(old, "chain") != _added(new, "chain"):
+    if any(chain not in _added(new, "chain") for chain in _added(old, "chain")):
         return new
     sets = ({key: each[key] for key in ("family", "table", "name")} for each in _added(old, "set"))
     return [

@@ -288,13 +288,16 @@ _Rules = Iterator[tuple[str, list[Any]]]
 
 def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, int, _Rules]]:
     """Yield name, hook, type, priority and rules of each chain."""
-    published, gateway = _published_in(rules, family), rules.gateway(family)
-    masquerades = _masqueraded(rules, family) or (gateway and gateway.is_member)
-    # a kernel may lack NAT for IPv6, which many networks do not need
-    if family is Family.IPV4 or rules.joined or rules.outbound or published or masquerades:
-        yield "joined", "postrouting", "nat", _SRCNAT - 1, _from_joined(rules, family)
+    published = _published_in(rules, family)
+    for name, priority, content in (
+        ("joined", _SRCNAT - 1, list(_from_joined(rules, family))),
         # the first translation wins, and the operator's come first
-        yield "postrouting", "postrouting", "nat", _SRCNAT + 1, _postrouting(rules, family)
+        ("postrouting", _SRCNAT + 1, list(_postrouting(rules, family))),
+    ):
+        # With one NAT chain, even an empty one, the kernel binds every new connection of the
+        # family. And a kernel may lack NAT for IPv6, which many networks do not need.
+        if any(statements[-1].keys() & {"snat", "masquerade"} for _, statements in content):
+            yield name, "postrouting", "nat", priority, iter(content)
     yield "forward", "forward", "filter", _FILTER, _forward(rules, family)
     yield "input", "input", "filter", _FILTER, _input(rules, family)
     if rules.joined and not rules.pods_to_router:

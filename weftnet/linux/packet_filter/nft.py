@@ -16,7 +16,9 @@ import signal
 import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network, summarize_address_range
+from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 import anyio.to_thread
@@ -263,7 +265,8 @@ def holds(listing: Listing | None, commands: Sequence[Command]) -> bool:
     normalises both in its output.
     """
     added = [each["add"] for each in commands if "add" in each]
-    same_rules = comments(listing) == wanted_comments(commands)
+    by_chain = partial(sorted, key=itemgetter(0))  # a chain that was added later is listed last
+    same_rules = by_chain(comments(listing)) == by_chain(wanted_comments(commands))
     wanted, found = _parts(added), _parts(listing or [])
     # rules may fill a set
     return same_rules and wanted <= found and all(kind == "filled" for kind, _ in found - wanted)
