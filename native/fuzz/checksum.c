@@ -4,7 +4,7 @@
 
 static void check_backends(const uint8_t *data, size_t size, uint32_t start)
 {
-    static const char *const names[] = {"portable", "avx2", "avx512"};
+    static const char *const names[] = {"portable", "avx2"};
     const uint32_t expected = slow_sum(data, size, start);
     for (size_t i = 0; i < sizeof names / sizeof names[0]; i++) {
         uint32_t sum = start;

@@ -2,7 +2,7 @@
  *
  * Buffers below WN_CSUM_WIDE bytes (headers) use scalar code: an indirect call and the horizontal
  * addition of a vector cost more than their few loads. For longer buffers a pointer, set once before
- * main(), leads to the implementation with the widest vectors that the CPU has.
+ * main(), leads to the implementation with vectors, if the CPU has them.
  *
  * Every sum that leaves this file is folded to 16 bits and thus canonical: equal sums give the same
  * number, however they were added, and 0 means that every byte was 0.
@@ -43,7 +43,6 @@ typedef struct wn_csum_backend_entry {
 static const wn_csum_backend_entry PORTABLE = {"portable", wn_csum_raw_portable};
 #ifdef WN_CSUM_X86
 static const wn_csum_backend_entry AVX2 = {"avx2", wn_csum_raw_avx2};
-static const wn_csum_backend_entry AVX512 = {"avx512", wn_csum_raw_avx512};
 #endif
 
 /* Set once by the constructor below, before this library has any thread. */
@@ -54,9 +53,6 @@ static const wn_csum_backend_entry *find_backend(const char *name)
 {
 #ifdef WN_CSUM_X86
     __builtin_cpu_init();
-    if (strcmp(name, AVX512.name) == 0) {
-        return __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") ? &AVX512 : NULL;
-    }
     if (strcmp(name, AVX2.name) == 0) {
         return __builtin_cpu_supports("avx2") ? &AVX2 : NULL;
     }
@@ -66,7 +62,7 @@ static const wn_csum_backend_entry *find_backend(const char *name)
 
 __attribute__((constructor)) static void choose_backend(void)
 {
-    static const char *const order[] = {"avx512", "avx2", "portable"};
+    static const char *const order[] = {"avx2", "portable"};
     for (size_t i = 0; i < sizeof order / sizeof order[0]; i++) {
         const wn_csum_backend_entry *found = find_backend(order[i]);
         if (found != NULL) {

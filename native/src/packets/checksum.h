@@ -18,7 +18,6 @@ uint64_t wn_csum_raw_portable(const uint8_t *data, size_t len);
 #if defined(__x86_64__)
 #define WN_CSUM_X86 1
 uint64_t wn_csum_raw_avx2(const uint8_t *data, size_t len);
-uint64_t wn_csum_raw_avx512(const uint8_t *data, size_t len);
 #endif
 
 /* Add two 64-bit words in ones complement: the carry is added to the result. */

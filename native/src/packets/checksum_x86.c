@@ -1,4 +1,6 @@
-/* checksum_x86.c - raw sums with AVX2 and AVX-512BW; checksum.c chooses between them.
+/* checksum_x86.c - raw sums with AVX2.
+ *
+ * AVX-512 would be quicker by itself, but lowers the clock of Skylake Xeons: an encrypted TCP stream loses a seventh.
  *
  * The cheapest way to widen 16-bit words is to multiply them by one and add: a single instruction adds
  * neighbouring words into 32-bit lanes. The instruction is signed, so each word w is replaced by
@@ -63,53 +65,6 @@ __attribute__((target("avx2"))) uint64_t wn_csum_raw_avx2(const uint8_t *data, s
         len -= take;
     }
     return wn_csum_raw_tail(data, len, sum);
-}
-
-__attribute__((target("avx512f,avx512bw"))) static inline __m512i add_words512(__m512i sum, __m512i words)
-{
-    const __m512i centred = _mm512_xor_si512(words, _mm512_set1_epi16((short)-0x8000));
-    return _mm512_add_epi32(sum, _mm512_madd_epi16(centred, _mm512_set1_epi16(1)));
-}
-
-/* Sum one chunk; len is at most WN_CHUNK, and missing bytes of the last vector count as zero. */
-__attribute__((target("avx512f,avx512bw"))) static uint64_t chunk_avx512(const uint8_t *data, size_t len)
-{
-    __m512i sum0 = _mm512_setzero_si512();
-    __m512i sum1 = sum0;
-    __m512i sum2 = sum0;
-    __m512i sum3 = sum0;
-    size_t at = 0;
-    for (; len - at >= 256; at += 256) {
-        sum0 = add_words512(sum0, _mm512_loadu_si512(data + at));
-        sum1 = add_words512(sum1, _mm512_loadu_si512(data + at + 64));
-        sum2 = add_words512(sum2, _mm512_loadu_si512(data + at + 128));
-        sum3 = add_words512(sum3, _mm512_loadu_si512(data + at + 192));
-    }
-    for (; len - at >= 64; at += 64) {
-        sum0 = add_words512(sum0, _mm512_loadu_si512(data + at));
-    }
-    size_t vectors = at / 64;
-    if (at < len) {
-        /* masked-out bytes are not read, so the buffer may end at the edge of a page */
-        const __mmask64 mask = (__mmask64)(~0ull >> (64 - (len - at)));
-        sum1 = add_words512(sum1, _mm512_maskz_loadu_epi8(mask, data + at));
-        vectors++;
-    }
-    sum0 = _mm512_add_epi32(_mm512_add_epi32(sum0, sum1), _mm512_add_epi32(sum2, sum3));
-    const __m256i half = _mm256_add_epi32(_mm512_castsi512_si256(sum0), _mm512_extracti64x4_epi64(sum0, 1));
-    return (uint64_t)((int64_t)add_lanes(half) + (int64_t)(vectors * 32) * (int64_t)WN_BIAS);
-}
-
-__attribute__((target("avx512f,avx512bw"))) uint64_t wn_csum_raw_avx512(const uint8_t *data, size_t len)
-{
-    uint64_t sum = 0;
-    while (len > 0) {
-        const size_t take = len < WN_CHUNK ? len : WN_CHUNK;
-        sum += chunk_avx512(data, take);
-        data += take;
-        len -= take;
-    }
-    return sum;
 }
 
 #else

@@ -28,7 +28,7 @@ def sum_by(backend: bytes, data: bytes, start: int, offset: int = 0) -> int | No
     return int(total[0]) if code == lib.WN_OK else None
 
 
-BACKENDS = [name for name in (b"portable", b"avx2", b"avx512") if sum_by(name, b"", 0) is not None]
+BACKENDS = [name for name in (b"portable", b"avx2") if sum_by(name, b"", 0) is not None]
 
 
 def test_the_best_backend_is_chosen() -> None:
