@@ -108,6 +108,7 @@ nav:
       - internals/architecture.md
       - Design:
           - design/datapath.md
+          - design/workers.md
           - design/flow-cache.md
           - design/floods.md
           - design/cipher.md

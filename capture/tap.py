@@ -2,8 +2,8 @@
 
 A TAP keeps its properties when the router stops (docs/protocol/bridge.md#router-port), so these are
 fixed:
-  - It has a single queue: one reader gets the frames in order, and ``IFF_MULTI_QUEUE`` cannot
-    change later.
+  - It has a single queue, since ``IFF_MULTI_QUEUE`` cannot change later; see
+    :mod:`weftnet.capture.tap_queues`.
   - It is persistent: the port, its settings and the bridge's MTU outlive the router, and local
     traffic continues.
   - It has ``IFF_VNET_HDR`` with a 10-byte header, and checksum, TSO4, TSO6 and USO offload. These
@@ -138,10 +138,7 @@ def open_tap(interface: str) -> TapPort:
         raise CaptureError("open TAP", interface, _explain(code), code) from err
     try:
         device.persist(True)
-        fd = device.fileno()
-        fcntl.ioctl(fd, _TUNSETVNETHDRSZ, struct.pack("i", VNET_LEN))
-        joins = _set_offloads(fd)
-        os.set_blocking(fd, False)
+        joins = prepare_queue(device.fileno())
     except OSError as err:
         device.close()
         code = err.errno or 0
@@ -158,8 +155,10 @@ def check_access(interface: str) -> None:
         raise CaptureError("open TAP", interface, _explain(code), code) from err
 
 
-def _set_offloads(fd: int) -> int:
-    """Set all offloads that the kernel has; return the kinds of super-frames that it accepts."""
+def prepare_queue(fd: int) -> int:
+    """Set the header and all offloads; return the kinds of super-frames that the kernel accepts."""
+    fcntl.ioctl(fd, _TUNSETVNETHDRSZ, struct.pack("i", VNET_LEN))
+    os.set_blocking(fd, False)
     for offloads, joins in _OFFLOADS:
         try:
             fcntl.ioctl(fd, _TUNSETOFFLOAD, offloads)

@@ -39,7 +39,17 @@ SANITIZE_DIR = ROOT / "build" / "sanitize"
 #: The headers of the functions that Python may call; each type is declared before its use.
 HEADERS = tuple(
     f"weft_{name}.h"
-    for name in ("native", "datapath", "crypto", "fast", "flows", "floods", "echoes", "conntrack")
+    for name in (
+        "native",
+        "datapath",
+        "crypto",
+        "fast",
+        "flows",
+        "floods",
+        "echoes",
+        "conntrack",
+        "workers",
+    )
 )
 #: The number of counters, which weft_counters.h computes by a macro.
 COUNTERS = "#define WN_C__COUNT ...\n"

@@ -110,7 +110,7 @@ class BridgeRepair:
         self._buffer_bytes = buffer_bytes
         self._on_repair = on_repair
         self._rewatch = rewatch
-        #: Repairs the fast path's devices in the worker thread; returns what it changed.
+        #: Repairs the router's other devices in the worker thread; returns what it changed.
         self._repair_more = repair_more
         self._index = index_of(layout.port)
         self._bridge_index = index_of(layout.bridge)

@@ -19,9 +19,10 @@ from weftnet.base.sdnotify import Notifier
 from weftnet.capture.bridge import BridgeLayout, ensure_bridge
 from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
+from weftnet.linux.cpus import usable_cpus
 from weftnet.native.datapath import Datapath
 from weftnet.native.streams import StreamTable
-from weftnet.options.node import NO_THREADS, RouterOptions
+from weftnet.options.node import NO_THREADS, WORKERS_MAX, RouterOptions
 from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
@@ -32,11 +33,16 @@ from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.reader import Reader
 from weftnet.router.pipeline.socket_repair import SocketRepair
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, UpcallSource
-from weftnet.router.pipeline.stages import Box, PortRef
+from weftnet.router.pipeline.stages import Box, DatagramReceiver, PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 from weftnet.router.pipeline.workers import Workers
 
 log = logging.getLogger(__name__)
+
+
+def _worker_limit(settings: RouterOptions) -> int:
+    fixed = {"one": 1, "two": 2}.get(settings.loops, settings.workers)
+    return fixed or min(usable_cpus(), WORKERS_MAX)
 
 
 class Running:
@@ -64,34 +70,44 @@ class Running:
         self.flow_cache = flow_cache
         self._port_ref = port_ref = PortRef(port)
         self._sockets = SocketRepair(datapath, udp, self._sockets_reopened)
-        repair_fast = fast.kernel.repair if isinstance(fast, FastPath) else list
         self.bridge = BridgeRepair(
-            layout, port_ref, settings.buffer_bytes, self._repaired, self._port_checked, repair_fast
+            layout,
+            port_ref,
+            settings.buffer_bytes,
+            self._repaired,
+            self._port_checked,
+            self._check_more,
         )
         parts = (datapath, port_ref, udp, box, events.handle, packets)
         self._egress = build_egress(*parts)
-        capture = CaptureSource(datapath, port_ref, self._egress, self._capture_failed)
-        datagrams = {
-            family: DatagramSource(datapath, receiver, build_ingress(*parts), self._sockets.failed)
-            for family, receiver in udp.receivers.items()
-        }
-        self._sources: list[CaptureSource | DatagramSource | UpcallSource] = [capture]
-        streams = DatagramSource(
-            datapath, StreamTable(datapath), build_ingress(*parts), self._sockets.failed
-        )
-        self._sources += (*datagrams.values(), streams)
+        self._sources: list[CaptureSource | DatagramSource | UpcallSource] = []
+        self._workers: Workers | None = None
+        if settings.loops == NO_THREADS or packets is not None:  # only the pipeline logs frames
+            self._sources.append(
+                CaptureSource(datapath, port_ref, self._egress, self._capture_failed)
+            )
+            receivers: list[DatagramReceiver] = [*udp.receivers.values(), StreamTable(datapath)]
+            self._sources += (
+                DatagramSource(datapath, receiver, build_ingress(*parts), self._sockets.failed)
+                for receiver in receivers
+            )
+        else:
+            self._workers = Workers(
+                datapath,
+                port_ref,
+                udp,
+                limit=partial(_worker_limit, settings),
+                queue_bytes=settings.buffer_bytes,
+                on_events=events.handle,
+                on_port_error=self._capture_failed,
+                on_socket_error=self._sockets.failed,
+                request_check=self.bridge.request_check,
+            )
         if isinstance(fast, FastPath):
             maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
             heartbeat = partial(events.handle_vxlan_heartbeat, fast)
             self._sources.append(UpcallSource(datapath, maps, fd, build_ingress(*parts), heartbeat))
         self._reader = Reader(self._sources)
-        self._workers = (
-            None  # only the pipeline can log each frame
-            if settings.loops == NO_THREADS or packets is not None
-            else Workers(
-                datapath, port_ref, udp, capture, datagrams, self._reader, settings.loops, streams
-            )
-        )
 
     @property
     def port(self) -> FramePort:
@@ -128,8 +144,8 @@ class Running:
             try:
                 tasks.start_soon(self._sockets.run)
                 tasks.start_soon(announce_moves, self._datapath, self._egress)
-                for source in self._sources:
-                    tasks.start_soon(source.pipeline.serve)
+                for pipeline in {self._egress, *(each.pipeline for each in self._sources)}:
+                    tasks.start_soon(pipeline.serve)
                 self._reader.start()
                 if self._workers is not None:
                     self._workers.start()
@@ -153,8 +169,10 @@ class Running:
             raise LocalProtocolError(f"the data path failed: {failures[0]}")
 
     async def close(self, *, to_successor: bool) -> None:
-        """End the flow cache, and also fast path and port unless a successor has them."""
+        """End flow cache and TAP queues; fast path and port too, unless a successor has them."""
         await anyio.to_thread.run_sync(partial(self.flow_cache.close, to_successor=to_successor))
+        if self._workers is not None:
+            await anyio.to_thread.run_sync(partial(self._workers.close, to_successor=to_successor))
         if not to_successor:
             await anyio.to_thread.run_sync(self._fast.close)
             self.port.close()
@@ -207,10 +225,15 @@ class Running:
         log.warning("capture stopped", extra=kv(err=str(err)))
         self.bridge.request_check()
 
+    def _check_more(self) -> list[str]:
+        if self._workers is not None:
+            self._workers.check()
+        return self._fast.kernel.repair() if isinstance(self._fast, FastPath) else []
+
     def _port_checked(self) -> None:
         self._reader.rewatch()
         if self._workers is not None:
-            self._workers.check_port()
+            self._workers.follow_check()
 
     def _sockets_reopened(self) -> None:
         self._reader.rewatch()

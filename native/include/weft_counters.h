@@ -37,6 +37,7 @@
     X(DIRECT_BATCHES, direct_batches)                   \
     X(DIRECT_HANDOFFS, direct_handoffs)                 \
     X(PIPELINE_BATCHES, pipeline_batches)               \
+    X(CONGESTION_MARKS, congestion_marks)               \
     X(DROP_SHORT_FRAME, drop_short_frame)               \
     X(DROP_REMOTE_SOURCE, drop_remote_source)           \
     X(DROP_STP, drop_stp)                               \
@@ -67,6 +68,9 @@
     X(DROP_PORT_BUSY, drop_port_busy)                   \
     X(DROP_PORT_REFUSED, drop_port_refused)             \
     X(DROP_PEER_BUSY, drop_peer_busy)                   \
+    X(DROP_QUEUE_DELAY, drop_queue_delay)               \
+    X(DROP_QUEUE_FULL, drop_queue_full)                 \
+    X(DROP_OVERLOAD, drop_overload)                     \
     X(DROP_DECRYPT, drop_decrypt)                       \
     X(DROP_REPLAY, drop_replay)                         \
     X(DROP_PLAIN_ON_ENCRYPTED, drop_plain_on_encrypted) \

@@ -175,6 +175,7 @@ int wn_batch_put_captured(wn_batch *batch, const uint8_t *vnet, const uint8_t *f
 int wn_batch_put_datagram(wn_batch *batch, const uint8_t *data, size_t len, uint16_t gso_size, const wn_addr *addr,
                           uint16_t port);
 int wn_batch_frame_info(const wn_batch *batch, int index, wn_frame_info *out);
+int wn_batch_frame_copy(const wn_batch *batch, int index, uint8_t *out, size_t cap);
 int wn_batch_msg_info(const wn_batch *batch, int index, wn_msg_info *out);
 int wn_batch_msg_copy(const wn_batch *batch, int index, uint8_t *out, size_t cap);
 int wn_batch_inject_copy(const wn_batch *batch, int index, uint8_t vnet[10], uint8_t *out, size_t cap);
@@ -239,20 +240,6 @@ int wn_udp_reopen(wn_datapath *dp, const wn_sockets *sockets, const wn_addr *add
                   int *err);
 /* Return the number of datagrams that the kernel dropped because the receive buffer was full. */
 uint64_t wn_udp_drops(int fd);
-/* Take up to `most` captured frames, or datagrams of a family, through all stages. Returns 0: nothing was there;
- * WN_ERR_SYSCALL: the port, or the socket, has an error; DONE: the batch is free again. Else the batch has to continue
- * in the pipeline, at the stage that sends or delivers; with _MORE it has unfinished work, as with WN_MORE. */
-enum {
-    WN_WORKERS_DONE = 1,
-    WN_WORKERS_SEND = 2,
-    WN_WORKERS_SEND_MORE = 3,
-    WN_WORKERS_DELIVER = 4,
-    WN_WORKERS_DELIVER_MORE = 5
-};
-int wn_workers_egress(wn_datapath *dp, wn_batch *batch, int port_fd, int kind, const wn_sockets *sockets,
-                      uint32_t now_s, uint32_t most);
-int wn_workers_ingress(wn_datapath *dp, wn_batch *batch, int port_fd, uint32_t joins, const wn_sockets *sockets,
-                       int family, uint32_t now_s, uint32_t most);
 
 /* ---- streams: a neighbour's datagrams over TCP; see io/stream.c ------------------------------------------------ */
 /* Return a descriptor that is readable when wn_streams_recv has work; -1 and errno. The datapath closes it. */
@@ -270,34 +257,5 @@ void wn_stream_use(wn_datapath *dp, uint16_t forwarder, uint8_t use);
 /* Return the errno with which a stream has ended; 0: it is open; ENOTCONN: the neighbour has none. */
 int wn_stream_error(wn_datapath *dp, uint16_t forwarder);
 void wn_stream_close(wn_datapath *dp, uint16_t forwarder);
-
-/* ---- the workers, which make these two calls whenever there is something to read ------------------------------- */
-typedef struct wn_workers wn_workers;
-/* The sources: the socket of a family has that family's number, and bridge port and streams follow.
- * wn_workers_ingress takes WN_WORKERS_STREAMS in place of a family. */
-enum { WN_WORKERS_PORT = 2, WN_WORKERS_STREAMS = 3, WN_WORKERS_SOURCES = 4 };
-/* One thread for both directions, one for each, or one until it is busy. */
-enum { WN_THREADS_AUTO = 0, WN_THREADS_ONE = 1, WN_THREADS_TWO = 2 };
-typedef struct wn_workers_settings {
-    int port_fd;
-    int kind;       /* WN_PORT_ */
-    uint32_t joins; /* WN_JOIN_ */
-    wn_sockets sockets;
-    int threads; /* WN_THREADS_ */
-} wn_workers_settings;
-/* Start the threads, which read nothing yet. NULL: errno has the reason. */
-wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *settings);
-/* Let the threads read a source. They own the batch until there is a result, or they are stopped. */
-void wn_workers_give(wn_workers *workers, int number, wn_batch *batch);
-/* Return an eventfd that is readable when there is a result. */
-int wn_workers_fd(const wn_workers *workers);
-/* Take the result with which a source stopped: as for wn_workers_egress, but never DONE. 0: there is none. */
-int wn_workers_result(wn_workers *workers, int number);
-/* Wait until the threads have ended. Their results can still be taken. */
-void wn_workers_stop(wn_workers *workers);
-void wn_workers_free(wn_workers *workers);
-/* Keep the threads between two batches until the release, for a change that takes several calls. */
-void wn_workers_hold(wn_datapath *dp);
-void wn_workers_release(wn_datapath *dp);
 
 #endif

@@ -52,7 +52,7 @@ uint32_t wn_csum_add_portable(const uint8_t *data, size_t len, uint32_t sum);
 /* The same with the named implementation, added to *sum; WN_ERR_RANGE if this CPU cannot run it. For tests
  * and benchmarks. */
 int wn_csum_add_by(const char *backend, const uint8_t *data, size_t len, uint32_t *sum);
-/* Return the name of the implementation that this CPU uses: "avx512", "avx2" or "portable". */
+/* Return the name of the implementation that this CPU uses: "avx2" or "portable". */
 const char *wn_csum_backend(void);
 /* Fold a sum of big-endian words to 16 bits in host order; NOT complemented. */
 uint16_t wn_csum_fold(uint32_t sum);
@@ -159,6 +159,7 @@ size_t wn_fdb_dump(const wn_fdb *fdb, wn_fdb_entry *out, size_t cap);
 #include "weft_flows.h"
 #include "weft_floods.h"
 #include "weft_echoes.h"
+#include "weft_workers.h"
 #include "weft_conntrack.h"
 
 #endif

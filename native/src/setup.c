@@ -1,7 +1,8 @@
 /* setup.c - creates, configures and frees batches, the datapath and its forwarders.
  *
  * These objects hold state of several directories, so this file is above all of them. A directory uses only those
- * before it in this order: packets, base, fast_path, tables, floods, crypto, echoes, encapsulation, io.
+ * before it in this order: packets, base, fast_path, tables, floods, crypto, echoes, encapsulation, io,
+ * queues. Only the directory workers uses this file.
  */
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -81,7 +82,7 @@ wn_datapath *wn_datapath_new(void)
     }
     dp->moves.fd = dp->wanted.fd = dp->floods.fd = -1;
     dp->streams.epoll = dp->streams.ended_fd = -1;
-    pthread_rwlock_init(&dp->lock, NULL);
+    wn_gate_init(&dp->lock);
     wn_gate_init(&dp->gate);
     pthread_mutex_init(&dp->fdb_lock, NULL);
     pthread_mutex_init(&dp->peer_sockets.lock, NULL);
@@ -110,7 +111,7 @@ void wn_datapath_free(wn_datapath *dp)
     free(dp->floods.receivers);
     wn_peer_sockets_close(&dp->peer_sockets);
     pthread_mutex_destroy(&dp->peer_sockets.lock);
-    pthread_rwlock_destroy(&dp->lock);
+    wn_gate_destroy(&dp->lock);
     wn_gate_destroy(&dp->gate);
     pthread_mutex_destroy(&dp->fdb_lock);
     free(dp);
@@ -118,7 +119,7 @@ void wn_datapath_free(wn_datapath *dp)
 
 void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
 {
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     wn_tables *old = dp->tables;
     dp->tables = tables;
     wn_receivers_check(dp);
@@ -136,7 +137,7 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
             wn_fdb_forget_peer(dp->fdb, old->ourself);
         pthread_mutex_unlock(&dp->fdb_lock);
     }
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     wn_fast_set_names(wn_fdb_fast(dp->fdb), old, tables);
     wn_tables_free(old);
 }
@@ -177,7 +178,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
     if (!f->in_use || f->peer != peer) {
         free_keys(f);
@@ -197,7 +198,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
     memcpy(f->name, name, WN_NAME_LEN);
     f->addr = *addr;
     f->port = port;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     return WN_OK;
 }
 
@@ -205,10 +206,10 @@ int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, const wn_addr *
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     dp->forwarders[forwarder].from = *addr;
     dp->forwarders[forwarder].from_only = only != 0;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     return WN_OK;
 }
 
@@ -216,9 +217,9 @@ int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, const wn_addr *a
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     dp->forwarders[forwarder].vxlan_addr = *addr;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     return WN_OK;
 }
 
@@ -227,11 +228,11 @@ int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint
     if (forwarder >= WN_FORWARDERS_MAX || mtu > WN_MTU_INITIAL || mtu < 68 || overhead < WN_OVERHEAD_PLAIN ||
         overhead > 256)
         return WN_ERR_RANGE;
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
     wn_forwarder_size(f, mtu, overhead);
     f->stack_frag = stack_frag;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     return WN_OK;
 }
 
@@ -253,13 +254,13 @@ int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder)
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     if (dp->forwarders[forwarder].session)
         wn_scratch_wipe_all(dp);
     free_keys(&dp->forwarders[forwarder]);
     wn_stream_free(&dp->forwarders[forwarder]);
     memset(&dp->forwarders[forwarder], 0, sizeof dp->forwarders[forwarder]);
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     return WN_OK;
 }
 
@@ -267,7 +268,7 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     const wn_forwarder *f = &dp->forwarders[forwarder];
     out->tx_frames = __atomic_load_n(&f->tx_frames, __ATOMIC_RELAXED);
     out->tx_datagrams = __atomic_load_n(&f->tx_datagrams, __ATOMIC_RELAXED);
@@ -283,6 +284,6 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
     out->mtu = f->mtu;
     out->addr = f->addr;
     out->port = f->port;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     return WN_OK;
 }

@@ -84,7 +84,7 @@ class Pool:
     def __init__(self, size: int) -> None:
         self._free = [Batch() for _ in range(size)]
         self.size = size
-        self._waiters: dict[int, Callable[[], object]] = {}
+        self._waiter: Callable[[], object] | None = None
 
     def take(self) -> Batch | None:
         """Return a free batch, which the caller then owns; None if capture must wait."""
@@ -93,12 +93,13 @@ class Pool:
     def give(self, batch: Batch) -> None:
         """Put a batch back into the pool."""
         self._free.append(batch)
-        if self._waiters and (call := self._waiters.pop(len(self._free), None)):
+        if self._waiter is not None:
+            call, self._waiter = self._waiter, None
             call()
 
-    def when_free(self, count: int, call: Callable[[], object]) -> None:
-        """Call ``call`` once, when ``count`` batches are free again; one waiter for each count."""
-        self._waiters[count] = call
+    def when_free(self, call: Callable[[], object]) -> None:
+        """Call ``call`` once, when the next batch is given back, in place of any earlier waiter."""
+        self._waiter = call
 
     @property
     def free(self) -> int:

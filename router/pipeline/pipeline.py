@@ -34,21 +34,11 @@ EventHandler = Callable[[Batch], None]
 class Pipeline:
     """The stages of one direction, joined by channels, with their pool of batches."""
 
-    def __init__(
-        self,
-        pool: Pool,
-        entry: Channel,
-        send: Channel,
-        on_events: EventHandler,
-        deliver: Channel | None = None,
-    ) -> None:
+    def __init__(self, pool: Pool, entry: Channel, send: Channel) -> None:
         self.pool = pool
         self.entry = entry
         #: Channel of the sending stage, the only one that the kernel can block.
         self.send = send
-        #: Channel of the stage that writes to the bridge; only in the ingress pipeline.
-        self.deliver = deliver
-        self.on_events = on_events
 
     async def serve(self) -> None:
         """Offer refused batches to the kernel again, until cancelled."""
@@ -87,7 +77,7 @@ def build_egress(
     """Build the pipeline from the bridge to the underlay."""
     tail = _Tail(datapath, port_ref, udp, box, on_events, watch)
     lookup = Channel(Lookup(datapath, tail.encapsulate, tail.done, watch))
-    return Pipeline(tail.pool, lookup, tail.send, on_events)
+    return Pipeline(tail.pool, lookup, tail.send)
 
 
 def build_ingress(
@@ -103,4 +93,4 @@ def build_ingress(
     deliver = Channel(Deliver(datapath, port_ref, tail.encapsulate))
     decapsulate = Channel(Decapsulate(datapath, deliver, tail.done, on_events, watch))
     tail.recycle.decapsulate = decapsulate
-    return Pipeline(tail.pool, Channel(Open(box, decapsulate)), tail.send, on_events, deliver)
+    return Pipeline(tail.pool, Channel(Open(box, decapsulate)), tail.send)

@@ -1,8 +1,7 @@
-"""Reads sources on the event loop, and records who owns each source.
+"""Reads sources on the event loop.
 
-A source has one :class:`Owner` at a time, so its frames stay in order without a lock. The loop's
-sources stay registered with it, which is much cheaper than a new wait for each batch. Without
-traffic nothing runs.
+The sources stay registered with the loop, which is much cheaper than a new wait for each batch.
+Without traffic nothing runs.
 
 After an error on its descriptor a source pauses. The code that repairs the descriptor calls
 :meth:`Reader.rewatch`.
@@ -11,7 +10,6 @@ After an error on its descriptor a source pauses. The code that repairs the desc
 from __future__ import annotations
 
 import asyncio
-import enum
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -28,54 +26,37 @@ BUSY_S: Final = 100e-6
 REST_S: Final = 1.0
 
 
-class Owner(enum.Enum):
-    """Who reads a source."""
-
-    #: Frames queue in the kernel: before the start, after the stop, and after a thread's error.
-    NOBODY = enum.auto()
-    EVENT_LOOP = enum.auto()
-    WORKERS = enum.auto()
-
-
 class Reader:
-    """Reads the sources that the event loop owns, as long as their pools have a free batch."""
+    """Reads sources, as long as their pools have a free batch."""
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._owners = dict.fromkeys(sources, Owner.NOBODY)
+        self._sources = sources
+        self._is_running = False
         self._watched: dict[Source, Readiness] = {}
         self._last_s = 0.0
 
     def start(self) -> None:
-        """Give all sources without an owner to the event loop."""
-        for source, owner in self._owners.items():
-            if owner is Owner.NOBODY:
-                self.assign(source, Owner.EVENT_LOOP)
+        """Begin to read."""
+        self._is_running = True
+        self.rewatch()
 
     def stop(self) -> None:
-        """Leave all sources without an owner."""
-        for source in self._owners:
-            self.assign(source, Owner.NOBODY)
-
-    def assign(self, source: Source, owner: Owner) -> None:
-        """Give a source to ``owner``. The previous owner must not be reading it."""
-        self._owners[source] = owner
-        if owner is Owner.EVENT_LOOP:
-            self._watch(source)
-        else:
-            self._unwatch(source)
+        """Read no more; frames then queue in the kernel."""
+        self._is_running = False
+        self.rewatch()
 
     def rewatch(self) -> None:
         """Watch the sources' current descriptors, after some were replaced or repaired."""
-        for source in self._owners:
+        for source in self._sources:
             self._unwatch(source)
             self._watch(source)
 
     def _watch(self, source: Source) -> None:
-        if self._owners[source] is not Owner.EVENT_LOOP or source in self._watched:
+        if not self._is_running or source in self._watched:
             return
         if not source.pool.free:  # back-pressure: frames queue in the kernel meanwhile
-            source.pool.when_free(1, partial(self._watch, source))
+            source.pool.when_free(partial(self._watch, source))
         elif (fd := source.fileno()) >= 0:
             readiness = self._watched[source] = Readiness(fd)
             self._loop.add_reader(readiness.fileno(), self._on_readable, source)

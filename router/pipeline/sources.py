@@ -92,11 +92,6 @@ class CaptureSource:
         _enter(self._datapath, self.pipeline, batch)
         return Poll.MORE if count >= FULL_FRAMES else Poll.LAST
 
-    def failed(self, batch: Batch) -> Poll:
-        """Free a batch whose read failed, and read again: only an error that lasts is reported."""
-        self.pool.give(batch)
-        return self.poll(burst=False)
-
 
 class DatagramSource:
     """The datagrams of one family, or of all streams. ``on_error`` gets the socket's errno."""
@@ -125,19 +120,15 @@ class DatagramSource:
             return Poll.EMPTY
         count = self._udp.receive(self._datapath, batch)
         if count < 0:
-            return self.failed(batch)
+            code = batch.errno
+            self.pool.give(batch)
+            self._on_error(code)
+            return Poll.FAILED
         if count == 0:
             self.pool.give(batch)
             return Poll.EMPTY
         _enter(self._datapath, self.pipeline, batch)
         return Poll.LAST if count < BULK_VLEN else Poll.MORE
-
-    def failed(self, batch: Batch) -> Poll:
-        """Free a batch whose read failed, and report the error."""
-        code = batch.errno
-        self.pool.give(batch)
-        self._on_error(code)
-        return Poll.FAILED
 
 
 class UpcallSource:

@@ -1,116 +1,151 @@
-"""The workers: threads in C that take each batch through all stages while the pipeline is idle.
+"""The workers: threads in C that read port and sockets in the place of the pipeline.
 
-``native/src/workers.c`` runs the stages of :mod:`weftnet.router.pipeline.stages` in the
-same order, without Python. It hands a batch back if the socket is full, work is left over or an
-event must be handled. The batch then goes into the channel of the stage where it stopped. While it
-waits there, the event loop reads its source, so that no frame overtakes it.
+``native/src/workers/`` runs the stages of :mod:`weftnet.router.pipeline.stages` without Python,
+with a queue for each flow. Only events, such as heartbeats, and the errors of descriptors come
+here. Ref: docs/design/workers.md.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import os
-from collections.abc import Mapping
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Callable
 from typing import Any, Final
 
-from weftnet.base.errors import PlatformError
-from weftnet.base.ip import Family
+from weftnet.base.errors import CaptureError, PlatformError
+from weftnet.base.log import kv
+from weftnet.capture.tap_queues import TapQueues
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.native.sockets import FAMILIES
-from weftnet.router.pipeline.pipeline import Pipeline
-from weftnet.router.pipeline.reader import REST_S, Owner, Reader
-from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, Poll
+from weftnet.router.pipeline.pipeline import EventHandler
+from weftnet.router.pipeline.reader import REST_S
 from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 
 _KINDS: Final = {"tap": lib.WN_PORT_TAP, "packet": lib.WN_PORT_PACKET}
-_THREADS: Final = {
-    "auto": lib.WN_THREADS_AUTO,
-    "one": lib.WN_THREADS_ONE,
-    "two": lib.WN_THREADS_TWO,
-}
 
 
-@dataclass(slots=True)
-class _Direction:
-    """A source with its number in C. ``batch`` is set while a thread owns it, and reads."""
+log = logging.getLogger(__name__)
 
-    number: int
-    source: CaptureSource | DatagramSource
-    batch: Batch | None = None
-    rest: asyncio.TimerHandle | None = None
+#: Reading is a small part of the work, so one queue is enough for so many workers.
+_WORKERS_PER_QUEUE: Final = 2
 
 
 class Workers:
-    """The threads that read the sources in the place of ``reader``. ``loops`` is ``--loops``."""
+    """The threads of a router, with flow queues of ``queue_bytes`` in all.
+
+    ``limit`` returns the most that may run. ``request_check`` asks for a call of :meth:`check` and
+    then of :meth:`follow_check`.
+    """
 
     def __init__(
         self,
         datapath: Datapath,
         port_ref: PortRef,
         udp: SleeveSocket,
-        capture: CaptureSource,
-        datagrams: Mapping[Family, DatagramSource],
-        reader: Reader,
-        loops: str,
-        streams: DatagramSource | None = None,
+        *,
+        limit: Callable[[], int],
+        queue_bytes: int,
+        on_events: EventHandler,
+        on_port_error: Callable[[CaptureError], None],
+        on_socket_error: Callable[[int], None],
+        request_check: Callable[[], None],
     ) -> None:
         self._datapath = datapath
         self._port_ref = port_ref
         self._port = port_ref.port
         self._udp = udp
-        self._reader = reader
-        self._threads = _THREADS[loops]
+        self._find_limit = limit
+        self._limit = limit()
+        self._queue_bytes = queue_bytes
+        self._on_events = on_events
+        self._on_port_error = on_port_error
+        self._on_socket_error = on_socket_error
+        self._request_check = request_check
+        self._tap_queues = TapQueues(self._port.interface)
+        self._tap_fds: tuple[int, ...] = ()
+        self._needs_tap_queues = False
+        self._refusal = ""
         self._loop = asyncio.get_running_loop()
+        self._events = Batch()
         self._c: Any = None
-        self._directions = (
-            _Direction(lib.WN_WORKERS_PORT, capture),
-            *(_Direction(FAMILIES[family], source) for family, source in datagrams.items()),
-            *([] if streams is None else [_Direction(lib.WN_WORKERS_STREAMS, streams)]),
-        )
+        #: The sources that have failed, by number, with the time of their next try.
+        self._resting: dict[int, asyncio.TimerHandle] = {}
 
     def start(self) -> None:
-        """Start the threads on the present descriptors of port and sockets.
+        """Start on the present descriptors of port and sockets.
 
         Raises:
             PlatformError: the process may have no more threads or descriptors.
         """
         port = self._port = self._port_ref.port
-        fields = [port.fileno(), _KINDS[port.kind], port.joins, self._udp.c[0]]
-        settings = ffi.new("wn_workers_settings *", [*fields, self._threads])
-        started = lib.wn_workers_start(self._datapath.c, settings)
+        self._tap_fds = self._tap_queues.fds
+        self._tap_queues.divert(on=bool(self._tap_fds))
+        settings = {
+            "port_fd": port.fileno(),
+            "kind": _KINDS[port.kind],
+            "joins": port.joins,
+            "sockets": self._udp.c[0],
+            "workers": self._limit,
+            "queue_bytes": self._queue_bytes,
+            "n_tap_queues": len(self._tap_fds),
+            "tap_queues": list(self._tap_fds),
+        }
+        started = lib.wn_workers_start(self._datapath.c, ffi.new("wn_workers_settings *", settings))
         if started == ffi.NULL:
             code = ffi.errno
             raise PlatformError("start", "the router's threads", os.strerror(code), code)
         self._c = started
-        self._loop.add_reader(lib.wn_workers_fd(started), self._on_results)
-        for direction in self._directions:
-            self._resume(direction)
+        self._loop.add_reader(lib.wn_workers_fd(started), self._on_notified)
 
     def stop(self) -> None:
-        """End the threads, and pass on the batches that they left unfinished."""
+        """End the threads, once they have forwarded all frames that they have read."""
         if self._c is None:
             return
-        lib.wn_workers_stop(self._c)
-        self._loop.remove_reader(lib.wn_workers_fd(self._c))
-        results = [lib.wn_workers_result(self._c, each.number) for each in self._directions]
-        lib.wn_workers_free(self._c)
-        self._c = None
-        for direction, result in zip(self._directions, results, strict=True):
-            batch = self._take_back(direction)
-            if direction.rest is not None:
-                direction.rest.cancel()
-            if batch is not None and result > 0:
-                _pass_on(direction.source.pipeline, batch, result)
-            elif batch is not None:
-                direction.source.pool.give(batch)
+        stopped, self._c = self._c, None
+        self._loop.remove_reader(lib.wn_workers_fd(stopped))
+        while self._resting:
+            self._resting.popitem()[1].cancel()
+        self._tap_queues.divert(on=False)
+        try:
+            lib.wn_workers_stop(stopped)
+            while lib.wn_workers_take_events(stopped, self._events.c):
+                self._on_events(self._events)
+        finally:
+            lib.wn_workers_free(stopped)
 
-    def check_port(self) -> None:
-        """Read the port again if it was replaced or had an error; raises as :meth:`start`."""
-        if self._port is not self._port_ref.port or self._directions[0].batch is None:
+    def close(self, *, to_successor: bool) -> None:
+        """Remove the TAP queues, after :meth:`stop`. Blocking."""
+        self._tap_queues.close(to_successor=to_successor)
+
+    def check(self) -> None:
+        """Find the present limit, and open or check the TAP queues if they are needed. Blocking."""
+        self._limit = self._find_limit()
+        if not self._needs_tap_queues or self._port_ref.port.kind != "tap":
+            return
+        if self._tap_fds != self._tap_queues.fds:  # the threads may read what ensure would close
+            return
+        count = min(math.ceil(self._limit / _WORKERS_PER_QUEUE), lib.WN_TAP_QUEUES_MAX)
+        try:
+            self._tap_queues.ensure(count)
+            self._refusal = ""
+        except PlatformError as err:
+            if str(err) != self._refusal:
+                log.info("the workers share one TAP queue", extra=kv(reason=str(err)))
+            self._refusal = str(err)
+
+    def follow_check(self) -> None:
+        """Apply what has changed, and read a port again that had an error; raises as start."""
+        if self._c is None:
+            return
+        lib.wn_workers_set_limit(self._c, self._limit)
+        if self._tap_fds and not self._tap_queues.fds:
+            self._request_check()  # it closes the queues, and may open new ones
+        is_replaced = self._port is not self._port_ref.port or self._tap_fds != self._tap_queues.fds
+        if is_replaced or lib.WN_SOURCE_PORT in self._resting:
             self.restart()
 
     def restart(self) -> None:
@@ -119,50 +154,25 @@ class Workers:
             self.stop()
             self.start()
 
-    def _resume(self, direction: _Direction) -> None:
-        """Let the threads read a source; while batches wait in its channels, let the reader."""
-        if self._c is None or direction.batch is not None:
-            return
-        pool = direction.source.pool
-        if pool.free < pool.size:
-            self._reader.assign(direction.source, Owner.EVENT_LOOP)
-            # not at once: the reader may be in the middle of a read
-            pool.when_free(pool.size, partial(self._loop.call_soon, self._resume, direction))
-            return
-        self._reader.assign(direction.source, Owner.WORKERS)
-        direction.batch = pool.take()
-        assert direction.batch is not None
-        lib.wn_workers_give(self._c, direction.number, direction.batch.c)
-
-    def _take_back(self, direction: _Direction) -> Batch | None:
-        """Take a source from the threads, which have stopped reading it; return their batch."""
-        batch, direction.batch = direction.batch, None
-        if batch is not None:
-            self._reader.assign(direction.source, Owner.NOBODY)
-        return batch
-
-    def _on_results(self) -> None:
+    def _on_notified(self) -> None:
         os.eventfd_read(lib.wn_workers_fd(self._c))
-        for direction in self._directions:
-            batch, result = direction.batch, lib.wn_workers_result(self._c, direction.number)
-            if batch is None or result == 0:
-                continue
-            self._take_back(direction)
-            if result > 0:
-                _pass_on(direction.source.pipeline, batch, result)
-            elif direction.source.failed(batch) is Poll.FAILED:
-                direction.rest = self._loop.call_later(REST_S, self._resume, direction)
-                continue
-            self._resume(direction)
+        for source in range(lib.WN_SOURCE_TAP_QUEUES + len(self._tap_fds)):
+            if code := lib.wn_workers_take_error(self._c, source):
+                self._rest(source, code)
+        if not self._needs_tap_queues and lib.wn_workers_started(self._c) > _WORKERS_PER_QUEUE:
+            self._needs_tap_queues = True
+            self._request_check()
+        if lib.wn_workers_take_events(self._c, self._events.c):
+            self._on_events(self._events)
 
+    def _rest(self, source: int, code: int) -> None:
+        self._resting[source] = self._loop.call_later(REST_S, self._resume, source)
+        if source in (*FAMILIES.values(), lib.WN_SOURCE_STREAMS):
+            self._on_socket_error(code)
+        else:
+            name = self._port.interface
+            self._on_port_error(CaptureError("read from", name, os.strerror(code), code))
 
-def _pass_on(pipeline: Pipeline, batch: Batch, result: int) -> None:
-    """Put a batch into the channel that a ``WN_WORKERS_`` result names."""
-    batch.more_relay = result == lib.WN_WORKERS_SEND_MORE
-    batch.more_frames = result == lib.WN_WORKERS_DELIVER_MORE
-    if result in (lib.WN_WORKERS_SEND, lib.WN_WORKERS_SEND_MORE):
-        pipeline.send.send(batch)
-    elif pipeline.deliver is not None:
-        if lib.wn_batch_events(batch.c):
-            pipeline.on_events(batch)
-        pipeline.deliver.send(batch)
+    def _resume(self, source: int) -> None:
+        del self._resting[source]
+        lib.wn_workers_resume(self._c, source)

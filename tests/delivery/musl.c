@@ -62,7 +62,10 @@ int main(void)
         fputs("a reader has overtaken the writer\n", stderr);
         return 1;
     }
-    wn_workers_free(wn_workers_start(dp, &(wn_workers_settings){.threads = WN_THREADS_ONE}));
+    wn_workers *workers = wn_workers_start(dp, &(wn_workers_settings){.workers = 1});
+    while (!__atomic_load_n(&stack_bytes, __ATOMIC_SEQ_CST))
+        usleep(1000);
+    wn_workers_free(workers);
     printf("%zu\n", stack_bytes);
     return 0;
 }

@@ -78,11 +78,15 @@ class Counter(StrEnum):
     )
     DIRECT_HANDOFFS = (
         "direct_handoffs",
-        "batches that the workers did not finish and handed to the pipeline's channels",
+        "batches whose events, such as heartbeats, the workers passed to the event loop",
     )
     PIPELINE_BATCHES = (
         "pipeline_batches",
         "batches that the event loop read and sent through the pipeline's channels",
+    )
+    CONGESTION_MARKS = (
+        "congestion_marks",
+        "frames that got the ECN mark CE, since the queue of their flow did not drain",
     )
     DROP_SHORT_FRAME = "drop_short_frame", "captured or received frame without an Ethernet header"
     DROP_REMOTE_SOURCE = (
@@ -137,6 +141,15 @@ class Counter(StrEnum):
     DROP_PEER_BUSY = (
         "drop_peer_busy",
         "frame not sent: the kernel's queue towards its neighbour is full",
+    )
+    DROP_QUEUE_DELAY = (
+        "drop_queue_delay",
+        "frame of a flow whose queue did not drain; this slows a bulk sender down, and is no fault",
+    )
+    DROP_QUEUE_FULL = "drop_queue_full", "frame of one of the longest flow queues, which were full"
+    DROP_OVERLOAD = (
+        "drop_overload",
+        "long datagram or GRO batch, discarded unread: more arrived than the workers could take",
     )
     DROP_DECRYPT = (
         "drop_decrypt",

@@ -24,6 +24,7 @@ GROUP: Final = 0x8
 CLSACT: Final = "clsact"
 NOQUEUE: Final = "noqueue"
 _PRIORITY: Final = 0x7766
+_LAST_PRIORITY: Final = _PRIORITY + 1
 _NAME: Final = "weft"
 _NEWQDISC, _DELQDISC, _NEWTFILTER, _DELTFILTER = 36, 37, 44, 45
 #: The kinds of the notifications of GROUP.
@@ -36,7 +37,7 @@ _ROOT: Final = 0xFFFF_FFFF
 _KIND, _OPTIONS, _CHAIN = 1, 2, 11
 _BPF_FD, _BPF_NAME, _BPF_FLAGS = 6, 7, 8
 _DIRECT_ACTION: Final = 1
-_OURS: Final = _PRIORITY << 16 | socket.htons(3)  # ETH_P_ALL
+_ETH_P_ALL: Final = socket.htons(3)
 
 
 class Side(enum.IntEnum):
@@ -68,6 +69,8 @@ class Hook(msgspec.Struct, frozen=True):
     name: str
     side: Side
     handle: int = 1
+    #: The program runs after the node's others.
+    is_last: bool = False
 
     def filters(self, netlink: RouteSocket) -> list[Filter]:
         """List all filters on this side of the interface."""
@@ -76,7 +79,7 @@ class Hook(msgspec.Struct, frozen=True):
 
     def is_attached(self, netlink: RouteSocket) -> bool:
         """Return whether the node's program is attached."""
-        return Filter("bpf", _PRIORITY, self.handle) in self.filters(netlink)
+        return Filter("bpf", self._priority, self.handle) in self.filters(netlink)
 
     def ahead(self, netlink: RouteSocket) -> Filter | None:
         """Return the first filter of another program that runs before the node's."""
@@ -84,7 +87,8 @@ class Hook(msgspec.Struct, frozen=True):
 
     def other(self, netlink: RouteSocket) -> Filter | None:
         """Return the first filter of another program, whatever its priority."""
-        return next((each for each in self.filters(netlink) if each.priority != _PRIORITY), None)
+        ours = (_PRIORITY, _LAST_PRIORITY)
+        return next((each for each in self.filters(netlink) if each.priority not in ours), None)
 
     def attach(self, netlink: RouteSocket, program: int) -> bool:
         """Attach a program in place of an earlier one; return whether the qdisc was created.
@@ -116,8 +120,13 @@ class Hook(msgspec.Struct, frozen=True):
         if not keep_qdisc and not any(each.filters(netlink) for each in sides):
             netlink.one(_clsact(_DELQDISC, self.index, self.name), *gone)
 
+    @property
+    def _priority(self) -> int:
+        return _LAST_PRIORITY if self.is_last else _PRIORITY
+
     def _filter(self) -> bytes:
-        return _HEAD.pack(self.index, self.handle, self.side, _OURS) + attribute(_KIND, "bpf")
+        info = self._priority << 16 | _ETH_P_ALL
+        return _HEAD.pack(self.index, self.handle, self.side, info) + attribute(_KIND, "bpf")
 
 
 def add_clsact(index: int, name: str) -> Request:

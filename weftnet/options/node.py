@@ -24,6 +24,7 @@ from weftnet.options.declaration import POSITIONAL, Chart, Option, Panel
 
 #: The value of ``--loops`` with which the anyio pipeline forwards every frame.
 NO_THREADS: Final = "none"
+WORKERS_MAX: Final = 64
 MTU_AUTO: Final = 0
 _MTU_MIN: Final = 576
 #: Largest length that a record and the TAP can have; containers may still say 65535.
@@ -135,13 +136,33 @@ class RouterOptions(NodeOptions):
     loops: str = _data_path(
         "--loops",
         "auto",
-        "Forwarding threads: one for both directions (lower latency) or two (higher throughput). "
-        "With none, the anyio pipeline forwards every frame, without the fast path; this is "
-        "slower.",
+        "The router's workers: as many as --workers allows, or at most one or two. With none, the "
+        "anyio pipeline forwards every frame, without the fast path; this is slower.",
         choices=("auto", "one", "two", NO_THREADS),
     )
+    workers: int = _data_path(
+        "--workers",
+        0,
+        "The most threads that forward and encrypt frames. They start when there is work for them.",
+        metavar="N",
+        min=0,
+        max=WORKERS_MAX,
+        show_default="one for each CPU, within the cgroup's CPU limit",
+        envvar="WEFT_WORKERS",
+        chart=Chart(
+            "workers",
+            "The most threads that forward and encrypt frames. With 0, one for each CPU, within "
+            "the container's CPU limit.",
+            unset=0,
+        ),
+    )
     bufsz: int = _data_path(
-        "--bufsz", 8, "Size of the socket and capture buffers.", metavar="MB", min=1, max=1024
+        "--bufsz",
+        8,
+        "Size of each socket buffer, and of the flow queues together.",
+        metavar="MB",
+        min=1,
+        max=1024,
     )
     no_flow_cache: bool = _data_path(
         "--no-flow-cache",

@@ -19,6 +19,8 @@ range6: ""
 ipFamilies: ""
 # The pods' MTU. With 0 it follows from the hosts' interfaces.
 mtu: 0
+# The most threads that forward and encrypt frames. With 0, one for each CPU, within the container's CPU limit.
+workers: 0
 # Whether established flows may bypass the bridge and the packet filter.
 flowCache: true
 # Addresses and CIDRs of hosts that are not Nodes, and may join a network without a password.

@@ -23,6 +23,7 @@ void wn_batch_reset(wn_batch *batch)
     batch->seal_used = 0;
     batch->packed_bytes = 0;
     batch->open_ran = false;
+    batch->is_drained = false;
     batch->err = 0;
 }
 
@@ -142,6 +143,13 @@ static int gather(const struct iovec *iov, uint32_t n, uint8_t *out, size_t cap)
         used += iov[i].iov_len;
     }
     return (int)used;
+}
+
+int wn_batch_frame_copy(const wn_batch *batch, int index, uint8_t *out, size_t cap)
+{
+    if (index < 0 || (uint32_t)index >= batch->n_frames)
+        return WN_ERR_RANGE;
+    return gather(&(struct iovec){batch->frames[index].data, batch->frames[index].len}, 1, out, cap);
 }
 
 int wn_batch_msg_copy(const wn_batch *batch, int index, uint8_t *out, size_t cap)

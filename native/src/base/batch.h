@@ -30,6 +30,7 @@
 #define WN_SLOTS 64u
 #define WN_DGRAMS 64u        /* receive slots */
 #define WN_DGRAM_SLOT 65728u /* 64 KiB and three cache lines, so that slots do not alias in the cache */
+#define WN_BUFFERS 16u       /* see wn_batch.buffers */
 #define WN_CAPTURE_BUDGET (1024u * 1024u)
 #define WN_SEGMENTS_MAX 1500u /* pieces of one super-frame */
 #define WN_GSO_SEGMENTS 64u   /* datagrams in one GSO batch; older kernels accept no more */
@@ -72,6 +73,7 @@ typedef struct wn_frame {
     uint8_t fragment;  /* deliver in fragments: the frame is longer than the bridge takes */
     uint8_t origin;    /* captured: WN_SOURCE_ */
     uint8_t n_targets; /* captured, for a group: it goes only to so many peers; see wn_targets_of */
+    uint8_t buffer;    /* index in wn_batch.buffers plus 1; 0: it is in none */
     wn_vnet vnet;
     int32_t next; /* next frame of the same super-frame, -1: last */
 } wn_frame;
@@ -127,6 +129,7 @@ typedef struct wn_dgram {
     uint32_t gso_size;
     wn_addr addr;
     uint16_t port;
+    uint8_t buffer; /* as in wn_frame */
     bool by_esp;    /* it has the mark that ESP sets: WN_FAST_BY_ESP */
     bool by_stream; /* it came on the stream of the neighbour that it names */
 } wn_dgram;
@@ -137,6 +140,10 @@ enum { WN_OPEN_PLAIN = 0, WN_OPEN_DONE = 1, WN_OPEN_DROPPED = 2, WN_OPEN_BY_ESP 
 
 struct wn_batch {
     uint8_t *arena;
+    /* Memory of WN_DGRAM_SLOT bytes for each of the first frames of a TAP, or receive slots, in place of the arena's.
+     * The flow queues lend it, and keep what is read there without a copy. */
+    uint8_t *buffers[WN_BUFFERS];
+    uint32_t n_buffers;
     uint8_t *hdr;
     uint32_t arena_used;
     uint32_t icmp_used;
@@ -158,6 +165,7 @@ struct wn_batch {
     wn_dgram dgrams[WN_DGRAMS];
     uint32_t n_dgrams;
     uint32_t rx_vlen; /* slots to offer next time */
+    bool is_drained;  /* the read that filled it found no more */
     wn_event events[WN_EVENTS];
     uint32_t n_events;
     /* where to continue after a call that returned WN_MORE */

@@ -126,7 +126,7 @@ typedef struct wn_forwarder {
     uint32_t max_payload;
     int stack_frag;
     wn_session *session; /* NULL: not encrypted */
-    wn_session *former;  /* see wn_forwarder_succeed; only with a session, whose rx_lock protects it */
+    wn_session *former;  /* see wn_forwarder_succeed; only with a session */
     bool sends_former;   /* atomic */
     uint16_t own_pair;   /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
     wn_refusal segments; /* UDP GSO, refused by the kernel */
@@ -140,8 +140,8 @@ typedef struct wn_forwarder {
 } wn_forwarder;
 
 struct wn_datapath {
-    pthread_rwlock_t lock; /* tables and forwarder settings */
-    wn_gate gate;          /* entered for each batch of the workers; see wn_workers_hold */
+    wn_gate lock; /* tables and forwarder settings: the read lock and the write lock */
+    wn_gate gate; /* entered for each step of the workers; see wn_workers_hold */
     pthread_mutex_t fdb_lock;
     wn_tables *tables;
     wn_fdb *fdb;

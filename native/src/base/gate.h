@@ -1,6 +1,6 @@
 /* gate.h - a read-write lock that prefers its writer, with any C library.
  *
- * Under load one of the two workers always holds the gate, so a lock that prefers readers never admits the
+ * Under load some worker always holds the gate, so a lock that prefers readers never admits the
  * writer. glibc has an attribute for that, and musl has none. Here a writer takes a mutex first, and readers that
  * arrive meanwhile queue at that mutex. Without a writer, a reader pays one load more.
  */

@@ -60,7 +60,7 @@ struct wn_session {
     uint32_t generation; /* never 0; a renewal keeps it */
     uint8_t key[WN_KEY_LEN];
     pthread_mutex_t tx_lock; /* protects tx.gcm */
-    pthread_mutex_t rx_lock; /* protects rx and windows, also those of the spare session */
+    pthread_mutex_t rx_lock; /* protects rx.gcm and windows */
     uint64_t next[2];        /* atomic: sequence number of the next datagram, by channel */
     wn_direction tx, rx;
     wn_window *windows[2];

@@ -6,6 +6,8 @@
  *
  * A datagram does not name its key. During a renewal, those that fail under the current key are tried with the spare.
  * After a new connection they are tried with the key of the former one.
+ *
+ * Several threads may open datagrams of one session, so its lock is held for subkeys and windows, never for a cipher.
  */
 #include <stdlib.h>
 
@@ -16,7 +18,7 @@
 typedef struct opener {
     wn_datapath *dp;
     wn_batch *batch;
-    wn_session *session; /* of the collected datagrams; its rx_lock is held */
+    wn_session *session; /* of the collected datagrams */
     wn_forwarder *from;  /* the session's */
     wn_boxes boxes;
     uint8_t *state[WN_BATCH_BOXES];
@@ -58,6 +60,7 @@ static void reject(const opener *o, uint8_t *state, const uint8_t *data, uint32_
 static void check_window(opener *o, wn_session *session)
 {
     wn_boxes *boxes = &o->boxes;
+    pthread_mutex_lock(&session->rx_lock);
     for (uint32_t i = 0; i < boxes->n; i++) {
         uint64_t field = field_of(boxes->data[i]);
         if (!boxes->good[i])
@@ -72,9 +75,18 @@ static void check_window(opener *o, wn_session *session)
             o->opened++;
         }
     }
+    pthread_mutex_unlock(&session->rx_lock);
 }
 
 static bool fits(const wn_gcm_key *key, uint64_t epoch) { return key->valid && key->epoch == epoch; }
+
+static void keep_subkey(wn_session *session, wn_gcm_key *kept, const wn_gcm_key *key)
+{
+    pthread_mutex_lock(&session->rx_lock);
+    if (!kept->valid || kept->epoch < key->epoch)
+        memcpy(kept, key, sizeof *kept);
+    pthread_mutex_unlock(&session->rx_lock);
+}
 
 /* Open datagrams with AES-GCM, one channel and epoch at a time. A subkey is kept only after a datagram has opened with
  * it, so that forged sequence numbers cost a key derivation but cannot replace a valid subkey. */
@@ -96,18 +108,22 @@ static void open_gcm(opener *o, wn_session *session)
             some.len[some.n++] = all->len[end];
         }
         wn_gcm_key *kept = &rx->gcm[channel_of(field)][epoch & 1u];
-        wn_gcm_key *fresh = &o->batch->scratch->key;
-        bool known = fits(kept, epoch);
+        wn_gcm_key *key = &o->batch->scratch->key;
+        pthread_mutex_lock(&session->rx_lock);
+        const bool known = fits(kept, epoch);
+        if (known)
+            memcpy(key, kept, sizeof *key);
+        pthread_mutex_unlock(&session->rx_lock);
         if (!known)
-            wn_gcm_derive(fresh, session->key, rx->role, channel_of(field), epoch);
-        wn_gcm_open(o->batch->scratch, known ? kept : fresh, rx->role, &some);
+            wn_gcm_derive(key, session->key, rx->role, channel_of(field), epoch);
+        wn_gcm_open(o->batch->scratch, key, rx->role, &some);
         bool any = false;
         for (uint32_t k = 0; k < some.n; k++) {
             all->good[i + k] = some.good[k];
             any = any || some.good[k];
         }
-        if (any && !known && (!kept->valid || kept->epoch < epoch))
-            memcpy(kept, fresh, sizeof *kept);
+        if (any && !known)
+            keep_subkey(session, kept, key);
         i = end;
     }
 }
@@ -156,11 +172,7 @@ static void use_session(opener *o, wn_session *session)
     if (session == o->session)
         return;
     flush(o);
-    if (o->session)
-        pthread_mutex_unlock(&o->session->rx_lock);
     o->session = session;
-    if (session)
-        pthread_mutex_lock(&session->rx_lock);
 }
 
 static void open_datagram(opener *o, uint8_t *data, uint32_t len, uint8_t *state)
@@ -207,7 +219,7 @@ int wn_open(wn_datapath *dp, wn_batch *batch)
     }
     batch->open_ran = true;
     memset(batch->opened, WN_OPEN_PLAIN, batch->n_dgrams * WN_GRO_MAX);
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     for (uint32_t i = 0; dp->tables && i < batch->n_dgrams; i++) {
         const wn_dgram *dgram = &batch->dgrams[i];
         uint8_t *states = batch->opened + i * WN_GRO_MAX;
@@ -221,6 +233,6 @@ int wn_open(wn_datapath *dp, wn_batch *batch)
             open_datagram(&o, dgram->data + at, dgram->len - at < step ? dgram->len - at : step, &states[k]);
     }
     use_session(&o, NULL);
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     return o.opened;
 }

@@ -168,7 +168,7 @@ int wn_seal(wn_datapath *dp, wn_batch *batch)
 {
     sealer s = {.dp = dp, .batch = batch, .scratch = batch->scratch};
     uint32_t kept = batch->next_msg;
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     for (uint32_t i = batch->next_msg; i < batch->n_msgs; i++) {
         wn_msg *msg = &batch->msgs[i];
         if (msg->key && !(batch->seal && s.scratch))
@@ -179,7 +179,7 @@ int wn_seal(wn_datapath *dp, wn_batch *batch)
         else if (kept++ != i)
             batch->msgs[kept - 1] = *msg;
     }
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     batch->n_msgs = kept;
     return (int)(kept - batch->next_msg);
 }
@@ -193,7 +193,7 @@ int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, i
     if (batch->n_msgs == WN_MSGS || batch->n_iovs == WN_IOVS ||
         batch->hdr_used + WN_NAME_LEN + len + 16u > WN_HDR_BYTES)
         return WN_ERR_FULL;
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     const wn_forwarder *to = &dp->forwarders[forwarder];
     if (dp->tables && to->in_use) {
         uint8_t *at = batch->hdr + batch->hdr_used;
@@ -216,6 +216,6 @@ int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, i
         wn_address_msg(&batch->msgs[batch->n_msgs - 1], to);
         result = WN_OK;
     }
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     return result;
 }

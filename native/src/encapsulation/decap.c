@@ -54,7 +54,11 @@ typedef struct decoder {
     uint16_t sender;
     bool proven; /* it is authentic, or from the sender's address or stream */
     uint32_t now_s;
-    uint64_t frames, bytes, datagrams;
+    uint64_t frames;
+    struct {
+        uint16_t forwarder;
+        uint64_t frames, bytes, datagrams;
+    } uncounted; /* for the last forwarder, whose counters all workers share */
     response *responses;
     uint32_t n_responses;
 } decoder;
@@ -235,6 +239,7 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
     wn_frame *frame = wn_batch_add_frame(d->batch);
     frame->data = (uint8_t *)(uintptr_t)record->frame;
     frame->len = record->frame_len;
+    frame->buffer = dgram->buffer;
     frame->src_peer = src;
     frame->dst_peer = dst;
     frame->from = d->forwarder;
@@ -300,6 +305,19 @@ static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, 
     return true;
 }
 
+/* Add to the counters of the last forwarder, and go on with the present one. */
+static void count_received(decoder *d)
+{
+    if (d->uncounted.frames || d->uncounted.datagrams) {
+        wn_forwarder *from = &d->dp->forwarders[d->uncounted.forwarder];
+        wn_add64(&from->rx_frames, d->uncounted.frames);
+        wn_add64(&from->rx_datagrams, d->uncounted.datagrams);
+        wn_add64(&from->rx_bytes, d->uncounted.bytes);
+    }
+    memset(&d->uncounted, 0, sizeof d->uncounted);
+    d->uncounted.forwarder = d->forwarder;
+}
+
 /* Take the records of one datagram from offset *off on. False: the frame table is full, and *off is the offset
  * at which to continue. */
 static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state,
@@ -321,11 +339,12 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data
         count_drop(d, WN_C_DROP_TRUNCATED_RECORD);
     else if (room && got == WN_ERR_TRAILING)
         count_drop(d, WN_C_DROP_TRAILING_BYTES);
-    wn_forwarder *from = &d->dp->forwarders[d->forwarder];
-    wn_add64(&from->rx_frames, d->batch->n_frames - first);
+    if (d->uncounted.forwarder != d->forwarder)
+        count_received(d);
+    d->uncounted.frames += d->batch->n_frames - first;
     if (bytes && d->proven) {
-        wn_add64(&from->rx_datagrams, 1);
-        wn_add64(&from->rx_bytes, bytes);
+        d->uncounted.datagrams++;
+        d->uncounted.bytes += bytes;
     }
     d->frames += d->batch->n_frames - first;
     *off = room ? 0 : at;
@@ -376,11 +395,11 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         wn_count(dp, WN_C_RECEIVED_DATAGRAMS, datagrams);
         wn_count(dp, WN_C_RECEIVED_BYTES, bytes);
     }
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     if (!dp->tables) {
         wn_count(dp, WN_C_DROP_UNKNOWN_SENDER, batch->n_dgrams);
         batch->decap_dgram = batch->n_dgrams;
-        pthread_rwlock_unlock(&dp->lock);
+        wn_gate_leave(&dp->lock);
         return 0;
     }
     response responses[RESPONSES_MAX];
@@ -398,13 +417,14 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             break;
         }
     }
+    count_received(&d);
     add_responses(&d);
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
     d.now_ms = wn_coarse_ms(dp);
     resolve_all(&d);
     pthread_mutex_unlock(&dp->fdb_lock);
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     wn_count(dp, WN_C_RECEIVED_FRAMES, d.frames);
     return (int)batch->n_frames | more;
 }

@@ -63,7 +63,7 @@ static int load(const wn_bpf_program *source, const int *maps)
     }
     union bpf_attr attr;
     memset(&attr, 0, sizeof attr);
-    attr.prog_type = BPF_PROG_TYPE_SCHED_CLS;
+    attr.prog_type = source->is_socket_filter ? BPF_PROG_TYPE_SOCKET_FILTER : BPF_PROG_TYPE_SCHED_CLS;
     attr.insns = address(code);
     attr.insn_cnt = (uint32_t)source->length;
     attr.license = address("none"); /* the programs call no function that is reserved for the GPL */

@@ -2,6 +2,7 @@
 #ifndef WN_BPF_CALLS_H
 #define WN_BPF_CALLS_H
 
+#include <stdbool.h>
 #include <stddef.h>
 
 #include "fast_load.h"
@@ -15,13 +16,14 @@ typedef struct wn_bpf_program {
     size_t length;
     const wn_bpf_use *maps;
     size_t n_maps;
+    bool is_socket_filter; /* else it is for tc */
 } wn_bpf_program;
 
 /* A program of a header that tools/make_bpf.py has made. */
 #define WN_BPF_PROGRAM(name) \
-    {name##_code, sizeof name##_code / 8, name##_maps, sizeof name##_maps / sizeof *name##_maps}
+    {name##_code, sizeof name##_code / 8, name##_maps, sizeof name##_maps / sizeof *name##_maps, false}
 
-/* Make `n` maps, or load `n` tc programs that use `maps`. Return 0 or an errno; missing descriptors are then -1. */
+/* Make `n` maps, or load `n` programs that use `maps`. Return 0 or an errno; missing descriptors are then -1. */
 int wn_bpf_make_maps(const wn_bpf_map *layouts, int *maps, size_t n);
 int wn_bpf_load(const wn_bpf_program *sources, const int *maps, int *programs, size_t n);
 void wn_bpf_close(const int *descriptors, size_t n);

@@ -1,4 +1,4 @@
-/* fast_load.h - the names by which fast_bpf.h and flows_bpf.h refer to the maps of the programs. */
+/* fast_load.h - the names by which the generated headers refer to the maps of the programs. */
 #ifndef WN_FAST_LOAD_H
 #define WN_FAST_LOAD_H
 
@@ -23,8 +23,10 @@ enum {
     WN_MAP_UPLINKS,
     WN_MAP_CACHE,
     WN_MAP_HOOKS,
-    WN_MAPS
+    WN_FLOWS_MAPS
 };
+/* spread.bpf.c has this one, and WN_MAP_PROGRAMS. */
+enum { WN_MAP_TAP = WN_FLOWS_MAPS, WN_MAPS };
 
 /* A use of a map in a program: the instruction at index `at` loads the map's address. */
 typedef struct wn_bpf_use {

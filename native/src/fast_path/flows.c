@@ -20,7 +20,7 @@
 #define RING_LEN 131072u
 /* As many as a bridge has. */
 #define PORTS_MAX 1024u
-#define OWN_MAPS (WN_MAPS - WN_FAST_MAPS)
+#define OWN_FLOWS_MAPS (WN_FLOWS_MAPS - WN_FAST_MAPS)
 #define OWN(map) [(map) - WN_FAST_MAPS]
 /* The program of each hook, then its stub. */
 enum { STUBS = WN_HOOKS, PROBE = 2 * WN_HOOKS, PROGRAMS };
@@ -29,7 +29,7 @@ _Static_assert(sizeof(struct wn_flow_key) == WN_FLOW_KEY_LEN, "the key of weft_f
 _Static_assert(sizeof(struct wn_flow_report) == WN_FLOW_REPORT_LEN, "the report of weft_flows.h");
 
 struct wn_flows {
-    int maps[WN_MAPS]; /* the first ones belong to the fast path */
+    int maps[WN_FLOWS_MAPS]; /* the first ones belong to the fast path */
     int programs[PROGRAMS];
     size_t page;
     unsigned long *consumer;
@@ -37,7 +37,7 @@ struct wn_flows {
     uint64_t packets;              /* of the last periods of removed flows */
 };
 
-static const wn_bpf_map layouts[OWN_MAPS] = {
+static const wn_bpf_map layouts[OWN_FLOWS_MAPS] = {
     OWN(WN_MAP_FLOWS) = {BPF_MAP_TYPE_HASH, WN_FLOW_KEY_LEN, sizeof(struct wn_flow), 2 * WN_FLOWS_MAX,
                          BPF_F_NO_PREALLOC},
     OWN(WN_MAP_CANDIDATES) = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_flow_candidate), WN_CANDIDATES, 0},
@@ -58,7 +58,7 @@ static size_t producer_len(const wn_flows *flows) { return flows->page + 2 * RIN
 /* Make the maps, map the ring and write the settings; return 0 or an errno. */
 static int open_maps(wn_flows *flows, uint16_t vxlan_port)
 {
-    int err = wn_bpf_make_maps(layouts, flows->maps + WN_FAST_MAPS, OWN_MAPS);
+    int err = wn_bpf_make_maps(layouts, flows->maps + WN_FAST_MAPS, OWN_FLOWS_MAPS);
     if (err)
         return err;
     const int ring = flows->maps[WN_MAP_REPORTS];
@@ -108,7 +108,7 @@ void wn_flows_free(wn_flows *flows)
     if (flows->producer != MAP_FAILED)
         munmap((void *)flows->producer, producer_len(flows));
     wn_bpf_close(flows->programs, PROGRAMS);
-    wn_bpf_close(flows->maps + WN_FAST_MAPS, OWN_MAPS);
+    wn_bpf_close(flows->maps + WN_FAST_MAPS, OWN_FLOWS_MAPS);
     free(flows);
 }
 

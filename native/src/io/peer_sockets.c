@@ -11,9 +11,7 @@
 #define _GNU_SOURCE 1
 #include <errno.h>
 #include <fcntl.h>
-#include <linux/sockios.h>
 #include <sys/epoll.h>
-#include <sys/ioctl.h>
 #include <unistd.h>
 
 #include "sockets.h"
@@ -21,15 +19,12 @@
 /* The common socket's buffer is this many times as large as a per-peer socket's. */
 #define BUFFER_SHARE 4
 
-static bool idle(const wn_peer_sockets *sockets, uint32_t i)
+static uint32_t waiting(const wn_peer_sockets *sockets, uint32_t i)
 {
-    for (int df = 0; df < 2; df++) {
-        int waiting = 0;
-        if (ioctl(sockets->pair[i].fd[df], SIOCOUTQ, &waiting) || waiting > 0)
-            return false;
-    }
-    return true;
+    return wn_socket_waiting(sockets->pair[i].fd[0]) + wn_socket_waiting(sockets->pair[i].fd[1]);
 }
+
+uint32_t wn_peer_socket_waiting(wn_datapath *dp, uint16_t pair) { return waiting(&dp->peer_sockets, pair - 1u); }
 
 void wn_peer_sockets_guard(const wn_peer_sockets *sockets, int fd)
 {
@@ -103,17 +98,15 @@ static uint32_t free_pair(wn_datapath *dp)
         return sockets->n++;
     }
     for (uint32_t i = 0; i < sockets->n; i++)
-        if (sockets->pair[i].family >= 0 && idle(sockets, i)) {
+        if (sockets->pair[i].family >= 0 && !waiting(sockets, i)) {
             __atomic_store_n(&dp->forwarders[sockets->pair[i].forwarder].own_pair, 0, __ATOMIC_RELAXED);
             return i;
         }
     return WN_PEER_SOCKETS;
 }
 
-int wn_peer_socket_give(wn_datapath *dp, const wn_msg *msg, const wn_sockets *shared)
+int wn_peer_socket_give(wn_datapath *dp, uint16_t forwarder, int family, const wn_sockets *shared)
 {
-    const uint16_t forwarder = msg->forwarder;
-    const int family = wn_endpoint_family(&msg->to);
     wn_peer_sockets *sockets = &dp->peer_sockets;
     int result = WN_PEER_SOCKET_FULL;
     pthread_mutex_lock(&sockets->lock);

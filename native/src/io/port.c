@@ -20,6 +20,8 @@
 /* A super-frame with all headers; the kernel never delivers more. */
 #define READ_MAX (WN_FRAME_MAX + 64u)
 
+_Static_assert(WN_HEADROOM + READ_MAX <= WN_DGRAM_SLOT, "a lent buffer takes any frame");
+
 static uint8_t *next_slot(const wn_batch *batch, uint32_t used) { return batch->arena + used + WN_HEADROOM; }
 
 static uint32_t after(uint32_t used, uint32_t len) { return (used + WN_HEADROOM + len + 63u) & ~63u; }
@@ -32,11 +34,13 @@ static bool room_for(const wn_batch *batch, uint32_t used)
 static int read_tap(wn_batch *batch, int fd, uint32_t most)
 {
     while (batch->n_frames < most && room_for(batch, batch->arena_used)) {
-        uint8_t *frame = next_slot(batch, batch->arena_used);
+        const bool is_lent = batch->n_frames < batch->n_buffers;
+        uint8_t *frame = is_lent ? batch->buffers[batch->n_frames] + WN_HEADROOM : next_slot(batch, batch->arena_used);
         ssize_t got = read(fd, frame - WN_VNET_LEN, WN_VNET_LEN + READ_MAX);
         if (got < 0 && errno == EINTR)
             continue;
-        if (got < 0 && (errno == EAGAIN || errno == EWOULDBLOCK))
+        batch->is_drained = got < 0 && (errno == EAGAIN || errno == EWOULDBLOCK);
+        if (batch->is_drained)
             break;
         if (got < 0) {
             batch->err = errno;
@@ -48,8 +52,10 @@ static int read_tap(wn_batch *batch, int fd, uint32_t most)
         to->data = frame;
         to->len = (uint32_t)got - WN_VNET_LEN;
         to->headroom = 1;
+        to->buffer = is_lent ? (uint8_t)batch->n_frames : 0;
         memcpy(&to->vnet, frame - WN_VNET_LEN, WN_VNET_LEN);
-        batch->arena_used = after(batch->arena_used, to->len);
+        if (!is_lent)
+            batch->arena_used = after(batch->arena_used, to->len);
     }
     return (int)batch->n_frames;
 }
@@ -101,7 +107,8 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
         int got = recvmmsg(fd, msgs, n, MSG_DONTWAIT, NULL);
         if (got < 0 && errno == EINTR)
             continue;
-        if (got < 0 && (errno == EAGAIN || errno == EWOULDBLOCK))
+        batch->is_drained = got < 0 && (errno == EAGAIN || errno == EWOULDBLOCK);
+        if (batch->is_drained)
             break;
         if (got < 0 && !port_lost(errno) && errors < PACKET_ERRORS_MAX) {
             errors++;

@@ -1,6 +1,8 @@
 /* socket.c - opens one socket of the sleeve port's SO_REUSEPORT group. */
 #define _GNU_SOURCE 1
 #include <errno.h>
+#include <linux/sockios.h>
+#include <sys/ioctl.h>
 #include <unistd.h>
 
 #include "sockets.h"
@@ -59,4 +61,10 @@ int wn_udp_socket(const wn_endpoint *at, bool df, int buffer_bytes)
     if (!set(fd, SOL_SOCKET, SO_SNDBUFFORCE, buffer_bytes))
         set(fd, SOL_SOCKET, SO_SNDBUF, buffer_bytes);
     return fd;
+}
+
+uint32_t wn_socket_waiting(int fd)
+{
+    int waiting = 0;
+    return ioctl(fd, SIOCOUTQ, &waiting) == 0 ? (uint32_t)waiting : 0;
 }

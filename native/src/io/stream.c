@@ -138,7 +138,7 @@ static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
 int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
 {
     int drop = WN_C_DROP_SEND_ERROR;
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     const wn_forwarder *to = &dp->forwarders[msg->forwarder];
     wn_stream *stream = to->stream;
     /* the forwarder may have become another neighbour's while the batch waited */
@@ -155,7 +155,7 @@ int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
         }
         pthread_mutex_unlock(&stream->lock);
     }
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     return drop;
 }
 
@@ -206,7 +206,7 @@ int wn_streams_recv(wn_datapath *dp, wn_batch *batch)
 {
     struct epoll_event ready[STREAMS_PER_BATCH];
     wn_batch_reset(batch);
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     const int n = epoll_wait(dp->streams.epoll, ready, STREAMS_PER_BATCH, 0);
     for (int i = 0; i < n; i++) {
         const wn_forwarder *from = &dp->forwarders[ready[i].data.u32];
@@ -218,7 +218,7 @@ int wn_streams_recv(wn_datapath *dp, wn_batch *batch)
         if (ready[i].events != EPOLLOUT)
             receive(dp, from, batch, batch->arena + (size_t)i * SHARE_BYTES, WN_DGRAMS / (uint32_t)n);
     }
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     return (int)batch->n_dgrams;
 }
 
@@ -233,9 +233,9 @@ int wn_streams_fd(wn_datapath *dp)
 
 void wn_streams_watch(wn_datapath *dp, int fd)
 {
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     dp->streams.ended_fd = fd;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
 }
 
 void wn_stream_free(wn_forwarder *of)
@@ -256,7 +256,7 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
     struct epoll_event readable = {.events = EPOLLIN, .data.u32 = forwarder};
     wn_stream *stream = calloc(1, sizeof *stream);
     int result = WN_OK;
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     if (forwarder >= WN_NEIGHBOURS_MAX || !dp->forwarders[forwarder].in_use) {
         result = WN_ERR_RANGE;
     } else if (!stream || epoll_ctl(wn_streams_fd(dp), EPOLL_CTL_ADD, fd, &readable) != 0) {
@@ -272,7 +272,7 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
         of->stream_use = WN_STREAM_RECEIVES;
         of->stream_number = dp->streams.last_number = dp->streams.last_number % UINT32_MAX + 1;
     }
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
     if (result != WN_OK) {
         free(stream);
         close(fd);
@@ -282,25 +282,25 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
 
 void wn_stream_use(wn_datapath *dp, uint16_t forwarder, uint8_t use)
 {
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     if (forwarder < WN_NEIGHBOURS_MAX && dp->forwarders[forwarder].stream)
         dp->forwarders[forwarder].stream_use = use;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
 }
 
 void wn_stream_close(wn_datapath *dp, uint16_t forwarder)
 {
-    pthread_rwlock_wrlock(&dp->lock);
+    wn_gate_close(&dp->lock);
     if (forwarder < WN_NEIGHBOURS_MAX)
         wn_stream_free(&dp->forwarders[forwarder]);
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_open(&dp->lock);
 }
 
 int wn_stream_error(wn_datapath *dp, uint16_t forwarder)
 {
-    pthread_rwlock_rdlock(&dp->lock);
+    wn_gate_enter(&dp->lock);
     const wn_stream *stream = forwarder < WN_NEIGHBOURS_MAX ? dp->forwarders[forwarder].stream : NULL;
     const int err = stream ? error_of(stream) : ENOTCONN;
-    pthread_rwlock_unlock(&dp->lock);
+    wn_gate_leave(&dp->lock);
     return err;
 }

@@ -104,13 +104,22 @@ int wn_udp_reopen(wn_datapath *dp, const wn_sockets *sockets, const wn_addr *add
     return WN_OK;
 }
 
+static bool read_meminfo(int fd, uint32_t info[SK_MEMINFO_VARS])
+{
+    socklen_t len = SK_MEMINFO_VARS * sizeof *info;
+    return getsockopt(fd, SOL_SOCKET, SO_MEMINFO, info, &len) == 0;
+}
+
 uint64_t wn_udp_drops(int fd)
 {
     uint32_t info[SK_MEMINFO_VARS] = {0};
-    socklen_t len = sizeof info;
-    if (getsockopt(fd, SOL_SOCKET, SO_MEMINFO, info, &len))
-        return 0;
-    return info[SK_MEMINFO_DROPS];
+    return read_meminfo(fd, info) ? info[SK_MEMINFO_DROPS] : 0;
+}
+
+bool wn_udp_is_half_full(int fd)
+{
+    uint32_t info[SK_MEMINFO_VARS] = {0};
+    return read_meminfo(fd, info) && info[SK_MEMINFO_RMEM_ALLOC] >= info[SK_MEMINFO_RCVBUF] / 2;
 }
 
 static uint32_t gro_size_of(struct msghdr *msg)
@@ -125,16 +134,17 @@ static uint32_t gro_size_of(struct msghdr *msg)
     return 0;
 }
 
-int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most)
+/* Receive into `vlen` slots. The kernel copies at most `longest` bytes into each, and what is longer is dropped. */
+static int receive(wn_datapath *dp, wn_batch *batch, int fd, uint32_t vlen, uint32_t longest)
 {
     struct mmsghdr msgs[BURST];
     struct iovec iovs[BURST];
     wn_endpoint from[BURST];
     _Alignas(struct cmsghdr) uint8_t control[BURST][CMSG_SPACE(sizeof(int))];
-    uint32_t vlen = most < batch->rx_vlen ? most : batch->rx_vlen;
     wn_batch_reset(batch);
     for (uint32_t i = 0; i < vlen; i++) {
-        iovs[i] = (struct iovec){batch->arena + (size_t)i * WN_DGRAM_SLOT, WN_FRAME_MAX};
+        iovs[i] = (struct iovec){i < batch->n_buffers ? batch->buffers[i] : batch->arena + (size_t)i * WN_DGRAM_SLOT,
+                                 longest};
         msgs[i].msg_hdr = (struct msghdr){.msg_name = &from[i],
                                           .msg_namelen = sizeof from[i],
                                           .msg_iov = &iovs[i],
@@ -148,12 +158,18 @@ int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most)
     while (got < 0 && errno == EINTR);
     if (got < 0) {
         batch->err = errno;
-        return errno == EAGAIN || errno == EWOULDBLOCK ? 0 : WN_ERR_SYSCALL;
+        batch->is_drained = errno == EAGAIN || errno == EWOULDBLOCK;
+        return batch->is_drained ? 0 : WN_ERR_SYSCALL;
     }
+    batch->is_drained = (uint32_t)got < vlen;
     uint32_t bytes = 0;
     for (int i = 0; i < got; i++) {
         const wn_addr addr = wn_endpoint_addr(&from[i]);
         bytes += msgs[i].msg_len;
+        if (msgs[i].msg_hdr.msg_flags & MSG_TRUNC) {
+            wn_count(dp, WN_C_DROP_OVERLOAD, 1);
+            continue;
+        }
         /* Linux lets an IPv6 packet with a mapped source in, which would pass for one from an IPv4 neighbour. */
         if (wn_endpoint_family(&from[i]) == WN_IPV6 && wn_addr_family(&addr) == WN_IPV4) {
             wn_count(dp, WN_C_DROP_WRONG_ADDRESS, 1);
@@ -163,9 +179,20 @@ int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most)
                                                       .len = msgs[i].msg_len,
                                                       .gso_size = gro_size_of(&msgs[i].msg_hdr),
                                                       .addr = addr,
+                                                      .buffer = (uint32_t)i < batch->n_buffers ? (uint8_t)(i + 1) : 0,
                                                       .port = wn_endpoint_port(&from[i])};
     }
     if ((uint32_t)got == batch->rx_vlen)
         batch->rx_vlen = bytes / (uint32_t)got > BULK_BYTES ? BULK_VLEN : BURST;
     return (int)batch->n_dgrams;
+}
+
+int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most)
+{
+    return receive(dp, batch, fd, most < batch->rx_vlen ? most : batch->rx_vlen, WN_FRAME_MAX);
+}
+
+int wn_udp_recv_short(wn_datapath *dp, wn_batch *batch, int fd, uint32_t longest)
+{
+    return receive(dp, batch, fd, BURST, longest);
 }

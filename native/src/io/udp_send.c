@@ -291,7 +291,7 @@ static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, i
  * socket. */
 static bool handle_full_socket(wn_datapath *dp, wn_batch *batch, const wn_msg *msg, const wn_sockets *sockets)
 {
-    switch (wn_peer_socket_give(dp, msg, sockets)) {
+    switch (wn_peer_socket_give(dp, msg->forwarder, wn_endpoint_family(&msg->to), sockets)) {
     case WN_PEER_SOCKET_GIVEN:
         return true;
     case WN_PEER_SOCKET_FULL:

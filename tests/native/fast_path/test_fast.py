@@ -248,7 +248,7 @@ def test_the_header_is_that_of_the_source(tmp_path: Path) -> None:
     if done.returncode and "clang is missing" in done.stderr:
         pytest.skip("no clang here")
     assert done.returncode == 0, done.stderr
-    for name in ("fast_bpf.h", "flows_bpf.h"):
+    for name in ("fast_bpf.h", "flows_bpf.h", "spread_bpf.h"):
         made, kept = ((each / name).read_text().splitlines() for each in (tmp_path, headers))
         is_same_compiler = made[0] == kept[0]
         assert made == kept if is_same_compiler else made[1] == kept[1]

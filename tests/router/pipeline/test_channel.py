@@ -223,10 +223,10 @@ def test_the_warmest_batch_comes_first() -> None:
     assert pool.take() is two
 
 
-def test_a_waiter_is_called_once_when_its_count_is_free() -> None:
+def test_a_waiter_is_called_once_when_a_batch_is_free() -> None:
     pool = Pool(2)
     calls = []
-    pool.when_free(1, lambda: calls.append(pool.free))
+    pool.when_free(lambda: calls.append(pool.free))
     one, two = pool.take(), pool.take()
     assert one is not None
     assert two is not None

@@ -244,7 +244,7 @@ async def test_a_full_socket_stops_capture_when_the_pool_is_empty(rig: Rig) -> N
         await settle()
         assert rig.frames_sent() == []
         refills = []
-        rig.egress.pool.when_free(1, lambda: refills.append(rig.egress.pool.free))
+        rig.egress.pool.when_free(lambda: refills.append(rig.egress.pool.free))
         rig.socket.drain()
         await settle()
         assert rig.frames_sent() == frames[:POOL_SIZE]

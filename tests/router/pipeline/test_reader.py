@@ -13,7 +13,7 @@ import pytest
 from tests.waiting import until
 from weftnet.native.datapath import Batch
 from weftnet.router.pipeline.channel import Pool
-from weftnet.router.pipeline.reader import POLLS_MAX, Owner, Reader
+from weftnet.router.pipeline.reader import POLLS_MAX, Reader
 from weftnet.router.pipeline.sources import Poll
 
 Ends = tuple[socket.socket, socket.socket]
@@ -176,41 +176,6 @@ async def test_one_starving_source_leaves_the_other_alone(ends: Ends) -> None:
         await until_read(fed, 100)
         assert starving.got == [b"x"]
         reader.stop()
-
-
-@pytest.mark.anyio
-async def test_a_source_is_read_only_while_the_event_loop_owns_it(ends: Ends) -> None:
-    near, far = ends
-    source = FakeSource(near, size=1)
-    batch = source.pool.take()
-    assert batch is not None
-    reader = Reader([source])
-    reader.start()
-    reader.assign(source, Owner.WORKERS)
-    far.send(b"x")
-    await quiet()
-    assert source.got == []
-    source.pool.give(batch)  # the reader waited for it, but does not own the source
-    await quiet()
-    assert source.got == []
-    reader.assign(source, Owner.EVENT_LOOP)
-    await until_read(source, 1)
-    reader.stop()
-
-
-@pytest.mark.anyio
-async def test_the_start_leaves_a_source_with_its_owner(ends: Ends) -> None:
-    near, far = ends
-    source = FakeSource(near)
-    reader = Reader([source])
-    reader.assign(source, Owner.WORKERS)
-    reader.start()
-    far.send(b"x")
-    await quiet()
-    assert source.got == []
-    reader.assign(source, Owner.EVENT_LOOP)
-    await until_read(source, 1)
-    reader.stop()
 
 
 @pytest.mark.anyio

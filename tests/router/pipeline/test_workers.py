@@ -1,4 +1,4 @@
-"""The workers: the same frames as through the channels, which take over if they have to stop.
+"""The workers: order, their number, events, errors, and their start and stop.
 
 Two routers on real loopback sockets; a datagram socket pair stands for each one's bridge port, and
 its far end plays the bridge.
@@ -9,22 +9,16 @@ from __future__ import annotations
 import socket
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import anyio
 import pytest
 
 from tests.waiting import until
-from weftnet.base.errors import CaptureError
-from weftnet.base.ip import Family
 from weftnet.contract.counters import COUNTER_NAMES
-from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
-from weftnet.native.datapath import Batch, Datapath, Tables
-from weftnet.router.pipeline.pipeline import build_egress, build_ingress
-from weftnet.router.pipeline.reader import Reader
-from weftnet.router.pipeline.sources import CaptureSource, DatagramSource
+from weftnet.native.datapath import Datapath, Tables
 from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 from weftnet.router.pipeline.workers import Workers
@@ -51,16 +45,6 @@ class PairPort:
     def fileno(self) -> int:
         return self._ours.fileno()
 
-    def read(self, datapath: Datapath, batch: Batch, *, burst: bool = True) -> int:
-        most = 1024 if burst else 1
-        count = lib.wn_port_read(datapath.c, batch.c, self.fileno(), lib.WN_PORT_TAP, most)
-        if count < 0:
-            raise CaptureError("read from", self.interface, "gone", batch.errno)
-        return count
-
-    def write(self, datapath: Datapath, batch: Batch) -> int:
-        return lib.wn_port_write(datapath.c, batch.c, self.fileno())
-
     def close(self) -> None:
         self._ours.close()
         self.bridge.close()
@@ -84,25 +68,28 @@ class PairPort:
 
 @dataclass
 class Node:
-    """One router and its two sources."""
+    """One router, and what its workers have reported."""
 
     index: int
     sock: SleeveSocket
-    port: PairPort
-    datapath: Datapath
     port_ref: PortRef
-    capture: CaptureSource
-    datagrams: DatagramSource
-    reader: Reader
+    datapath: Datapath
     workers: Workers
-    specials: list[int] = field(default_factory=list)
-    capture_errors: list[CaptureError] = field(default_factory=list)
+    specials: list[int]
+    errors: list[object]
+
+    @property
+    def port(self) -> PairPort:
+        return self.port_ref.port
+
+    def counted(self, name: str) -> int:
+        return self.datapath.counters()[COUNTER_NAMES.index(name)]
 
 
-def make_node(index: int, ports: tuple[int, int], loops: str) -> Node:
+def make_node(index: int, ports: tuple[int, int], limit: int) -> Node:
     datapath, other = Datapath(), 1 - index
     datapath.set_forwarder(0, other, NAMES[other], "127.0.0.1", ports[other])
-    datapath.set_mtu(0, 1438)
+    datapath.set_mtu(0, 60_000)
     tables = Tables(2, index, 1)
     for peer, name in enumerate(NAMES):
         tables.set_peer(peer, name)
@@ -110,26 +97,23 @@ def make_node(index: int, ports: tuple[int, int], loops: str) -> Node:
     tables.set_unicast(other, 0)
     tables.set_broadcast(index, [0])
     datapath.swap(tables)
-    sock = SleeveSocket("127.0.0.1", ports[index], 1 << 20)
-    port = PairPort()
-    port_ref = PortRef(port)
+    sock = SleeveSocket("127.0.0.1", ports[index], 8 << 20)
+    port_ref = PortRef(PairPort())
     specials: list[int] = []
-    capture_errors: list[CaptureError] = []
-    errors: list[int] = []
-
-    def on_events(batch: Batch) -> None:
-        specials.extend(event.frame_len for event in batch.events())
-
-    egress = build_egress(datapath, port_ref, sock, SealedBox(datapath), on_events)
-    ingress = build_ingress(datapath, port_ref, sock, SealedBox(datapath), on_events)
-    capture = CaptureSource(datapath, port_ref, egress, capture_errors.append)
-    datagrams = DatagramSource(datapath, sock.receivers[Family.IPV4], ingress, errors.append)
-    reader = Reader([capture, datagrams])
-    workers = Workers(datapath, port_ref, sock, capture, {Family.IPV4: datagrams}, reader, loops)
-    reader.start()
+    errors: list[object] = []
+    workers = Workers(
+        datapath,
+        port_ref,
+        sock,
+        limit=lambda: limit,
+        queue_bytes=8 << 20,
+        on_events=lambda batch: specials.extend(event.frame_len for event in batch.events()),
+        on_port_error=errors.append,
+        on_socket_error=errors.append,
+        request_check=lambda: None,
+    )
     workers.start()
-    parts = (datapath, port_ref, capture, datagrams, reader, workers)
-    return Node(index, sock, port, *parts, specials, capture_errors)
+    return Node(index, sock, port_ref, datapath, workers, specials, errors)
 
 
 def free_ports() -> tuple[int, int]:
@@ -142,23 +126,20 @@ def free_ports() -> tuple[int, int]:
         return one.getsockname()[1], two.getsockname()[1]
 
 
-@pytest.fixture(params=["auto", "one", "two"])
-def loops(request: pytest.FixtureRequest) -> str:
-    return str(request.param)
+@pytest.fixture(params=[1, 8])
+def limit(request: pytest.FixtureRequest) -> int:
+    return request.param
 
 
 @pytest.fixture
-async def nodes(loops: str) -> AsyncIterator[tuple[Node, Node]]:
+async def nodes(limit: int) -> AsyncIterator[tuple[Node, Node]]:
     ports = free_ports()
-    pair = make_node(0, ports, loops), make_node(1, ports, loops)
+    pair = make_node(0, ports, limit), make_node(1, ports, limit)
     yield pair
     for node in pair:
         node.workers.stop()
-        node.reader.stop()
         node.sock.close()
         node.port.close()
-    for pool in (source.pool for node in pair for source in (node.capture, node.datagrams)):
-        assert pool.free == pool.size
 
 
 def frame(payload: bytes, sender: int = 0) -> bytes:
@@ -182,32 +163,28 @@ def passes_without_python(sender: Node, receiver: Node) -> bool:
     return receiver.port.next_frame() == sent
 
 
-def batches(node: Node) -> tuple[int, int, int]:
-    """Return the batches that the threads read, that they handed on, and that the loop read."""
-    found = dict(zip(COUNTER_NAMES, node.datapath.counters(), strict=True))
-    return found["direct_batches"], found["direct_handoffs"], found["pipeline_batches"]
-
-
-def cpu_ns(name: str) -> int:
-    """Return the processor time of this process's threads of a name."""
+def threads() -> list[int]:
+    """Return the processor time of each worker of this process."""
     tasks = Path("/proc/self/task").iterdir()
-    named = (task for task in tasks if (task / "comm").read_text().strip() == name)
-    return sum(int((task / "schedstat").read_text().split()[0]) for task in named)
+    named = (task for task in tasks if (task / "comm").read_text().strip() == "weft-worker")
+    return [int((task / "schedstat").read_text().split()[0]) for task in named]
 
 
-async def second_thread_reads(nodes: tuple[Node, Node]) -> bool:
-    await anyio.sleep(0.1)
-    before = cpu_ns("weft-ingress")
-    assert passes_without_python(*nodes)
-    await anyio.sleep(0.1)
-    return cpu_ns("weft-ingress") > before
+def bulk(flow: int) -> bytes:
+    """Return a frame that is a long job by itself."""
+    return MACS[1] + MACS[0][:5] + bytes([flow]) + b"\x88\xb5" + bytes(50_000)
 
 
-async def test_a_frame_and_its_answer_need_no_python(nodes: tuple[Node, Node]) -> None:
+async def test_a_frame_and_its_answer_need_no_python_and_one_worker(
+    nodes: tuple[Node, Node],
+) -> None:
     a, b = nodes
-    assert passes_without_python(a, b)
-    assert passes_without_python(b, a)
-    await until(lambda: batches(a) == batches(b) == (2, 0, 0))
+    for _ in range(50):
+        assert passes_without_python(a, b)
+        assert passes_without_python(b, a)
+    assert len(threads()) == 2
+    assert [node.counted("direct_batches") for node in nodes] == [100, 100]
+    assert [node.counted("direct_handoffs") for node in nodes] == [0, 0]
 
 
 async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
@@ -219,44 +196,76 @@ async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
         assert [b.port.next_frame() for _ in frames] == frames
 
 
-@pytest.mark.parametrize("loops", ["one"])
 async def test_a_burst_after_lone_frames_is_read_in_batches(nodes: tuple[Node, Node]) -> None:
     a, b = nodes
     for _ in range(20):
         assert passes_without_python(a, b)
     frames = [frame(b"%d" % number) for number in range(100)]
     with a.datapath.held():
-        before = batches(a)[0]
+        before = a.counted("direct_batches")
         for each in frames:
             a.port.bridge.send(VNET + each)
     assert [b.port.next_frame() for _ in frames] == frames
-    assert batches(a)[0] - before < len(frames) / 2
+    assert a.counted("direct_batches") - before < len(frames) / 2
 
 
-async def test_without_traffic_the_threads_sleep(nodes: tuple[Node, Node]) -> None:
-    assert passes_without_python(*nodes)
+async def test_workers_start_for_a_backlog_up_to_the_limit_and_sleep_after_it(
+    nodes: tuple[Node, Node], limit: int
+) -> None:
+    a, b = nodes
+    b.workers.stop()
+    a.workers.stop()
+    with a.datapath.held():  # so each worker stays in its first job
+        for flow in range(3):
+            a.port.bridge.send(VNET + bulk(flow))
+        a.workers.start()
+        await until(lambda: len(threads()) >= min(limit, 2))
+    await until(lambda: a.counted("sent_frames") == 3)
+    assert len(threads()) <= min(limit, 4)
     await anyio.sleep(0.2)
-    before = cpu_ns("weft-frames") + cpu_ns("weft-ingress")
+    before = threads()
     await anyio.sleep(0.1)
-    assert cpu_ns("weft-frames") + cpu_ns("weft-ingress") == before > 0
+    assert threads() == before
 
 
-async def test_the_option_chooses_the_thread(nodes: tuple[Node, Node], loops: str) -> None:
-    assert await second_thread_reads(nodes) == (loops == "two")
-
-
-@pytest.mark.parametrize("loops", ["auto"])
-async def test_the_second_thread_helps_only_under_load(nodes: tuple[Node, Node]) -> None:
+@pytest.mark.parametrize("limit", [1])
+async def test_a_sparse_frame_overtakes_bulk_that_came_before_it(nodes: tuple[Node, Node]) -> None:
     _, b = nodes
-    assert not await second_thread_reads(nodes)
-    before, limit = cpu_ns("weft-ingress"), time.monotonic() + 10
-    while cpu_ns("weft-ingress") == before:
-        assert time.monotonic() < limit
-        send_to(b, datagram(*[frame(b"x")] * 10), times=2000)
-    await anyio.sleep(0.5)
-    b.port.delivered()
-    assert passes_without_python(*nodes)  # the first frame after a pause ends the help
-    assert not await second_thread_reads(nodes)
+    b.workers.stop()
+    frames = [bulk(1), bulk(2), bulk(1), frame(b"sparse")]
+    for each in frames:
+        send_to(b, datagram(each))
+    b.workers.start()
+    assert b.port.next_frame() == frames[-1]
+
+
+@pytest.mark.parametrize("limit", [1])
+async def test_heartbeats_do_not_stop_frames_while_the_event_loop_is_busy(
+    nodes: tuple[Node, Node],
+) -> None:
+    a, b = nodes
+    for _ in range(200):
+        send_to(b, datagram(bytes(22)))
+        assert passes_without_python(a, b)
+    assert b.specials == []
+    await until(lambda: b.specials == [22] * 200)
+
+
+async def test_the_stop_forwards_what_was_read_and_hands_its_events_over(
+    nodes: tuple[Node, Node],
+) -> None:
+    a, b = nodes
+    with a.datapath.held():
+        send_to(a, NAMES[1] + NAMES[1] + NAMES[0] + b"\0\x16" + bytes(22))
+        await until(lambda: a.counted("direct_batches") == 1)
+    a.workers.stop()
+    assert a.specials == [22]
+    a.workers.start()
+    with a.datapath.held():
+        a.port.bridge.send(VNET + frame(b"read"))
+        await until(lambda: a.counted("direct_batches") == 2)
+    a.workers.stop()
+    assert b.port.next_frame() == frame(b"read")
 
 
 async def test_a_special_frame_reaches_the_event_handler_and_the_others_the_bridge(
@@ -269,39 +278,19 @@ async def test_a_special_frame_reaches_the_event_handler_and_the_others_the_brid
     await until(lambda: b.specials)
     assert [b.port.next_frame(), b.port.next_frame()] == [plain, later]
     assert (a.specials, b.specials) == ([], [22])
-    assert batches(b)[1] == 1
+    assert b.counted("direct_handoffs") == 1
     assert passes_without_python(a, b)
 
 
 async def test_more_records_than_a_batch_holds_all_arrive(nodes: tuple[Node, Node]) -> None:
     _, b = nodes
     frames = [frame(number.to_bytes(2, "big")) for number in range(2100)]
-    delivered: list[bytes] = []
-    write = b.port.write
-
-    def write_and_drain(datapath: Datapath, batch: Batch) -> int:
-        delivered.extend(data for _, data in batch.injects())
-        return write(datapath, batch)
-
-    b.port.write = write_and_drain  # type: ignore[method-assign]  # the pair holds a few hundred
     send_to(b, datagram(*frames))
-    await until(lambda: delivered)
-    assert delivered == frames
-
-
-async def test_the_channels_carry_frames_while_a_batch_waits(nodes: tuple[Node, Node]) -> None:
-    a, b = nodes
-    waiting = a.capture.pool.take()
-    assert waiting is not None
-    a.workers.restart()
-    a.port.bridge.send(VNET + frame(b"by the channels"))
-    time.sleep(0.05)  # noqa: ASYNC251
-    assert b.port.delivered() == []
-    await until(b.port.delivered)
-    assert batches(a) == (0, 0, 1)
-    a.capture.pool.give(waiting)
-    await anyio.sleep(0.01)
-    assert passes_without_python(a, b)
+    # the pair holds a few hundred
+    await until(lambda: b.counted("delivered_frames") + b.counted("drop_port_busy") == len(frames))
+    delivered = b.port.delivered()
+    assert delivered == frames[: len(delivered)] != []
+    assert b.counted("received_frames") == len(frames)
 
 
 async def test_frames_wait_while_the_datapath_is_held(nodes: tuple[Node, Node]) -> None:
@@ -329,9 +318,34 @@ async def test_a_gone_port_is_reported_once_and_a_new_one_is_read(nodes: tuple[N
     a, b = nodes
     a.port.close()
     a.workers.restart()
-    await until(lambda: a.capture_errors)
+    await until(lambda: a.errors)
     await anyio.sleep(0.02)
-    assert [str(err) for err in a.capture_errors] == ["read from pair: gone"]
-    a.port = a.port_ref.port = PairPort()
-    a.workers.check_port()
+    assert [str(err) for err in a.errors] == ["read from pair: Bad file descriptor"]
+    a.port_ref.port = PairPort()
+    a.workers.follow_check()
     assert passes_without_python(a, b)
+
+
+@pytest.mark.root  # for the size of the socket's buffer
+@pytest.mark.parametrize("limit", [1])
+async def test_an_overloaded_socket_loses_long_datagrams_and_no_heartbeat(
+    nodes: tuple[Node, Node],
+) -> None:
+    _, b = nodes
+    sent = heartbeats = 0
+
+    def overload() -> bool:
+        """Let the worker take about one step, and keep its socket from running empty."""
+        nonlocal sent, heartbeats
+        for _ in range(10):
+            with b.datapath.held():
+                while sent - b.counted("received_datagrams") - b.counted("drop_overload") < 9000:
+                    send_to(b, datagram(frame(bytes(500))), times=199)
+                    send_to(b, datagram(bytes(22)))
+                    sent, heartbeats = sent + 200, heartbeats + 1
+                time.sleep(0.006)
+        return b.counted("drop_overload") > 0
+
+    await until(overload, "the worker sheds load")
+    await until(lambda: len(b.specials) == heartbeats, "all heartbeats have arrived")
+    assert b.sock.drops() == 0

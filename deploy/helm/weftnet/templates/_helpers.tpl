@@ -133,6 +133,7 @@ securityContext:
 {{- if (.Values.policy).resolvers }}{{ $_ := set $set "POLICY_RESOLVERS" (join "," (.Values.policy).resolvers) }}{{ end }}
 {{- if not (kindIs "invalid" (.Values.policy).domainMinTTL) }}{{ $_ := set $set "POLICY_DOMAIN_MIN_TTL" (int (.Values.policy).domainMinTTL) }}{{ end }}
 {{- if and (not (kindIs "invalid" .Values.mtu)) (ne (int .Values.mtu) 0) }}{{ $_ := set $set "WEAVE_MTU" (int .Values.mtu) }}{{ end }}
+{{- if and (not (kindIs "invalid" .Values.workers)) (ne (int .Values.workers) 0) }}{{ $_ := set $set "WEFT_WORKERS" (int .Values.workers) }}{{ end }}
 {{- if eq (toString .Values.flowCache) "false" }}{{ $_ := set $set "WEFT_NO_FLOW_CACHE" 1 }}{{ end }}
 {{- if .Values.allowedPeers }}{{ $_ := set $set "ALLOWED_PEERS" (join " " .Values.allowedPeers) }}{{ end }}
 {{- if eq (toString (.Values.host).raiseNeighbourLimits) "false" }}{{ $_ := set $set "RAISE_NEIGHBOUR_LIMITS" 0 }}{{ end }}

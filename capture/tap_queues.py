@@ -1,0 +1,131 @@
+"""A TAP with several queues next to the router's port, so that several workers read at once.
+
+The port itself keeps one queue. It is persistent, ``IFF_MULTI_QUEUE`` cannot change later, and
+earlier releases could not open it with that flag. So a tc filter moves its IP packets to a second
+TAP, which vanishes with the router. Ref: docs/design/workers.md#tap-queues.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+from contextlib import suppress
+from typing import Any, Final
+
+import pytun
+
+from weftnet.base.errors import CaptureError, PlatformError
+from weftnet.capture.bridge import TAP_MTU_MAX
+from weftnet.capture.tap import TapDevice, open_device, prepare_queue
+from weftnet.linux import link_requests as req
+from weftnet.linux import tc
+from weftnet.linux.devices import TAP_QUEUES
+from weftnet.linux.links import find_link
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.settings import sysctl
+from weftnet.native import ffi, lib
+
+_FLAGS: Final = pytun.IFF_VNET_HDR | pytun.IFF_MULTI_QUEUE
+#: Without it, the first queue would join the TAP of a router that is still handing over.
+_IFF_TUN_EXCL: Final = 0x8000
+_TUNSETSTEERINGEBPF: Final = 0x800454E0
+#: What ``net.core.default_qdisc`` usually is. On a TAP they never hold a frame back.
+_DEFAULT_QDISCS: Final = (tc.NOQUEUE, "pfifo_fast", "fq_codel", "fq")
+
+
+class TapQueues:
+    """The further queues of the port ``port``. All methods but :meth:`divert` block."""
+
+    def __init__(self, port: str) -> None:
+        #: The descriptors that frames may be diverted to. The tuple is replaced, never changed.
+        self.fds: tuple[int, ...] = ()
+        self._port = port
+        self._queues: list[TapDevice] = []
+        self._index = 0
+        self._programs: Any = None
+
+    def ensure(self, count: int) -> None:
+        """Open ``count`` queues unless some are open, and check that they can be used.
+
+        Queues that are of no more use leave :attr:`fds`, and are closed by the next call.
+
+        Raises:
+            PlatformError: there can be no queues at present.
+        """
+        if not self.fds:
+            self._close_queues()
+        try:
+            with RouteSocket() as host:
+                hook = self._hook(host)
+                self._check_port(host, hook)
+                if not self._queues:
+                    self._open(host, count)
+                    hook.attach(host, lib.wn_spread_hook(self._programs))
+                link = find_link(host, TAP_QUEUES)
+                if link is None or link.index != self._index or not link.up:
+                    raise CaptureError("read from", TAP_QUEUES, "it was deleted or set down")
+                if not hook.is_attached(host):
+                    hook.attach(host, lib.wn_spread_hook(self._programs))
+        except PlatformError:
+            self.fds = ()
+            raise
+        self.fds = tuple(each.fileno() for each in self._queues)
+
+    def divert(self, *, on: bool) -> None:
+        """Have the port's frames go to the queues from now on, or stay with the port."""
+        if self._programs is not None:
+            lib.wn_spread_to(self._programs, self._index if on else 0)
+
+    def close(self, *, to_successor: bool) -> None:
+        """Remove filter and TAP. A successor keeps the qdisc, whose removal would drop frames."""
+        if self._programs is None:
+            return
+        self.fds = ()
+        programs, self._programs = self._programs, None
+        lib.wn_spread_free(programs)
+        # first, since a successor attaches its own filter once the TAP's name is free
+        with suppress(PlatformError), RouteSocket() as host:
+            self._hook(host).detach(host, keep_qdisc=to_successor)
+        self._close_queues()
+
+    def _hook(self, host: RouteSocket) -> tc.Hook:
+        port = find_link(host, self._port)
+        if port is None:
+            raise CaptureError("find", self._port, "no such device")
+        return tc.Hook(port.index, self._port, tc.Side.EGRESS, is_last=True)
+
+    def _check_port(self, host: RouteSocket, hook: tc.Hook) -> None:
+        """Refuse if the frames would skip what the operator has put on the port."""
+        qdiscs = tc.all_qdiscs(host)
+        if (root := qdiscs.roots.get(hook.index, tc.NOQUEUE)) not in _DEFAULT_QDISCS:
+            raise CaptureError("add queues to", self._port, f"it has the qdisc {root}")
+        if hook.index in qdiscs.ingress and hook.other(host) is not None:
+            raise CaptureError("add queues to", self._port, "it has a tc filter of another program")
+
+    def _open(self, host: RouteSocket, count: int) -> None:
+        try:
+            if self._programs is None:
+                if (programs := lib.wn_spread_new()) == ffi.NULL:
+                    raise OSError(ffi.errno, os.strerror(ffi.errno))
+                self._programs = programs
+            for number in range(count):
+                flags = _FLAGS if number else _FLAGS | _IFF_TUN_EXCL
+                self._queues.append(open_device(TAP_QUEUES, flags))
+                prepare_queue(self._queues[-1].fileno())
+            steering = struct.pack("i", lib.wn_spread_steering(self._programs))
+            fcntl.ioctl(self._queues[0].fileno(), _TUNSETSTEERINGEBPF, steering)
+        except OSError as err:
+            self._close_queues()
+            code = err.errno or 0
+            raise CaptureError("open TAP", TAP_QUEUES, os.strerror(code), code) from err
+        # the host's own neighbour discovery would pass for frames from the bridge
+        sysctl.ensure(sysctl.NET / "ipv6" / "conf" / TAP_QUEUES / "disable_ipv6", "1")
+        if (link := find_link(host, TAP_QUEUES)) is not None:
+            self._index = link.index
+            host.one(req.set_mtu(link.index, TAP_QUEUES, TAP_MTU_MAX))
+            host.one(req.set_up(link.index, TAP_QUEUES))
+
+    def _close_queues(self) -> None:
+        while self._queues:
+            self._queues.pop().close()

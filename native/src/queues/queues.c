@@ -1,0 +1,305 @@
+/* queues.c - a queue for each flow, a fair share for each queue, and CoDel on each: FQ-CoDel (RFC 8290).
+ *
+ * It differs from the RFC where several workers and super-frames need that:
+ *   - A flow is in one job at a time. So flows are forwarded in parallel, and each stays in order.
+ *   - A flow whose queue has drained keeps its credit, and goes ahead again while that lasts. In the RFC it would wait
+ *     behind all bulk flows if its next request comes within one round, which is milliseconds with super-frames.
+ *   - While CoDel drops and the sender goes on, a run that has waited for a whole interval is dropped as well. This
+ *     bounds the queue of a sender that ignores loss.
+ *
+ * No function here reads a clock or makes a system call.
+ */
+#include <stdlib.h>
+
+#include "queues.h"
+
+#define QUANTUM 16384
+#define TARGET_NS 5000000u
+#define INTERVAL_NS 100000000u
+/* Leaves room in the batch for the ICMP errors that the frames cause. */
+#define JOB_FRAMES_MAX (WN_FRAMES / 2)
+
+static void push(wn_flow_list *list, wn_flow_queue *flow)
+{
+    flow->next = NULL;
+    *(list->head ? &list->tail->next : &list->head) = flow;
+    list->tail = flow;
+}
+
+static wn_flow_queue *pop(wn_flow_list *list)
+{
+    wn_flow_queue *flow = list->head;
+    list->head = flow->next;
+    return flow;
+}
+
+static void schedule(wn_queues *queues, wn_flow_queue *flow)
+{
+    push(flow->is_bulk ? &queues->bulk : &queues->sparse, flow);
+}
+
+static void set_bulk(wn_queues *queues, wn_flow_queue *flow, bool is_bulk)
+{
+    queues->n_bulk += (uint32_t)is_bulk - flow->is_bulk;
+    flow->is_bulk = is_bulk;
+}
+
+static void deactivate(wn_queues *queues, wn_flow_queue *flow)
+{
+    set_bulk(queues, flow, false);
+    flow->is_active = false;
+}
+
+static wn_run *remove_head(wn_queues *queues, wn_flow_queue *flow)
+{
+    wn_run *run = flow->head;
+    flow->head = run->next;
+    flow->bytes -= run->cost;
+    queues->bytes -= run->cost;
+    run->next = NULL;
+    return run;
+}
+
+static void drop(wn_queues *queues, wn_run *run, int reason)
+{
+    wn_count(queues->dp, reason, run->n_frames);
+    wn_run_free(queues, run);
+}
+
+wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed)
+{
+    wn_queues *queues = calloc(1, sizeof *queues);
+    if (!queues)
+        return NULL;
+    queues->dp = dp;
+    queues->limit = queues->pool.limit = limit;
+    queues->seed = seed;
+    queues->served = (uint64_t)WN_FLOWS * QUANTUM; /* so every flow begins with credit */
+    for (uint32_t i = 0; i <= WN_PEER_SOCKETS; i++)
+        queues->sockets[i].job_bytes = WN_JOB_BYTES;
+    pthread_mutex_init(&queues->pool.lock, NULL);
+    return queues;
+}
+
+void wn_queues_free(wn_queues *queues)
+{
+    if (!queues)
+        return;
+    for (wn_flow_queue *flow = queues->flows; queues->bytes; flow++)
+        while (flow->head)
+            wn_run_free(queues, remove_head(queues, flow));
+    wn_pool_empty(&queues->pool);
+    pthread_mutex_destroy(&queues->pool.lock);
+    free(queues);
+}
+
+size_t wn_queues_bytes(const wn_queues *queues) { return queues->bytes; }
+
+/* ---- adding --------------------------------------------------------------------------------------------------- */
+
+/* Give a flow whose queue was empty the credit of the rounds that it has missed, and its place in a list. */
+static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
+{
+    if (flow->hash != run->hash) {
+        flow->hash = run->hash;
+        flow->socket = 0;
+    }
+    /* a window of TCP moves as a burst, so a queue that is empty for a moment has not drained for good */
+    if (run->queued_ns > flow->served_ns + INTERVAL_NS)
+        flow->codel = (wn_codel){0};
+    const uint64_t missed = queues->n_bulk ? (queues->served - flow->credited_at) / queues->n_bulk : UINT32_MAX;
+    flow->credit = missed < (uint64_t)(QUANTUM - flow->credit) ? flow->credit + (int32_t)missed : QUANTUM;
+    flow->credited_at = queues->served;
+    flow->is_active = true;
+    set_bulk(queues, flow, flow->credit < (int32_t)run->cost);
+    schedule(queues, flow);
+}
+
+/* Drop the oldest eighth of the longest queues. One search has to free much, since it visits all queues. */
+static void make_room(wn_queues *queues)
+{
+    uint32_t longest = 0;
+    for (const wn_flow_queue *flow = queues->flows; flow < queues->flows + WN_FLOWS; flow++)
+        longest = flow->bytes > longest ? flow->bytes : longest;
+    for (wn_flow_queue *flow = queues->flows; flow < queues->flows + WN_FLOWS; flow++) {
+        if (flow->bytes <= longest / 2)
+            continue;
+        for (const uint32_t kept = flow->bytes / 8 * 7; flow->bytes > kept;)
+            drop(queues, remove_head(queues, flow), WN_C_DROP_QUEUE_FULL);
+    }
+}
+
+void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns)
+{
+    while (runs) {
+        wn_run *run = runs;
+        runs = run->next;
+        if (run->part == WN_RUN_FIRST_FRAGMENT)
+            queues->fragmented[run->datagram % WN_FRAGMENTED_FLOWS] = run->hash;
+        else if (run->part == WN_RUN_LATER_FRAGMENT)
+            run->hash = queues->fragmented[run->datagram % WN_FRAGMENTED_FLOWS];
+        wn_flow_queue *flow = &queues->flows[run->hash % WN_FLOWS];
+        run->next = NULL;
+        run->queued_ns = now_ns;
+        *(flow->head ? &flow->tail->next : &flow->head) = run;
+        flow->tail = run;
+        flow->bytes += run->cost;
+        queues->bytes += run->cost;
+        if (!flow->is_active)
+            activate(queues, flow, run);
+    }
+    while (queues->bytes > queues->limit)
+        make_room(queues);
+}
+
+/* ---- CoDel ---------------------------------------------------------------------------------------------------- */
+
+/* Return the interval divided by the square root of `count`. */
+static uint64_t drop_interval_ns(uint32_t count)
+{
+    const uint64_t scaled = (uint64_t)count << 20;
+    uint64_t root = 0;
+    for (uint64_t bit = 1ull << 26; bit; bit >>= 1)
+        if ((root | bit) * (root | bit) <= scaled)
+            root |= bit;
+    return ((uint64_t)INTERVAL_NS << 10) / root;
+}
+
+/* Return true if a run that leaves its queue now has to signal congestion. */
+static bool must_signal(wn_codel *codel, bool is_above_target, uint64_t now_ns)
+{
+    if (!is_above_target) {
+        codel->above_until_ns = 0;
+        codel->is_dropping = false;
+        return false;
+    }
+    if (!codel->above_until_ns)
+        codel->above_until_ns = now_ns + INTERVAL_NS;
+    if (now_ns < (codel->is_dropping ? codel->drop_next_ns : codel->above_until_ns))
+        return false;
+    if (codel->is_dropping) {
+        codel->count += codel->count < UINT32_MAX;
+    } else { /* if the last drops were recent, their rate is the best guess */
+        const uint32_t recent = codel->count - codel->last_count;
+        codel->count = recent > 1 && now_ns < codel->drop_next_ns + 16ull * INTERVAL_NS ? recent : 1;
+        codel->last_count = codel->count;
+        codel->drop_next_ns = now_ns;
+        codel->is_dropping = true;
+    }
+    codel->drop_next_ns += drop_interval_ns(codel->count);
+    return true;
+}
+
+/* Take the first run of a flow; NULL if it was dropped. One packet is enough of a signal. */
+static wn_run *dequeue(wn_queues *queues, wn_flow_queue *flow, uint64_t now_ns)
+{
+    wn_run *run = remove_head(queues, flow);
+    const uint64_t waited_ns = now_ns > run->queued_ns ? now_ns - run->queued_ns : 0;
+    const bool signals = must_signal(&flow->codel, flow->is_bulk && queues->bytes && waited_ns >= TARGET_NS, now_ns);
+    flow->served_ns = now_ns;
+    if (!flow->codel.is_dropping)
+        return run;
+    const bool is_fed = flow->head && flow->tail->queued_ns + INTERVAL_NS > now_ns;
+    if ((is_fed && waited_ns > INTERVAL_NS) || (signals && !run->is_ect && run->n_frames == 1)) {
+        drop(queues, run, WN_C_DROP_QUEUE_DELAY);
+        return NULL;
+    }
+    if (signals) {
+        run->is_marked = run->is_ect;
+        run->first = !run->is_ect;
+        wn_count(queues->dp, run->is_ect ? WN_C_CONGESTION_MARKS : WN_C_DROP_QUEUE_DELAY, 1);
+    }
+    return run;
+}
+
+/* ---- taking --------------------------------------------------------------------------------------------------- */
+
+typedef struct job {
+    wn_run *runs;
+    wn_run **end;
+    uint32_t cost;
+    uint32_t frames;
+} job;
+
+static bool has_room(const wn_queues *queues, const job *to, const wn_flow_queue *flow)
+{
+    return !to->runs || (to->cost + flow->head->cost <= queues->sockets[flow->socket].job_bytes &&
+                         to->frames + flow->head->n_frames <= JOB_FRAMES_MAX);
+}
+
+static void grant_quantum(wn_queues *queues, wn_flow_queue *flow)
+{
+    flow->credit += QUANTUM;
+    flow->credited_at = queues->served;
+    set_bulk(queues, flow, true);
+}
+
+/* Add runs of a flow to a job while it has credit, or while no other flow waits. */
+static void serve(wn_queues *queues, wn_flow_queue *flow, job *to, uint64_t now_ns)
+{
+    while (flow->head && has_room(queues, to, flow) && (flow->credit > 0 || !wn_queues_have_job(queues))) {
+        while (flow->credit <= 0)
+            grant_quantum(queues, flow);
+        wn_run *run = dequeue(queues, flow, now_ns);
+        if (!run)
+            continue;
+        flow->credit -= (int32_t)run->cost;
+        flow->is_in_job = true;
+        queues->served += flow->is_bulk ? run->cost : 0;
+        to->cost += run->cost;
+        to->frames += run->n_frames;
+        *to->end = run;
+        to->end = &run->next;
+    }
+    if (!flow->is_in_job)
+        deactivate(queues, flow);
+}
+
+wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
+{
+    job taken = {.end = &taken.runs};
+    bool is_sparse = false;
+    while (queues->sparse.head || (queues->bulk.head && !is_sparse)) {
+        wn_flow_list *list = queues->sparse.head ? &queues->sparse : &queues->bulk;
+        wn_flow_queue *flow = list->head;
+        if (!flow->head) {
+            deactivate(queues, pop(list));
+        } else if (!queues->sockets[flow->socket].job_bytes) {
+            push(&queues->sockets[flow->socket].waiting, pop(list));
+        } else if (flow->credit <= 0) {
+            grant_quantum(queues, pop(list));
+            schedule(queues, flow);
+        } else if (has_room(queues, &taken, flow)) {
+            serve(queues, pop(list), &taken, now_ns);
+            is_sparse = taken.runs && list == &queues->sparse;
+        } else {
+            break;
+        }
+    }
+    return taken.runs;
+}
+
+void wn_queues_finish(wn_queues *queues, wn_run *runs)
+{
+    while (runs) {
+        wn_run *run = runs;
+        wn_flow_queue *flow = &queues->flows[run->hash % WN_FLOWS];
+        runs = run->next;
+        flow->socket = run->socket;
+        if (flow->is_in_job && flow->head)
+            schedule(queues, flow);
+        else if (flow->is_in_job)
+            deactivate(queues, flow);
+        flow->is_in_job = false;
+        wn_run_free(queues, run);
+    }
+}
+
+void wn_queues_throttle(wn_queues *queues, uint8_t socket, uint32_t bytes)
+{
+    if (socket == 0 || socket > WN_PEER_SOCKETS)
+        return;
+    queues->sockets[socket].job_bytes = bytes < WN_JOB_BYTES ? bytes : WN_JOB_BYTES;
+    while (bytes && queues->sockets[socket].waiting.head)
+        schedule(queues, pop(&queues->sockets[socket].waiting));
+}

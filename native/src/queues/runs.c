@@ -1,0 +1,255 @@
+/* runs.c - puts the frames of a batch into runs, by flow, and into another batch when their turn comes.
+ *
+ * A frame that waits must not hold a whole batch. So it is copied, unless it fills much of a buffer that the batch has
+ * borrowed from the pool. A run ends where coalesce.c would end a super-frame, so that a pause between two runs costs
+ * no further write.
+ */
+#include "packets/bytes.h"
+#include "queues.h"
+
+#define RUN_FRAMES_MAX 256u
+/* A run keeps a buffer in which it has so many bytes. */
+#define KEEP_BYTES (WN_DGRAM_SLOT / WN_RUN_BUFFERS)
+#define IP_MAX 65535u
+/* Short frames cost more time than their bytes say. */
+#define FRAME_COST 128u
+/* TCP sets PSH at the end of a super-frame. Short segments may all have it, and are better off in one run. */
+#define PUSH_BYTES 8192u
+#define TCP_PSH 0x08
+#define ECN_MASK 3u
+
+typedef struct identity {
+    uint32_t hash;
+    uint32_t datagram;
+    uint8_t part;
+} identity;
+
+static uint64_t mix(uint64_t hash, uint64_t word)
+{
+    hash = (hash ^ word) * 0x9e3779b97f4a7c15ull;
+    return hash ^ hash >> 32;
+}
+
+static uint32_t finish(uint64_t hash) { return (uint32_t)mix(hash, 0); }
+
+/* Identify a flow by addresses, protocol and ports, or without IP by its MAC addresses. Only the first fragment of a
+ * datagram has the ports; queues.c gives the others its flow. */
+static identity identify(const wn_frame *frame, const wn_view *view, uint64_t seed)
+{
+    uint64_t hash = mix(seed, frame->echo ? (uint64_t)frame->from + 2 : frame->from != WN_FORWARDER_NONE);
+    if (frame->len < WN_ETH_LEN)
+        return (identity){.hash = finish(hash)};
+    if (!view->ip_version)
+        return (identity){.hash = finish(mix(mix(hash, wn_load_u64(frame->data)), wn_get32(frame->data + 8)))};
+    const uint8_t *ip = frame->data + view->l3_off, *l4 = frame->data + view->l4_off;
+    if (view->ip_version == 4)
+        hash = mix(hash, wn_load_u64(ip + 12));
+    for (uint32_t at = 8; view->ip_version == 6 && at < 40; at += 8)
+        hash = mix(hash, wn_load_u64(ip + at));
+    const bool is_later = (view->flags & WN_VIEW_LATER) != 0;
+    const bool has_ports = (view->l4_proto == IPPROTO_TCP || view->l4_proto == IPPROTO_UDP) && !is_later &&
+                           view->l4_off + 4 <= view->l3_off + view->ip_len;
+    identity found = {.hash = finish(mix(hash, (uint64_t)view->l4_proto << 32 | (has_ports ? wn_get32(l4) : 0)))};
+    if (view->flags & WN_VIEW_FRAGMENT) {
+        /* in IPv6 the identification is the end of the fragment header, which is the last one as a rule */
+        found.datagram = finish(mix(hash, wn_get16(view->ip_version == 4 ? ip + 4 : l4 - 2)));
+        found.part = is_later ? WN_RUN_LATER_FRAGMENT : WN_RUN_FIRST_FRAGMENT;
+    }
+    return found;
+}
+
+static uint8_t ecn_of(const wn_frame *frame, const wn_view *view)
+{
+    if (!view->ip_version)
+        return 0;
+    return frame->data[view->l3_off + 1] >> (view->ip_version == 6 ? 4 : 0) & ECN_MASK;
+}
+
+static void mark_congestion(const wn_frame *frame)
+{
+    wn_view view;
+    wn_frame_parse(frame->data, frame->len, &view);
+    uint8_t *ip = frame->data + view.l3_off;
+    if (view.ip_version == 6) {
+        ip[1] |= ECN_MASK << 4;
+        return;
+    }
+    const uint16_t before = wn_get16(ip);
+    ip[1] |= ECN_MASK;
+    wn_put16(ip + 10, wn_csum_update16(wn_get16(ip + 10), before, wn_get16(ip))); /* a wrong checksum stays wrong */
+}
+
+/* ---- memory ------------------------------------------------------------------------------------------------- */
+
+void wn_runs_lend(wn_queues *queues, wn_batch *batch, uint32_t n_buffers)
+{
+    while (batch->n_buffers < n_buffers &&
+           (batch->buffers[batch->n_buffers] = wn_pool_allocate(&queues->pool, WN_DGRAM_SLOT)))
+        batch->n_buffers++;
+}
+
+void wn_runs_take_back(wn_queues *queues, wn_batch *batch)
+{
+    while (batch->n_buffers)
+        wn_pool_release(&queues->pool, batch->buffers[--batch->n_buffers]);
+}
+
+static void release_buffers(wn_queues *queues, const wn_run *run)
+{
+    for (uint32_t i = 0; i < WN_RUN_BUFFERS && run->buffers[i]; i++)
+        wn_pool_release(&queues->pool, run->buffers[i]);
+}
+
+void wn_run_free(wn_queues *queues, wn_run *run)
+{
+    release_buffers(queues, run);
+    wn_pool_release(&queues->pool, run);
+}
+
+/* ---- from a batch ------------------------------------------------------------------------------------------- */
+
+static uint32_t room_for(const wn_frame *frame) { return (frame->headroom ? WN_HEADROOM : 0) + frame->len; }
+
+static bool goes_on(const wn_frame *frame)
+{
+    return frame->drop == WN_DROP_NONE && (frame->headroom || frame->deliver || frame->relay || frame->flood);
+}
+
+/* The frames that are to form the next run. */
+typedef struct draft {
+    const wn_frame *frames[RUN_FRAMES_MAX];
+    uint32_t n_frames;
+    uint32_t bytes;  /* of memory */
+    uint32_t ip_len; /* of the super-frame that they may become */
+    identity flow;
+    bool is_ect;
+    bool is_complete;
+} draft;
+
+static uint32_t payload_of(const wn_frame *frame, const wn_view *view) { return frame->len - view->payload_off; }
+
+static bool continues(const draft *d, const wn_frame *frame, const wn_view *view, identity flow)
+{
+    return !d->is_complete && flow.hash == d->flow.hash && flow.part == d->flow.part &&
+           flow.datagram == d->flow.datagram && frame->headroom == d->frames[0]->headroom &&
+           d->ip_len + payload_of(frame, view) <= IP_MAX && d->bytes + sizeof *frame + room_for(frame) <= WN_BLOCK_MAX;
+}
+
+static void add(draft *d, const wn_frame *frame, const wn_view *view, identity flow)
+{
+    if (d->n_frames == 0) {
+        d->bytes = sizeof(wn_run);
+        d->ip_len = view->payload_off - view->l3_off;
+        d->flow = flow;
+        d->is_ect = ecn_of(frame, view) != 0;
+    }
+    d->frames[d->n_frames++] = frame;
+    d->bytes += (uint32_t)sizeof *frame + room_for(frame);
+    d->ip_len += payload_of(frame, view);
+    const bool is_pushed =
+        (view->flags & WN_VIEW_L4) && view->l4_proto == IPPROTO_TCP && (frame->data[view->l4_off + 13] & TCP_PSH);
+    d->is_complete = d->n_frames == RUN_FRAMES_MAX || (is_pushed && d->ip_len >= PUSH_BYTES);
+}
+
+/* Give a run the buffers that it keeps; return the bytes that need no copy. */
+static uint32_t keep_buffers(const draft *d, const wn_batch *batch, wn_run *run)
+{
+    uint32_t kept = 0, n_kept = 0, bytes = 0;
+    for (uint32_t i = 0; i < d->n_frames && n_kept < WN_RUN_BUFFERS; i++) {
+        const uint8_t buffer = d->frames[i]->buffer;
+        bytes += room_for(d->frames[i]);
+        if (i + 1 < d->n_frames && d->frames[i + 1]->buffer == buffer)
+            continue;
+        if (buffer && bytes >= KEEP_BYTES) {
+            wn_pool_share(run->buffers[n_kept++] = batch->buffers[buffer - 1]);
+            kept += bytes;
+        }
+        bytes = 0;
+    }
+    return kept;
+}
+
+static bool is_kept(const wn_run *run, const wn_batch *batch, const wn_frame *frame)
+{
+    for (uint32_t i = 0; frame->buffer && i < WN_RUN_BUFFERS; i++)
+        if (run->buffers[i] == batch->buffers[frame->buffer - 1])
+            return true;
+    return false;
+}
+
+/* Make the run of a draft, append it at `end`, and return the new end. */
+static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, wn_run **end)
+{
+    wn_run head = {.hash = d->flow.hash,
+                   .datagram = d->flow.datagram,
+                   .part = d->flow.part,
+                   .n_frames = (uint16_t)d->n_frames,
+                   .forwarder = WN_FORWARDER_NONE,
+                   .is_received = !d->frames[0]->headroom,
+                   .is_ect = d->is_ect};
+    wn_run *run = wn_pool_allocate(&queues->pool, d->bytes - keep_buffers(d, batch, &head));
+    if (!run) {
+        release_buffers(queues, &head);
+        wn_count(queues->dp, WN_C_DROP_QUEUE_FULL, d->n_frames);
+        return end;
+    }
+    *run = head;
+    uint8_t *at = (uint8_t *)(run->frames + d->n_frames);
+    for (uint32_t i = 0; i < d->n_frames; i++) {
+        wn_frame *frame = &run->frames[i];
+        *frame = *d->frames[i];
+        run->cost += frame->len + FRAME_COST;
+        if (!is_kept(run, batch, frame)) {
+            at += room_for(frame);
+            frame->data = memcpy(at - frame->len, frame->data, frame->len);
+        }
+    }
+    *end = run;
+    return &run->next;
+}
+
+wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch)
+{
+    wn_run *runs = NULL, **end = &runs;
+    draft d;
+    d.n_frames = 0;
+    for (const wn_frame *frame = batch->frames; frame < batch->frames + batch->n_frames; frame++) {
+        wn_view view;
+        if (!goes_on(frame))
+            continue;
+        wn_frame_parse(frame->data, frame->len, &view);
+        const identity flow = identify(frame, &view, queues->seed);
+        if (d.n_frames && !continues(&d, frame, &view, flow)) {
+            end = emit(queues, batch, &d, end);
+            d.n_frames = 0;
+        }
+        add(&d, frame, &view, flow);
+    }
+    if (d.n_frames)
+        emit(queues, batch, &d, end);
+    return runs;
+}
+
+/* ---- into a batch ------------------------------------------------------------------------------------------- */
+
+int wn_runs_load(wn_run *job, wn_batch *batch, int received)
+{
+    wn_batch_reset(batch);
+    for (wn_run *run = job; run; run = run->next) {
+        if (run->is_received != (received != 0))
+            continue;
+        if (run->is_marked)
+            mark_congestion(&run->frames[0]);
+        const uint32_t n_frames = (uint32_t)(run->n_frames - run->first);
+        run->loaded_at = (uint16_t)batch->n_frames;
+        memcpy(batch->frames + batch->n_frames, run->frames + run->first, n_frames * sizeof(wn_frame));
+        batch->n_frames += n_frames;
+    }
+    return (int)batch->n_frames;
+}
+
+void wn_runs_set_socket(wn_run *job, uint8_t socket)
+{
+    for (wn_run *run = job; run; run = run->next)
+        run->socket = socket <= WN_PEER_SOCKETS ? socket : 0;
+}

@@ -1,0 +1,161 @@
+/* steps.c - what a worker does outside its lock: it reads a source, and it forwards a job, by the pipeline's stages. */
+#include <errno.h>
+#include <poll.h>
+
+#include "io/sockets.h"
+#include "tables/tables.h"
+#include "workers.h"
+
+/* A read takes about so many bytes. They stay in the cache, and other workers get their share of one socket. */
+#define READ_BYTES (256u * 1024u)
+#define READ_MIN 4u
+#define READ_MAX 256u
+/* A port that is readable again within this time is read in whole batches. Otherwise one frame is read, since a
+ * second read would delay it by a system call. */
+#define BURST_NS 100000u
+/* So many small UDP frames in one read are a flood; see wait_for_work in workers.c. */
+#define FLOOD_FRAMES 8u
+#define FLOOD_LEN 400u
+/* A socket that is half full after so much time of reading gets more than the workers can open. Flows are not known
+ * before that, so its long datagrams are discarded until it is empty, and from then on whenever it stands for
+ * STANDING_NS. Heartbeats, requests and acknowledgements are short, and pass. */
+#define OVERLOAD_NS 100000000u
+#define STANDING_NS 5000000u
+#define SHORT_LEN 512u
+
+static uint32_t seconds(uint64_t now_ns) { return (uint32_t)(now_ns / 1000000000u); }
+
+static bool is_flood(const wn_batch *batch)
+{
+    wn_view view;
+    if (batch->n_frames < FLOOD_FRAMES || !batch->is_drained)
+        return false;
+    const wn_frame *last = &batch->frames[batch->n_frames - 1];
+    return last->len < FLOOD_LEN && wn_frame_parse(last->data, last->len, &view) == WN_OK &&
+           view.l4_proto == IPPROTO_UDP;
+}
+
+static int read_port(wn_worker *self, const wn_reader *from, uint64_t pause_ns)
+{
+    wn_datapath *dp = self->all->dp;
+    const int kind = from->number == WN_SOURCE_PORT ? self->all->set.kind : WN_PORT_TAP;
+    const uint32_t most = pause_ns < BURST_NS || from->standing_ns ? from->most : 1;
+    if (kind == WN_PORT_TAP && from->most <= WN_BUFFERS)
+        wn_runs_lend(self->all->queues, self->batch, most);
+    int got = wn_port_read(dp, self->batch, from->fd, kind, most);
+    if (got < 0) /* a packet socket reports once that its interface was down */
+        got = wn_port_read(dp, self->batch, from->fd, kind, most);
+    self->saw_flood = is_flood(self->batch);
+    return got;
+}
+
+static int read_socket(wn_worker *self, wn_reader *from, uint64_t now_ns)
+{
+    if (now_ns < from->shed_until_ns ? from->standing_ns > STANDING_NS
+                                     : from->standing_ns > OVERLOAD_NS && wn_udp_is_half_full(from->fd)) {
+        from->shed_until_ns = now_ns + OVERLOAD_NS;
+        return wn_udp_recv_short(self->all->dp, self->batch, from->fd, SHORT_LEN);
+    }
+    if (from->most <= WN_BUFFERS)
+        wn_runs_lend(self->all->queues, self->batch, from->most);
+    return wn_udp_recv(self->all->dp, self->batch, from->fd, from->most);
+}
+
+static int read_streams(wn_worker *self, const wn_reader *from)
+{
+    const int got = wn_streams_recv(self->all->dp, self->batch);
+    self->batch->is_drained = poll(&(struct pollfd){.fd = from->fd, .events = POLLIN}, 1, 0) == 0;
+    return got;
+}
+
+int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
+{
+    const wn_batch *batch = self->batch;
+    const uint64_t pause_ns = now_ns - from->last_ns;
+    const int got = from->number < WN_FAMILIES          ? read_socket(self, from, now_ns)
+                    : from->number == WN_SOURCE_STREAMS ? read_streams(self, from)
+                                                        : read_port(self, from, pause_ns);
+    from->last_ns = now_ns;
+    /* a long pause is not the workers' load: the process was stopped, or throttled */
+    from->standing_ns = batch->is_drained ? 0 : from->standing_ns + (pause_ns < STANDING_NS ? pause_ns : STANDING_NS);
+    if (got <= 0)
+        return got;
+    uint32_t bytes = 0;
+    for (uint32_t i = 0; i < batch->n_frames; i++)
+        bytes += batch->frames[i].len;
+    for (uint32_t i = 0; i < batch->n_dgrams; i++)
+        bytes += batch->dgrams[i].len;
+    const uint32_t most = READ_BYTES / (bytes / (uint32_t)got + 1);
+    from->most = most < READ_MIN ? READ_MIN : most > READ_MAX ? READ_MAX : most;
+    wn_count(self->all->dp, WN_C_DIRECT_BATCHES, 1);
+    return (int)bytes;
+}
+
+wn_run *wn_step_classify(wn_worker *self, uint64_t now_ns)
+{
+    wn_workers *workers = self->all;
+    wn_batch *batch = self->batch;
+    if (!batch->n_dgrams)
+        return wn_runs_copy(workers->queues, batch);
+    wn_run *runs = NULL, **end = &runs;
+    wn_gate_enter(&workers->dp->gate);
+    wn_open(workers->dp, batch);
+    for (int got = WN_MORE; got & WN_MORE;) {
+        got = wn_decap(workers->dp, batch, seconds(now_ns));
+        wn_events_add(workers, batch);
+        for (*end = wn_runs_copy(workers->queues, batch); *end;)
+            end = &(*end)->next;
+    }
+    wn_gate_leave(&workers->dp->gate);
+    return runs;
+}
+
+static void transmit(wn_workers *workers, wn_batch *batch, uint32_t now_s)
+{
+    wn_datapath *dp = workers->dp;
+    for (int got = WN_MORE; got & WN_MORE;) {
+        got = wn_encap(dp, batch, now_s);
+        if (batch->n_injects)
+            wn_port_write(dp, batch, workers->set.port_fd);
+        if (got == 0)
+            return;
+        wn_seal(dp, batch);
+        /* the socket is full, and the kernel gave the neighbour none of its own; waiting would delay all others */
+        while (wn_udp_send(dp, batch, &workers->set.sockets) != WN_OK)
+            wn_count(dp, WN_C_DROP_PEER_BUSY, batch->msgs[batch->next_msg++].frames);
+        wn_events_add(workers, batch);
+    }
+}
+
+/* Note the neighbour to which the unicast frames of each run went. Floods have several, and streams their own limit. */
+static void note_forwarders(wn_datapath *dp, wn_run *job, const wn_batch *batch, bool received)
+{
+    wn_gate_enter(&dp->lock);
+    for (wn_run *run = job; run && dp->tables; run = run->next) {
+        const wn_frame *frame = &batch->frames[run->loaded_at];
+        if (run->is_received != received || !frame->relay || frame->echo || frame->dst_peer >= dp->tables->n_peers)
+            continue;
+        const uint16_t hop = wn_present_hop(dp, frame->dst_peer);
+        if (hop != WN_FORWARDER_NONE && dp->forwarders[hop].stream_use != WN_STREAM_SENDS) {
+            run->forwarder = hop;
+            run->family = (uint8_t)wn_addr_family(&dp->forwarders[hop].addr);
+        }
+    }
+    wn_gate_leave(&dp->lock);
+}
+
+void wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns)
+{
+    wn_workers *workers = self->all;
+    wn_datapath *dp = workers->dp;
+    wn_batch *batch = self->batch;
+    for (int received = 1; received >= 0; received--) {
+        if (!wn_runs_load(job, batch, received) || (!received && !wn_lookup(dp, batch, seconds(now_ns))))
+            continue;
+        if (received && wn_coalesce(dp, batch, workers->set.joins))
+            wn_port_write(dp, batch, workers->set.port_fd);
+        transmit(workers, batch, seconds(now_ns));
+        if (batch->n_msgs)
+            note_forwarders(dp, job, batch, received);
+    }
+}

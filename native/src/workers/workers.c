@@ -1,0 +1,477 @@
+/* workers.c - the threads that forward frames without Python: which step each takes next, and how many run.
+ *
+ * All workers are alike. One either reads a source into the flow queues, or forwards a job from them (steps.c).
+ * Reading comes before bulk jobs, so that a backlog forms in the flow queues and not in the kernel's FIFOs.
+ *
+ * One worker at a time reads a descriptor, but it opens the datagrams after it has let go of it. So a single socket
+ * keeps several workers busy, and tickets put their batches back in order.
+ *
+ * One worker has the lowest latency, since it is still awake when the response to a request arrives. So the others
+ * are parked, or not even started, until work waits behind a long step.
+ *
+ * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.
+ * Ref: docs/design/workers.md.
+ */
+#include "workers.h"
+
+#include <errno.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <sys/random.h>
+#include <time.h>
+#include <unistd.h>
+
+#define STACK_BYTES (1u << 20) /* musl's default, 128 KiB, is less than wn_coalesce alone takes */
+/* A step with so many bytes takes longer than it takes to wake another worker. */
+#define LONG_STEP_BYTES (32u * 1024u)
+/* Workers park when none has needed help for so long. */
+#define HELP_NS 5000000u
+/* Busy workers check the descriptors at most so often. */
+#define POLL_NS 30000u
+/* While the queues are full, a worker reads at most so much longer than it forwards. Opening datagrams is most of
+ * their cost, so only a part of that time counts. */
+#define READING_MAX_NS 1000000
+#define OPENING_PARTS 3
+/* The number of long jobs is adapted when each has had so much time. */
+#define ADAPT_NS 20000000u
+#define FLOOD_PAUSE_NS 50000
+#define SEND_LIMIT_TICK_MS 1
+/* The memory of a burst is freed when there was no frame for so long. */
+#define POOL_KEPT_BYTES (512u * 1024u)
+#define POOL_KEPT_MS 1000
+
+_Static_assert(WN_SOURCES == WN_SOURCE_TAP_QUEUES + WN_TAP_QUEUES_MAX, "each TAP queue is a source");
+
+static uint64_t read_clock(clockid_t clock)
+{
+    struct timespec now;
+    clock_gettime(clock, &now);
+    return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
+}
+
+static uint64_t clock_ns(void) { return read_clock(CLOCK_MONOTONIC); }
+
+/* ---- choosing a step; all with the lock ----------------------------------------------------------------------- */
+
+static bool is_readable(const wn_workers *workers, const wn_source *source)
+{
+    if (!source->is_ready || source->is_in_use || source->has_failed ||
+        source->next_ticket - source->next_turn == WN_TICKETS)
+        return false;
+    /* a successor gets the other descriptors with what is in them; the TAP queues end with this process */
+    if (source->reader.number >= WN_SOURCE_TAP_QUEUES)
+        return workers->was_port_empty;
+    return !workers->is_stopping;
+}
+
+static wn_source *next_source(wn_workers *workers)
+{
+    for (uint32_t i = 1; i <= workers->n_sources; i++) {
+        wn_source *source = &workers->sources[(workers->last_source + i) % workers->n_sources];
+        if (is_readable(workers, source))
+            return source;
+    }
+    return NULL;
+}
+
+static bool has_job(const wn_workers *workers)
+{
+    const wn_queues *queues = workers->queues;
+    return queues->sparse.head || (queues->bulk.head && workers->jobs.running < workers->jobs.allowed);
+}
+
+/* When the queues are full, frames are read only for others to be dropped. That lets sparse flows through, but has to
+ * leave time for forwarding. */
+static bool may_read(const wn_worker *self)
+{
+    const wn_queues *queues = self->all->queues;
+    return !queues->sparse.head &&
+           (!has_job(self->all) || queues->bytes < queues->limit / 4 * 3 || self->reading_ns < READING_MAX_NS);
+}
+
+/* Parallel jobs gain nothing on a host without a free CPU. They only take it from those who consume the frames, and
+ * the backlog moves to where no flow goes ahead. So fewer run while they are preempted for much of their time. */
+static void adapt_jobs(wn_workers *workers, uint64_t elapsed_ns, uint64_t cpu_ns)
+{
+    wn_long_jobs *jobs = &workers->jobs;
+    jobs->elapsed_ns += elapsed_ns;
+    jobs->cpu_ns += cpu_ns;
+    if (jobs->elapsed_ns < (uint64_t)ADAPT_NS * jobs->peak)
+        return;
+    if (jobs->cpu_ns < jobs->elapsed_ns / 4 * 3)
+        jobs->allowed = jobs->peak > 1 ? jobs->peak * 3 / 4 : 1;
+    else if (jobs->cpu_ns > jobs->elapsed_ns / 10 * 9 && jobs->allowed < WN_WORKERS_MAX)
+        jobs->allowed *= 2;
+    *jobs = (wn_long_jobs){.running = jobs->running, .peak = jobs->running, .allowed = jobs->allowed};
+}
+
+static void wake_one(wn_workers *workers)
+{
+    if (workers->n_waiting && !workers->is_waking) {
+        workers->is_waking = true;
+        eventfd_write(workers->wake_fd, 1);
+    }
+}
+
+static bool start_thread(wn_workers *workers);
+
+/* Get another worker for what waits, before a long step. */
+static void call_for_help(wn_workers *workers, uint64_t now_ns)
+{
+    if (workers->is_stopping || (!has_job(workers) && !next_source(workers)))
+        return;
+    workers->helped_ns = now_ns;
+    if (workers->n_waiting || workers->n_awake >= workers->limit) {
+        wake_one(workers);
+    } else if (workers->n_awake < workers->n_threads) {
+        workers->n_awake++;
+        workers->n_calls++;
+        pthread_cond_signal(&workers->unparked);
+    } else if (start_thread(workers)) {
+        eventfd_write(workers->events.fd, 1);
+    } else {
+        workers->limit = workers->n_threads; /* until it is set again */
+    }
+}
+
+/* ---- the steps, which release the lock meanwhile -------------------------------------------------------------- */
+
+static void fail(wn_workers *workers, wn_source *source, int err)
+{
+    source->has_failed = true;
+    source->err = err;
+    workers->was_port_empty |= source->reader.number == WN_SOURCE_PORT;
+    epoll_ctl(workers->epoll, EPOLL_CTL_DEL, source->reader.fd, NULL);
+    eventfd_write(workers->events.fd, 1);
+}
+
+static void queue_in_turn(wn_workers *workers, wn_source *source, uint32_t ticket, wn_run *runs, uint64_t now_ns)
+{
+    source->early[ticket % WN_TICKETS] = runs;
+    source->is_early |= 1ull << ticket % WN_TICKETS;
+    for (; source->is_early >> source->next_turn % WN_TICKETS & 1; source->next_turn++) {
+        source->is_early &= ~(1ull << source->next_turn % WN_TICKETS);
+        wn_queues_add(workers->queues, source->early[source->next_turn % WN_TICKETS], now_ns);
+    }
+    if (source->reader.number == WN_SOURCE_PORT && !source->is_ready && source->next_turn == source->next_ticket)
+        workers->was_port_empty = true;
+}
+
+static void read_source(wn_worker *self, wn_source *source, uint64_t now_ns)
+{
+    wn_workers *workers = self->all;
+    const uint32_t ticket = source->next_ticket++;
+    workers->last_source = (uint32_t)source->reader.number;
+    source->is_in_use = true;
+    source->is_ready = false;
+    pthread_mutex_unlock(&workers->lock);
+    const int bytes = wn_step_read(self, &source->reader, now_ns);
+    pthread_mutex_lock(&workers->lock);
+    source->is_in_use = false;
+    source->is_ready |= !self->batch->is_drained;
+    if (bytes < 0)
+        fail(workers, source, self->batch->err);
+    if (bytes >= (int)LONG_STEP_BYTES)
+        call_for_help(workers, now_ns);
+    wn_run *runs = NULL;
+    if (self->batch->n_frames || self->batch->n_dgrams) {
+        pthread_mutex_unlock(&workers->lock);
+        runs = wn_step_classify(self, now_ns);
+        pthread_mutex_lock(&workers->lock);
+    }
+    wn_runs_take_back(workers->queues, self->batch);
+    queue_in_turn(workers, source, ticket, runs, now_ns);
+}
+
+static void forward_job(wn_worker *self, uint64_t now_ns)
+{
+    wn_workers *workers = self->all;
+    wn_run *job = wn_queues_take(workers->queues, now_ns);
+    uint32_t cost = 0;
+    if (!job)
+        return;
+    for (const wn_run *run = job; run; run = run->next)
+        cost += run->cost;
+    wn_long_jobs *jobs = &workers->jobs;
+    const bool is_long = cost >= LONG_STEP_BYTES;
+    jobs->running += is_long;
+    jobs->peak = jobs->running > jobs->peak ? jobs->running : jobs->peak;
+    if (is_long)
+        call_for_help(workers, now_ns);
+    pthread_mutex_unlock(&workers->lock);
+    wn_gate_enter(&workers->dp->gate); /* first, since a hold says nothing about free CPUs */
+    const uint64_t start_ns = clock_ns();
+    uint64_t cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) : 0;
+    wn_step_forward(self, job, start_ns);
+    wn_gate_leave(&workers->dp->gate);
+    cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) - cpu_ns : 0;
+    const uint64_t end_ns = clock_ns();
+    pthread_mutex_lock(&workers->lock);
+    jobs->running -= is_long;
+    if (is_long)
+        adapt_jobs(workers, end_ns - start_ns, cpu_ns);
+    wn_send_limits_sent(workers, job, end_ns);
+    wn_queues_finish(workers->queues, job);
+}
+
+/* Note the sources that have become readable; return false if the time ran out. */
+static bool poll_sources(wn_workers *workers, int timeout_ms)
+{
+    struct epoll_event ready[WN_SOURCES + 1];
+    workers->n_waiting += timeout_ms != 0;
+    pthread_mutex_unlock(&workers->lock);
+    const int n = epoll_wait(workers->epoll, ready, WN_SOURCES + 1, timeout_ms);
+    pthread_mutex_lock(&workers->lock);
+    workers->n_waiting -= timeout_ms != 0;
+    workers->polled_ns = clock_ns();
+    for (int i = 0; i < n; i++) {
+        if (ready[i].data.u32 == WN_SOURCES)
+            workers->is_waking = false;
+        else
+            workers->sources[ready[i].data.u32].is_ready = true;
+    }
+    return n != 0;
+}
+
+static void park(wn_workers *workers)
+{
+    /* a worker that waits without a timeout has to take over what is left */
+    if (workers->limits.full || workers->n_awake > workers->limit)
+        wake_one(workers);
+    workers->n_awake--;
+    while (!workers->n_calls && !workers->is_stopping)
+        pthread_cond_wait(&workers->unparked, &workers->lock);
+    workers->n_calls -= workers->n_calls > 0;
+}
+
+static void wait_for_work(wn_worker *self)
+{
+    wn_workers *workers = self->all;
+    wn_pool *pool = &workers->queues->pool;
+    /* the sender of a flood pays for each wake-up, so the worker pauses, and finds more frames at once */
+    if (self->saw_flood) {
+        self->saw_flood = false;
+        pthread_mutex_unlock(&workers->lock);
+        nanosleep(&(struct timespec){.tv_nsec = FLOOD_PAUSE_NS}, NULL);
+        pthread_mutex_lock(&workers->lock);
+    } else if (workers->limits.full) {
+        poll_sources(workers, SEND_LIMIT_TICK_MS);
+    } else if (!poll_sources(workers,
+                             __atomic_load_n(&pool->bytes, __ATOMIC_RELAXED) > POOL_KEPT_BYTES ? POOL_KEPT_MS : -1)) {
+        wn_pool_empty(pool);
+    }
+}
+
+/* Return true if frames may have arrived that no worker knows of, and that have to go ahead of the next step. */
+static bool must_poll(const wn_workers *workers, const wn_source *next, uint64_t now_ns)
+{
+    const wn_queues *queues = workers->queues;
+    return !queues->sparse.head && !workers->n_waiting && now_ns > workers->polled_ns + POLL_NS &&
+           (queues->bulk.head || next->reader.standing_ns > POLL_NS);
+}
+
+static bool must_park(const wn_workers *workers, bool has_step, uint64_t now_ns)
+{
+    const bool is_surplus = workers->n_awake > 1 && !has_step && now_ns > workers->helped_ns + HELP_NS;
+    return !workers->is_stopping && (is_surplus || workers->n_awake > workers->limit);
+}
+
+static void add_reading(wn_worker *self, int64_t ns)
+{
+    const int64_t sum = self->reading_ns + ns;
+    self->reading_ns = sum < 0 ? 0 : sum > 2 * READING_MAX_NS ? 2 * READING_MAX_NS : sum;
+}
+
+static void *work(void *argument)
+{
+    wn_worker *self = argument;
+    wn_workers *workers = self->all;
+    pthread_mutex_lock(&workers->lock);
+    for (uint64_t now_ns = clock_ns();;) {
+        wn_send_limits_poll(workers, now_ns);
+        wn_source *source = may_read(self) ? next_source(workers) : NULL;
+        const bool has_step = source || has_job(workers);
+        int64_t reading_parts = 0;
+        if (workers->is_stopping && !has_step)
+            break;
+        if (must_park(workers, has_step, now_ns)) {
+            park(workers);
+        } else if (!has_step) {
+            wait_for_work(self);
+        } else if (must_poll(workers, source, now_ns)) {
+            poll_sources(workers, 0);
+        } else if (source) {
+            read_source(self, source, now_ns);
+            reading_parts = source->reader.number < WN_FAMILIES ? OPENING_PARTS : 1;
+        } else {
+            forward_job(self, now_ns);
+            reading_parts = -1;
+        }
+        const uint64_t start_ns = now_ns;
+        now_ns = clock_ns();
+        if (reading_parts)
+            add_reading(self, (int64_t)(now_ns - start_ns) / reading_parts);
+    }
+    wake_one(workers);
+    pthread_mutex_unlock(&workers->lock);
+    return NULL;
+}
+
+/* ---- start and end -------------------------------------------------------------------------------------------- */
+
+/* Start a thread that takes no signals, which are Python's. False: errno has the reason. */
+static bool start_thread(wn_workers *workers)
+{
+    wn_worker *self = &workers->threads[workers->n_threads];
+    *self = (wn_worker){.all = workers, .batch = wn_batch_new()};
+    if (!self->batch)
+        return false;
+    sigset_t all, before;
+    pthread_attr_t attributes;
+    pthread_attr_init(&attributes);
+    pthread_attr_setstacksize(&attributes, STACK_BYTES);
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    const int err = pthread_create(&self->thread, &attributes, work, self);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    pthread_attr_destroy(&attributes);
+    if (err) {
+        wn_batch_free(self->batch);
+        errno = err;
+        return false;
+    }
+    pthread_setname_np(self->thread, "weft-worker");
+    workers->n_threads++;
+    workers->n_awake++;
+    return true;
+}
+
+/* Edge-triggered, since a source that one worker is reading would keep all others from waiting. */
+static bool watch(wn_workers *workers, int fd, uint32_t number)
+{
+    struct epoll_event event = {.events = EPOLLIN | EPOLLET, .data.u32 = number};
+    return epoll_ctl(workers->epoll, EPOLL_CTL_ADD, fd, &event) == 0;
+}
+
+static void add_source(wn_workers *workers, int fd)
+{
+    const uint32_t number = workers->n_sources++;
+    wn_source *source = &workers->sources[number];
+    source->reader = (wn_reader){.number = (int)number, .fd = fd, .most = WN_DGRAMS};
+    source->is_ready = number >= WN_SOURCE_PORT;
+    if (fd < 0 && number < WN_FAMILIES) /* the family is not in use */
+        return;
+    if (!watch(workers, fd, number))
+        fail(workers, source, errno);
+}
+
+wn_workers *wn_workers_start(wn_datapath *dp, const wn_workers_settings *settings)
+{
+    wn_workers *workers = calloc(1, sizeof *workers);
+    if (!workers)
+        return NULL;
+    uint64_t seed = 0;
+    if (getrandom(&seed, sizeof seed, GRND_NONBLOCK) < 0) /* early in a boot */
+        seed = clock_ns();
+    workers->dp = dp;
+    workers->set = *settings;
+    workers->jobs.allowed = WN_WORKERS_MAX;
+    pthread_mutex_init(&workers->lock, NULL);
+    pthread_mutex_init(&workers->events.lock, NULL);
+    pthread_cond_init(&workers->unparked, NULL);
+    workers->queues = wn_queues_new(dp, settings->queue_bytes, seed);
+    workers->epoll = epoll_create1(EPOLL_CLOEXEC);
+    workers->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    workers->events.fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    wn_workers_set_limit(workers, settings->workers);
+    if (workers->queues && workers->epoll >= 0 && workers->wake_fd >= 0 && workers->events.fd >= 0 &&
+        wn_streams_fd(dp) >= 0 && watch(workers, workers->wake_fd, WN_SOURCES)) {
+        for (int family = 0; family < WN_FAMILIES; family++)
+            add_source(workers, settings->sockets.frag[family]);
+        add_source(workers, settings->port_fd);
+        add_source(workers, wn_streams_fd(dp));
+        for (uint32_t i = 0; i < settings->n_tap_queues && i < WN_TAP_QUEUES_MAX; i++)
+            add_source(workers, settings->tap_queues[i]);
+        pthread_mutex_lock(&workers->lock);
+        const bool has_started = start_thread(workers);
+        pthread_mutex_unlock(&workers->lock);
+        if (has_started)
+            return workers;
+    }
+    const int err = errno;
+    wn_workers_free(workers);
+    errno = err;
+    return NULL;
+}
+
+void wn_workers_set_limit(wn_workers *workers, uint32_t limit)
+{
+    pthread_mutex_lock(&workers->lock);
+    workers->limit = limit < 1 ? 1 : limit > WN_WORKERS_MAX ? WN_WORKERS_MAX : limit;
+    pthread_mutex_unlock(&workers->lock);
+}
+
+uint32_t wn_workers_started(wn_workers *workers)
+{
+    pthread_mutex_lock(&workers->lock);
+    const uint32_t started = workers->n_threads;
+    pthread_mutex_unlock(&workers->lock);
+    return started;
+}
+
+int wn_workers_take_error(wn_workers *workers, int number)
+{
+    pthread_mutex_lock(&workers->lock);
+    const int err = workers->sources[number].err;
+    workers->sources[number].err = 0;
+    pthread_mutex_unlock(&workers->lock);
+    return err;
+}
+
+void wn_workers_resume(wn_workers *workers, int number)
+{
+    wn_source *source = &workers->sources[number];
+    pthread_mutex_lock(&workers->lock);
+    if (source->has_failed) {
+        source->has_failed = false;
+        if (!watch(workers, source->reader.fd, (uint32_t)number))
+            fail(workers, source, errno);
+    }
+    pthread_mutex_unlock(&workers->lock);
+}
+
+void wn_workers_stop(wn_workers *workers)
+{
+    pthread_mutex_lock(&workers->lock);
+    workers->is_stopping = true;
+    for (uint32_t i = WN_SOURCE_TAP_QUEUES; i < workers->n_sources; i++)
+        workers->sources[i].is_ready = true;
+    workers->was_port_empty = true;
+    wake_one(workers);
+    pthread_cond_broadcast(&workers->unparked);
+    pthread_mutex_unlock(&workers->lock);
+    for (; workers->n_joined < workers->n_threads; workers->n_joined++) {
+        pthread_join(workers->threads[workers->n_joined].thread, NULL);
+        wn_batch_free(workers->threads[workers->n_joined].batch);
+    }
+}
+
+void wn_workers_free(wn_workers *workers)
+{
+    wn_workers_stop(workers);
+    const int fds[] = {workers->epoll, workers->wake_fd, workers->events.fd};
+    for (size_t i = 0; i < sizeof fds / sizeof *fds; i++)
+        if (fds[i] >= 0)
+            close(fds[i]);
+    wn_queues_free(workers->queues);
+    pthread_cond_destroy(&workers->unparked);
+    pthread_mutex_destroy(&workers->events.lock);
+    pthread_mutex_destroy(&workers->lock);
+    free(workers);
+}
+
+void wn_workers_hold(wn_datapath *dp) { wn_gate_close(&dp->gate); }
+
+void wn_workers_release(wn_datapath *dp) { wn_gate_open(&dp->gate); }

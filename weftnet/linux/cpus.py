@@ -1,0 +1,59 @@
+"""The number of CPUs that this process can keep busy, by its affinity and its cgroups' quotas.
+
+Ref: Documentation/admin-guide/cgroup-v2.rst (``cpu.max``), Documentation/scheduler/sched-bwc.rst,
+proc_pid_mountinfo(5).
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+
+def usable_cpus(process: Path = Path("/proc/self")) -> int:
+    """Return the CPUs of the affinity mask, or the lowest quota, rounded up, if that is less."""
+    quotas = (quota for group in _cgroups(process) if (quota := _quota(group)))
+    return min([len(os.sched_getaffinity(0)), *quotas])
+
+
+def _cgroups(process: Path) -> Iterator[Path]:
+    """Yield the directories of the process's cgroup for the CPU, and of the visible ones above."""
+    groups = {}
+    for line in _text(process / "cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if not controllers or "cpu" in controllers.split(","):
+            groups["cgroup" if controllers else "cgroup2"] = Path(path)
+    for line in _text(process / "mountinfo").splitlines():
+        mount, _, filesystem = line.partition(" - ")
+        kind, _, options = filesystem.split(" ", 2)
+        if kind not in groups or (kind == "cgroup" and "cpu" not in options.split(",")):
+            continue
+        root, place = (Path(_unescaped(each)) for each in mount.split(" ")[3:5])
+        if groups[kind].is_relative_to(root) and ".." not in groups[kind].parts:
+            below = groups[kind].relative_to(root)
+            yield from (place / each for each in (below, *below.parents))
+
+
+def _quota(group: Path) -> int:
+    """Return the quota of one cgroup in CPUs, rounded up; 0 if it has none."""
+    limits = _text(group / "cpu.max") or " ".join(
+        _text(group / f"cpu.cfs_{name}_us") for name in ("quota", "period")
+    )
+    match limits.split():
+        case [quota, period] if quota.isdigit():
+            return math.ceil(int(quota) / int(period))
+    return 0
+
+
+def _unescaped(field: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), field)
+
+
+def _text(path: Path) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""
