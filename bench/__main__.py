@@ -1,7 +1,7 @@
 """The command ``python -m bench [PART]...``, which runs benchmarks and prints their results.
 
-``bench/parts.py`` lists the parts. Without a name all of them run. For a part that does not run,
-the report uses its last result, if there is one.
+``bench/parts.py`` lists the parts. Without a name all of them run. Only those that ran are printed;
+``summary.json`` also has the last results of the others.
 
 Exit codes: 0 if everything was measured, even if goals are missed; 1 if a measurement failed.
 """
@@ -11,13 +11,14 @@ from __future__ import annotations
 import os
 import sys
 import time
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
 
 from bench import environment, report
 from bench.environment import BUSY_PERCENT, RESULTS
-from bench.figures import BenchmarkFile, Figures
+from bench.figures import Benchmark, BenchmarkFile, Figures
 from bench.parts import PARTS
 from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
@@ -48,8 +49,21 @@ def summary(
     return flat
 
 
+def _figures(results: Mapping[str, Any]) -> Figures:
+    figures = Figures()
+    for name, result in results.items():
+        if result is not None:
+            PARTS[name].add(figures, result)
+    return figures
+
+
+def _benchmarks(results: Mapping[str, Any]) -> list[Benchmark]:
+    stages: BenchmarkFile | None = results["stages"]
+    return stages.benchmarks if stages is not None else []
+
+
 def main(parts: list[str]) -> None:
-    """Measure ``parts`` and report everything.
+    """Measure ``parts``, and report them.
 
     Raises:
         ConfigError: a part is unknown.
@@ -72,19 +86,21 @@ def main(parts: list[str]) -> None:
         run = environment.Run.begin()
         part.keep(RESULTS, part.run(), run)
     results = {name: part.read(RESULTS) for name, part in PARTS.items()}
-    figures = Figures()
-    for name, result in results.items():
-        if result is not None:
-            PARTS[name].add(figures, result)
     system: SystemResult | None = results["system"]
-    stages: BenchmarkFile | None = results["stages"]
-    benchmarks = stages.benchmarks if stages is not None else []
-    flat = summary(figures, system, results["ciphers"])
+    flat = summary(_figures(results), system, results["ciphers"])
     flat["busy_before_percent"] = round(busy_percent, 1)
     text = msgspec.json.format(msgspec.json.encode(flat))
     (RESULTS / "summary.json").write_bytes(text + b"\n")
-    pictures = report.plot(RESULTS, system, benchmarks)
-    report.print_report(figures, flat, system, results["ciphers"], benchmarks, results["mesh"])
+    pictures = report.plot(RESULTS, system, _benchmarks(results))
+    measured = dict.fromkeys(results) | {part.name: results[part.name] for part in chosen}
+    report.print_report(
+        _figures(measured),
+        flat,
+        measured["system"],
+        measured["ciphers"],
+        _benchmarks(measured),
+        measured["mesh"],
+    )
     written = ["summary.json", *(picture.name for picture in pictures)]
     print(f"{time.monotonic() - start:.0f} s; bench/results: {', '.join(written)}")
 

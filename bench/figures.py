@@ -150,6 +150,7 @@ def add_system(figures: Figures, result: SystemResult) -> None:
         (small, "pps", "udp64"),
         (result.rtt_us, "us", "rtt"),
         (result.lone_rtt_us, "us", "lone_rtt"),
+        (result.under_load.loaded_us, "us", "loaded_rtt"),
         (result.loss_gbps, "gbps", "loss1_tcp1"),
     ):
         for variant, values in measured.items():
@@ -179,8 +180,11 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
         _ratio(figures, f"tcp1_{cipher}_over_plain", tcp[cipher], tcp["plain"])
         _ratio(figures, f"udp64_{cipher}_over_plain", udp[cipher], udp["plain"])
     rr, crr, redis = result.rr_per_s, result.crr_per_s, result.redis_per_s
+    idle, loaded = result.under_load.idle_us, result.under_load.loaded_us
+    compared = {"tcp1": tcp, "rr": rr, "crr": crr, "redis": redis, "loaded_rtt": loaded}
+    _ratio(figures, "gcm_loaded_rtt_over_idle", loaded["gcm"], idle["gcm"])
     for rival in result.rivals:
-        for name, measured in (("tcp1", tcp), ("rr", rr), ("crr", crr), ("redis", redis)):
+        for name, measured in compared.items():
             _ratio(figures, f"gcm_{name}_over_{rival}", measured["gcm"], measured[rival])
     for name, measured in (
         ("tcp1_gbps", tcp),
@@ -188,6 +192,8 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
         ("rr_per_s", rr),
         ("crr_per_s", crr),
         ("redis_per_s", redis),
+        ("rtt_us", idle),
+        ("loaded_rtt_us", loaded),
     ):
         for variant, values in measured.items():
             # a separate key each, since these are only comparable with one another
@@ -202,8 +208,10 @@ def add_keys(figures: Figures, result: KeysResult) -> None:
 
 
 def add_families(figures: Figures, result: FamilyResult) -> None:
-    """Add the ratios of IPv6 to IPv4."""
-    tcp = result.tcp1_gbps
+    """Add the ratios of IPv6 to kernel VXLAN over IPv6, and to IPv4."""
+    tcp, reference = result.tcp1_gbps, result.reference_gbps
+    _ratio(figures, "underlay6_over_vxlan6", tcp["underlay6"], reference["vxlan6"])
+    _ratio(figures, "all6_over_vxlan6", tcp["underlay6-tcp6"], reference["vxlan6-tcp6"])
     _ratio(figures, "tcp6_over_tcp4", tcp["clear-tcp6"], tcp["clear"])
     _ratio(figures, "gcm_tcp6_over_tcp4", tcp["gcm-tcp6"], tcp["gcm"])
     _ratio(figures, "underlay6_over_underlay4", tcp["underlay6"], tcp["clear"])
@@ -466,8 +474,27 @@ def _scale(
     figures.put(key, statistics.median(small.values()) / statistics.median(large.values()), ratios)
 
 
+def _add_workers(figures: Figures, found: list[Benchmark]) -> None:
+    """Add what a second worker gains in each direction, and the worse of both."""
+    keys = []
+    for way in sorted({one.extra_info["way"] for one in found}):
+        by_workers = (
+            [
+                one.median_s
+                for one in found
+                if (one.extra_info["way"], one.extra_info["workers"]) == (way, workers)
+            ]
+            for workers in (1, 2)
+        )
+        keys.append(f"workers2_over_1_{way}")
+        _ratio(figures, keys[-1], *by_workers)
+    if worse := min(keys, key=figures.values.__getitem__, default=""):
+        figures.put("workers2_over_1", figures.values[worse], list(figures.spread[worse]))
+
+
 def add_stages(figures: Figures, measured: BenchmarkFile) -> None:
-    """Add the figures about the size of the tables."""
+    """Add the figures about the size of the tables, and about the number of workers."""
+    _add_workers(figures, [one for one in measured.benchmarks if one.group == "scale-workers"])
     for path, suffix in (("sockets", ""), ("stages", "_stages_only")):
         for group, key, parameter, few, many in (
             ("scale-macs", "fdb_100k_pps_over_10", "macs", 10, 100_000),

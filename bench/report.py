@@ -19,7 +19,6 @@ _STYLES = {
     "aim": "bold green",
     "reach": "green",
     "missed": "bold red",
-    "not measured": "yellow",
     "no target": "dim",
 }
 _UDP_HEADERS = 14 + 20 + 8
@@ -36,23 +35,22 @@ def _aim(goal: Goal, sign: str) -> str:
 
 
 def goals_table(figures: Figures, facts: Mapping[str, object]) -> Table:
-    """Return a table of every goal with its figure, spread and verdict."""
-    caption = "{cpu}, {cores} cores, kernel {kernel}, {runs} rounds, commit {commit}".format(
-        **facts
-    )
-    table = Table(title="Weftnet next to kernel VXLAN and raw veth", caption=caption)
+    """Return a table of every goal that was measured, with its figure, spread and verdict."""
+    caption = "{cpu}, {cores} cores, kernel {kernel}, commit {commit}".format(**facts)
+    table = Table(title="Figures and their targets", caption=caption)
     table.add_column("Figure")
     for name in ("Measured", "Spread", "Reach", "Aim"):
         table.add_column(name, justify="right")
     table.add_column("Verdict")
     for goal in GOALS:
+        if (value := figures.values.get(goal.key)) is None:
+            continue
         verdict = figures.verdict(goal)
-        value = figures.values.get(goal.key)
         low, high = figures.spread.get(goal.key, (None, None))
         sign = "≥" if goal.at_least else "≤"
         table.add_row(
             goal.label,
-            "-" if value is None else goal.text(value),
+            goal.text(value),
             "" if low is None or high is None else f"{low:.{goal.digits}f}..{high:.{goal.digits}f}",
             "" if goal.reach is None else f"{sign} {goal.text(goal.reach)}",
             _aim(goal, sign),
@@ -69,7 +67,7 @@ def _medians_table(title: str, variants: list[str], rows: list[_Row]) -> Table:
     for label, values, factor, digits in rows:
         cells = []
         for variant in variants:
-            scaled = [value * factor for value in values[variant]]
+            scaled = [value * factor for value in values.get(variant, ())]
             if scaled:
                 middle, low, high = statistics.median(scaled), min(scaled), max(scaled)
                 cells.append(f"{middle:.{digits}f} ({low:.{digits}f}..{high:.{digits}f})")
@@ -85,6 +83,7 @@ def _common_rows(result: SystemResult | CipherResult) -> list[_Row]:
         ("requests, 1000/s", result.rr_per_s, 1e-3, 1),
         ("new connections, 1000/s", result.crr_per_s, 1e-3, 1),
         ("Redis, 1000/s", result.redis_per_s, 1e-3, 1),
+        ("ping RTT next to 16 streams, ms", result.under_load.loaded_us, 1e-3, 2),
     ]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from statistics import median
 from typing import Final
 
 from bench.environment import BUSY_PERCENT, Run
@@ -12,7 +13,7 @@ from bench.publish import chart
 from bench.publish.chart import Series
 from bench.publish.selection import Selection
 from bench.system import ciphers, paths
-from bench.system.load import UDP_PAYLOAD_BYTES
+from bench.system.load import LOADED_STREAMS, UDP_PAYLOAD_BYTES
 from bench.targets import GOALS
 
 #: The charts, relative to the page.
@@ -53,7 +54,8 @@ _SUBJECTS: Final = {
         "cache-ratios": r"_over_un(cached|hooked)",
         "local-ratios": r"^local_",
     },
-    "ciphers": {"cipher-cost": r"_over_plain"},
+    "ciphers": {"cipher-cost": r"_over_plain", "loaded-ratios": r"_loaded_"},
+    "stages": {"workers": r"^workers"},
     "mesh": {"mesh-idle": r"^idle_|^control_cpu", "mesh-memory": r"_mb"},
 }
 #: The first series of a table are also in its chart.
@@ -134,6 +136,33 @@ def _cache(found: Selection) -> str:
     return _table([_RR, "Default", "`--no-flow-cache`"], rows)
 
 
+def _loaded(found: Selection) -> str:
+    """Return the round trips of all paths and rivals, idle and under load."""
+    encrypted = _encrypted_labels(found)
+    del encrypted["plain"]  # the same path as "sleeve"
+    rows = []
+    for labels, measured in (
+        (_CLEAR, found.system.under_load),
+        (encrypted, found.ciphers.under_load),
+    ):
+        for variant, label in labels.items():
+            idle, loaded = (
+                [us / 1000 for us in each[variant]]
+                for each in (measured.idle_us, measured.loaded_us)
+            )
+            rows.append(
+                [
+                    label,
+                    f"{median(idle):.2f}",
+                    f"{median(loaded):.2f}",
+                    f"{min(loaded):.2f} to {max(loaded):.2f}",
+                    f"{median(measured.tcp_gbps[variant]):.1f}",
+                ]
+            )
+    head = ["Path", "Idle, ms", f"Next to {LOADED_STREAMS} streams, ms", "Single rounds"]
+    return _table([*head, "These streams, Gbit/s"], rows)
+
+
 def _machine(record: Run) -> str:
     return f"{record.cpu}, {record.cores} cores, Linux {record.kernel}"
 
@@ -195,6 +224,7 @@ def page_regions(found: Selection) -> dict[str, str]:
         "clear": _paths(CLEAR_CHART, _CLEAR, _clear_series(found)) + f"\n\n{_UDP_REASON}",
         "local": _paths(LOCAL_CHART, _LOCAL, _local_series(found)),
         "cache": _cache(found),
+        "loaded": _loaded(found),
         "encrypted": _paths(ENCRYPTED_CHART, _encrypted_labels(found), _encrypted_series(found)),
         "settings": _settings(found),
     }
@@ -230,14 +260,27 @@ def readme_regions(found: Selection) -> dict[str, str]:
     record = found.runs["system"]
     run = (
         f"Measured with IPv4 on {record.began:%Y-%m-%d}, between network namespaces of one machine:"
-        f" {_machine(record)}.{_busy_warning(record, found.runs['ciphers'])}"
+        f" {_machine(record)}. More cores were not measured."
+        f"{_busy_warning(record, found.runs['ciphers'])}"
     )
-    regions = {"results": f"{plain}\n\n{_UDP_REASON}\n\n{encrypted}\n\n{run}"}
+    without_offload = (
+        "Where the NIC has no tunnel offload, TCP is level with kernel VXLAN, not ahead:"
+        f" {found.figures['system'].values['tcp1_over_vxlan_cut']:.2f} of its throughput."
+    )
+    loaded = found.ciphers.under_load.loaded_us
+    under_load = (
+        f"Next to {LOADED_STREAMS} encrypted TCP streams, a round trip takes"
+        f" {median(loaded['gcm']) / 1000:.1f} ms;"
+        f" with wireguard-go {median(loaded['wireguard_go']) / 1000:.1f} ms."
+    )
+    paragraphs = (plain, f"{without_offload}\n{_UDP_REASON}", encrypted, under_load, run)
+    regions = {"results": "\n\n".join(paragraphs)}
     if "families" in found.runs:
-        ratio = found.figures["families"].values["tcp6_over_tcp4"]
+        values = found.figures["families"].values
         regions["ipv6"] = (
-            f"With IPv6, one unencrypted TCP stream has {ratio:.2f} of the throughput with IPv4"
-            f" ([measured separately](docs/benchmarks.md#ipv6))."
+            f"With IPv6, one unencrypted TCP stream has {values['all6_over_vxlan6']:.2f} times the"
+            " throughput of kernel VXLAN over IPv6"
+            " ([measured separately](docs/benchmarks.md#ipv6))."
             f"{_busy_warning(found.runs['families'])}"
         )
     return regions

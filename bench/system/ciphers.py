@@ -15,7 +15,7 @@ import msgspec
 from bench.rivals import offloads, programs
 from bench.rivals.overlays import RIVALS, Rival
 from bench.system import load
-from bench.system.load import LoadError, Pair
+from bench.system.load import LoadedRtt, LoadError, Pair
 from bench.system.paths import CONTAINER_MTU
 from bench.system.redis import Redis
 from bench.system.run import Settings
@@ -46,6 +46,7 @@ class CipherResult(msgspec.Struct):
     redis_per_s: dict[str, list[float]]
     ciphers: dict[str, str]
     rivals: dict[str, RivalFacts]
+    under_load: LoadedRtt
 
 
 async def _start_weft(variant: str, hosts: Sequence[Host], result: CipherResult) -> Pair:
@@ -86,7 +87,7 @@ async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) 
     """
     udp_tool, rr_tool = (load.build_tool(name, build_dir) for name in ("udp_blast", "tcp_rr"))
     redis = Redis(build_dir)
-    result = CipherResult({}, {}, {}, {}, {}, {}, {})
+    result = CipherResult({}, {}, {}, {}, {}, {}, {}, LoadedRtt())
     async with Lab(nodes=2 * (len(VARIANTS) + len(rivals))) as lab:
         ends = zip(lab.hosts[::2], lab.hosts[1::2], strict=True)
         pairs = [await _start_weft(variant, next(ends), result) for variant in VARIANTS]
@@ -112,6 +113,7 @@ async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) 
                     pair, udp_tool, payload=load.UDP_PAYLOAD_BYTES, seconds=settings.udp_s
                 )
                 load.add_round(result.udp64_pps, {pair.variant: rate.received_pps})
+            await load.rtt_under_load(turn, count=settings.pings, into=result.under_load)
     return result
 
 

@@ -1,7 +1,7 @@
-"""TCP by IPv6 next to TCP by IPv4: in the containers, and between the hosts.
+"""TCP by IPv6 next to kernel VXLAN over IPv6, and next to TCP by IPv4.
 
 Each network has its own two hosts, and only one of them has traffic at a time. The nodes have their
-default MTU, so the longer headers count.
+default MTU, so the longer headers count. The reference has the same MTU as the network over IPv6.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from bench.system import load
+from bench.system import load, paths
 from bench.system.load import LoadError, Pair
 from bench.system.run import Settings
 from weftnet.lab import plan, preflight
@@ -30,6 +30,7 @@ class FamilyResult(msgspec.Struct):
     """The rounds by variant: the name of a network, with "-tcp6" if the containers use IPv6."""
 
     tcp1_gbps: dict[str, list[float]]
+    reference_gbps: dict[str, list[float]]
 
 
 async def _start(lab: Lab, name: str, first: Host, second: Host) -> list[Pair]:
@@ -50,17 +51,27 @@ async def _start(lab: Lab, name: str, first: Host, second: Host) -> list[Pair]:
     return [Pair(name, *ends), Pair(f"{name}-tcp6", *ends, ipv6=True)]
 
 
+def _reference(lab: Lab, ours: Pair) -> list[Pair]:
+    ends = lab.vxlan_pair(ours.client.mtu(ours.client.interface))
+    for end in ends:
+        paths.pass_iptables(end.host, "vxlan")
+    return [Pair("vxlan6", *ends), Pair("vxlan6-tcp6", *ends, ipv6=True)]
+
+
 async def measure(settings: Settings) -> FamilyResult:
     """Build the lab, measure all variants, and remove the lab.
 
     Raises:
         WeftError: something in the lab does not work.
     """
-    result = FamilyResult({})
-    underlay = [family for family, _ in _NETWORKS.values() for _ in range(2)]
+    result = FamilyResult({}, {})
+    underlay = ["ipv6"] * 2 + [family for family, _ in _NETWORKS.values() for _ in range(2)]
     async with Lab(len(underlay), containers=0, underlay=underlay) as lab:
-        networks = list(zip(_NETWORKS, lab.hosts[::2], lab.hosts[1::2], strict=True))
+        await paths.track_connections(lab)
+        networks = list(zip(_NETWORKS, lab.hosts[2::2], lab.hosts[3::2], strict=True))
         pairs = [pair for each in networks for pair in await _start(lab, *each)]
+        reference = _reference(lab, next(each for each in pairs if each.variant == "underlay6"))
+        pairs += reference
         for pair in pairs:
             await load.warm_up(pair, settings.turn_mb)
         for name, _, second in networks:
@@ -73,6 +84,8 @@ async def measure(settings: Settings) -> FamilyResult:
             gbps = await load.tcp_in_turns(
                 turn, streams=1, seconds=settings.tcp_s, turn_mb=settings.turn_mb
             )
+            theirs = {pair.variant: gbps.pop(pair.variant) for pair in reference}
+            load.add_round(result.reference_gbps, theirs)
             load.add_round(result.tcp1_gbps, gbps)
     return result
 

@@ -6,11 +6,13 @@ the same time. TCP goodput and UDP packets are counted at the receiver. Units ar
 
 from __future__ import annotations
 
+import math
 import statistics
 import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -31,6 +33,10 @@ TURN_MB = 200
 TURN_TIMEOUT_S = 60
 TURN_PINGS = 20
 TURN_REQUESTS_S = 0.1
+LOADED_STREAMS = 16
+LOADED_INTERVAL_S = 0.01
+#: The streams have connected by then, and have left slow start.
+LOADED_SETTLE_S = 0.8
 TOOLS = Path(__file__).resolve().parent.parent / "tools"
 
 
@@ -76,6 +82,14 @@ class Requests(msgspec.Struct, frozen=True):
 
     requests: int
     seconds: float
+
+
+class LoadedRtt(msgspec.Struct):
+    """Median round trips by variant and round, and the goodput of the streams that load them."""
+
+    idle_us: dict[str, list[float]] = msgspec.field(default_factory=dict)
+    loaded_us: dict[str, list[float]] = msgspec.field(default_factory=dict)
+    tcp_gbps: dict[str, list[float]] = msgspec.field(default_factory=dict)
 
 
 def as_end(host: Host) -> Container:
@@ -252,3 +266,24 @@ async def rtt_in_turns(pairs: Sequence[Pair], *, count: int, interval_s: float) 
         for pair in pairs:
             found[pair.variant].append(await rtt_us(pair, count=TURN_PINGS, interval_s=interval_s))
     return {variant: statistics.median(each) for variant, each in found.items()}
+
+
+async def rtt_under_load(pairs: Sequence[Pair], *, count: int, into: LoadedRtt) -> None:
+    """Add a round of each variant's median round trip: idle, and next to bulk TCP streams.
+
+    Raises:
+        WeftError: no ping was answered, or iperf3 failed.
+    """
+    seconds = math.ceil(LOADED_SETTLE_S + count * LOADED_INTERVAL_S + 0.5)
+
+    async def bulk(pair: Pair) -> None:
+        gbps = await tcp_gbps(pair, streams=LOADED_STREAMS, seconds=seconds)
+        add_round(into.tcp_gbps, {pair.variant: gbps})
+
+    for pair in pairs:
+        ping = partial(rtt_us, pair, count=count, interval_s=LOADED_INTERVAL_S)
+        add_round(into.idle_us, {pair.variant: await ping()})
+        async with anyio.create_task_group() as group:
+            group.start_soon(bulk, pair)
+            await anyio.sleep(LOADED_SETTLE_S)
+            add_round(into.loaded_us, {pair.variant: await ping()})

@@ -33,9 +33,9 @@ HOSTS: Final = 2 + 2 * len(MESHES)
 
 #: The kernel tracks connections only where a rule needs it, as those of Docker and kube-proxy do.
 _TRACKING: Final = """\
-table ip bench {
-    chain forward { type filter hook forward priority 0; ct state established accept; }
-}
+table {} bench {{
+    chain forward {{ type filter hook forward priority 0; ct state established accept; }}
+}}
 """
 
 
@@ -47,7 +47,14 @@ def hosts(lab: Lab, variant: str) -> list[Host]:
 
 def pass_iptables(host: Node, bridge: str) -> None:
     """Let a reference's bridged frames pass iptables, as the node does for its own bridge."""
-    host.ip(f"link set {bridge} type bridge nf_call_iptables 1")
+    host.ip(f"link set {bridge} type bridge nf_call_iptables 1 nf_call_ip6tables 1")
+
+
+async def track_connections(lab: Lab) -> None:
+    """Switch on connection tracking on all hosts, in both families."""
+    rules = "".join(map(_TRACKING.format, ("ip", "ip6")))
+    for host in lab.hosts:
+        await host.run("nft", "-f", "-", stdin=rules.encode())
 
 
 async def start(lab: Lab) -> None:
@@ -56,8 +63,7 @@ async def start(lab: Lab) -> None:
     Raises:
         WeftError: a node does not start, or does not connect.
     """
-    for host in lab.hosts:
-        await host.run("nft", "-f", "-", stdin=_TRACKING.encode())
+    await track_connections(lab)
     for variant, options in MESHES.items():
         first, second = hosts(lab, variant)
         await first.start_weft(*options, mtu=CONTAINER_MTU, peers=[])

@@ -18,7 +18,7 @@ import msgspec
 
 from bench import environment
 from bench.system import load, paths, service, uplink, usage
-from bench.system.load import Pair
+from bench.system.load import LoadedRtt, Pair
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
 from bench.system.redis import Redis
 from weftnet.base.errors import ConfigError
@@ -39,7 +39,7 @@ CUT_FEATURES = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
 
 @dataclass(slots=True, frozen=True)
 class Settings:
-    """The number and length of the tests. The defaults take about six minutes."""
+    """The number and length of the tests. The defaults take about eight minutes."""
 
     rounds: int = 5
     tcp_s: float = 1.5
@@ -111,6 +111,7 @@ class SystemResult(msgspec.Struct):
     idle: list[Idle]
     router_rss_mb: list[float]
     settings: dict[str, Any]
+    under_load: LoadedRtt
 
 
 def _empty() -> dict[str, list[float]]:
@@ -150,6 +151,7 @@ class SystemBench:
             idle=[],
             router_rss_mb=[],
             settings={},
+            under_load=LoadedRtt(),
         )
 
     async def run(self) -> SystemResult:
@@ -164,6 +166,11 @@ class SystemBench:
             await self._tcp(self._in_turn(number, VARIANTS), 1, self.result.tcp1_gbps)
             await self._tcp(self._in_turn(number, VARIANTS), 4, self.result.tcp4_gbps)
             await self._requests(self._in_turn(number, VARIANTS))
+            await load.rtt_under_load(
+                self._in_turn(number, VARIANTS),
+                count=self.settings.pings,
+                into=self.result.under_load,
+            )
         self.result.router_rss_mb = [
             max(usage.rss_peak_mb(pid) for pid in host.pids("router"))
             for name in MESHES

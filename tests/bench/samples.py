@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bench.rivals.offloads import Offloads
 from bench.system.ciphers import CipherResult, RivalFacts
+from bench.system.load import LoadedRtt
 from bench.system.run import Idle, LocalResult, SystemResult
 
 
@@ -49,6 +50,11 @@ def system_result() -> SystemResult:
         idle=[Idle(0.01, 1.0, {}), Idle(0.2, 3.0, {})],
         router_rss_mb=[45.0, 51.0],
         settings={"container_mtu": 1410, "underlay_mtu": 1500, "redis_version": "7.6.5"},
+        under_load=LoadedRtt(
+            by_variant([100] * 3, [150] * 3, [200] * 3),
+            by_variant([110] * 3, [160] * 3, [300, 250, 900]),
+            by_variant([20] * 3, [15] * 3, [16] * 3),
+        ),
     )
 
 
@@ -63,6 +69,11 @@ def cipher_result() -> CipherResult:
         rr_per_s=rounds([900] * 3, [700] * 3, [800, 900, 750], [500] * 3, [1000] * 3),
         crr_per_s=rounds([300] * 3, [200] * 3, [250] * 3, [100] * 3, [125] * 3),
         redis_per_s=rounds([5e3] * 3, [3e3] * 3, [4e3] * 3, [1e3] * 3, [2e3] * 3),
+        under_load=LoadedRtt(
+            rounds([400] * 3, [500] * 3, [500] * 3, [800] * 3, [600] * 3),
+            rounds([900] * 3, [1500] * 3, [1000, 2000, 1500], [30e3] * 3, [9e3] * 3),
+            rounds([9] * 3, [5] * 3, [8] * 3, [4] * 3, [2] * 3),
+        ),
         ciphers={},
         rivals={
             "wireguard_go": RivalFacts("v0.1.2", "go1.2.3", Offloads(6e4, 5e4, 5e4, 4e4, 1500)),

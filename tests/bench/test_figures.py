@@ -294,3 +294,18 @@ def test_each_kernel_has_its_own_figures_of_underlays() -> None:
     assert figures.verdict(goal("debian_tcp_vpn_over_host")) == "missed"
     assert figures.verdict(goal("debian_udp_bursts_arrived")) == "missed"
     assert figures.verdict(goal("debian_udp_50m_lost")) == "reach"
+
+
+def test_the_worse_direction_counts_for_a_second_worker() -> None:
+    seconds = {"egress": ([10, 10], [5, 5]), "ingress": ([9, 12], [6, 6])}
+    found = [
+        Benchmark("", "scale-workers", {"way": way, "workers": workers}, {"median": each})
+        for way, by_workers in seconds.items()
+        for workers, rounds in enumerate(by_workers, 1)
+        for each in rounds
+    ]
+    figures = Figures()
+    add_stages(figures, BenchmarkFile(found))
+    assert figures.values["workers2_over_1_egress"] == 2
+    assert figures.values["workers2_over_1"] == 1.75
+    assert figures.spread["workers2_over_1"] == (1.5, 2)

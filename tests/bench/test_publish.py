@@ -92,9 +92,23 @@ def test_the_readme_explains_udp_and_names_ipv6_if_it_was_measured(tree: Tree) -
     assert all("packs a flood of small datagrams" in tree.files()[each] for each in (README, PAGE))
     assert "IPv6" not in tree.files()[README]
     others = ("clear", "gcm", "gcm-tcp6", "underlay6", "underlay6-tcp6")
-    tree.keep("families", FamilyResult({"clear-tcp6": [6.0]} | {name: [10.0] for name in others}))
+    ours = {"clear-tcp6": [6.0]} | {name: [10.0] for name in others}
+    tree.keep("families", FamilyResult(ours, {"vxlan6": [20.0], "vxlan6-tcp6": [8.0]}))
     tree.publish()
-    assert "With IPv6, one unencrypted TCP stream has 0.60 of" in tree.files()[README]
+    assert "has 1.25 times the throughput of kernel VXLAN over IPv6" in tree.files()[README]
+    assert "TCP by IPv4 over IPv6 ÷ kernel VXLAN over IPv6 | 0.50 |" in tree.region("families")
+
+
+def test_latency_under_load_is_published_for_every_path_and_rival(tree: Tree) -> None:
+    tree.publish()
+    rows = tree.region("loaded").strip().splitlines()[2:]
+    assert len(rows) == 10
+    assert "| Weftnet, default | 0.20 | 0.30 | 0.25 to 0.90 | 16.0 |" in rows
+    assert "| wireguard-go | 0.80 | 30.00 | 30.00 to 30.00 | 4.0 |" in rows
+    assert "| 3.00 | 2.00 to 4.00 | `gcm_loaded_rtt_over_idle` |" in tree.region("loaded-ratios")
+    assert "| 0.05 | 0.03 to 0.07 | `gcm_loaded_rtt_over_wireguard_go` |" in tree.files()[PAGE]
+    assert "takes 1.5 ms; with wireguard-go 30.0 ms" in tree.files()[README]
+    assert "no tunnel offload, TCP is level with kernel VXLAN" in tree.files()[README]
 
 
 def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:

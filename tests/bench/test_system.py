@@ -87,7 +87,12 @@ async def test_every_cipher_is_measured(tmp_path: Path) -> None:
 async def test_both_families_are_measured() -> None:
     figures = Figures()
     add_families(figures, await families.measure(SHORT))
-    for name in ("tcp6_over_tcp4", "gcm_tcp6_over_tcp4", "underlay6_over_underlay4"):
+    for name in (
+        "all6_over_vxlan6",
+        "tcp6_over_tcp4",
+        "gcm_tcp6_over_tcp4",
+        "underlay6_over_underlay4",
+    ):
         assert figures.values[name] > 0
 
 

@@ -12,6 +12,7 @@ from weftnet.lab.host import Host
 from weftnet.lab.node import Node
 
 VXLAN_OVERHEAD = 50
+_IPV6_EXTRA = 20
 VXLAN_PORT = 4789
 SOCAT_PORT = 4790
 _BRIDGE_OPTIONS = "type bridge mcast_snooping 0"
@@ -73,7 +74,7 @@ def raw_pair(lab: Underlay, mtu: int) -> tuple[Container, Container]:
 def vxlan_pair(lab: Underlay, underlay_mtu: int) -> tuple[Container, Container]:
     """Create two containers on bridges that a point-to-point VXLAN connects."""
     one, other = _ends(lab)
-    mtu = underlay_mtu - VXLAN_OVERHEAD
+    mtu = underlay_mtu - VXLAN_OVERHEAD - (_IPV6_EXTRA if ":" in one.address else 0)
     containers = []
     for host, far in ((one, other), (other, one)):
         path = f"local {host.address} remote {far.address} dstport {VXLAN_PORT} dev {host.uplink}"

@@ -1,0 +1,33 @@
+"""The command that runs the benchmarks, with a part whose result is made up."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from bench import __main__ as command
+from bench.cluster.run import ClusterResult
+from bench.environment import Run
+from bench.parts import PARTS
+from tests.bench.samples import cipher_result
+
+
+def test_a_partial_run_prints_only_what_it_measured_and_keeps_the_rest(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    result = ClusterResult(60.0, 0.5, 85.0, 1.5)
+    monkeypatch.setitem(PARTS, "cluster", replace(PARTS["cluster"], run=lambda: result))
+    monkeypatch.setattr(command, "RESULTS", tmp_path)
+    monkeypatch.setattr(command.report, "plot", lambda *_: [])  # matplotlib is only for make bench
+    monkeypatch.setenv("PATH", "/usr/bin")
+    PARTS["ciphers"].keep(tmp_path, cipher_result(), Run.begin())
+    command.main(["cluster"])
+    printed = capsys.readouterr().out
+    assert "1,000 Node objects" in printed
+    assert "wireguard" not in printed
+    assert "VXLAN" not in printed
+    kept = json.loads((tmp_path / "summary.json").read_text())
+    assert {"nodes_1000_rss_mb", "gcm_tcp1_over_wireguard_go"} <= kept.keys()
