@@ -104,8 +104,8 @@ static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
         flow->hash = run->hash;
         flow->socket = 0;
     }
-    /* a window of TCP moves as a burst, so a queue that is empty for a moment has not drained for good */
-    if (run->queued_ns > flow->served_ns + INTERVAL_NS)
+    /* a window of TCP moves as a burst, so a queue that is empty for a moment has drained only if all have */
+    if (run->queued_ns > flow->served_ns + INTERVAL_NS || queues->emptied_ns >= flow->served_ns)
         flow->codel = (wn_codel){0};
     const uint64_t missed = queues->n_bulk ? (queues->served - flow->credited_at) / queues->n_bulk : UINT32_MAX;
     flow->credit = missed < (uint64_t)(QUANTUM - flow->credit) ? flow->credit + (int32_t)missed : QUANTUM;
@@ -197,6 +197,8 @@ static wn_run *dequeue(wn_queues *queues, wn_flow_queue *flow, uint64_t now_ns)
     const uint64_t waited_ns = now_ns > run->queued_ns ? now_ns - run->queued_ns : 0;
     const bool signals = must_signal(&flow->codel, flow->is_bulk && queues->bytes && waited_ns >= TARGET_NS, now_ns);
     flow->served_ns = now_ns;
+    if (!queues->bytes)
+        queues->emptied_ns = now_ns;
     if (!flow->codel.is_dropping)
         return run;
     const bool is_fed = flow->head && flow->tail->queued_ns + INTERVAL_NS > now_ns;

@@ -67,7 +67,8 @@ struct wn_queues {
     uint64_t seed;
     size_t limit;
     size_t bytes;
-    uint64_t served; /* cost of all bulk runs that were taken */
+    uint64_t served;     /* cost of all bulk runs that were taken */
+    uint64_t emptied_ns; /* when the last run of all was taken */
     uint32_t n_bulk;
     wn_flow_list sparse;
     wn_flow_list bulk;

@@ -216,6 +216,14 @@ def test_a_burst_that_drains_within_the_interval_loses_nothing() -> None:
     assert count == 100
 
 
+def test_bursts_between_which_all_queues_drain_lose_nothing() -> None:
+    queues = Queues()
+    for _ in range(20):
+        queues.add(*(packet(flow, 0, SUPER) for flow in range(8)))
+        queues.now_ns += 20 * MS
+        assert len(queues.drain()) == 8
+
+
 @pytest.mark.parametrize("version", [4, 6])
 def test_a_standing_queue_is_marked_at_the_pace_of_rfc_8289(version: int) -> None:
     queues = Queues()
