@@ -40,7 +40,7 @@ static int read_port(wn_worker *self, const wn_reader *from, uint64_t pause_ns)
     wn_datapath *dp = self->all->dp;
     const int kind = from->number == WN_SOURCE_PORT ? self->all->set.kind : WN_PORT_TAP;
     const uint32_t most = pause_ns < BURST_NS || from->standing_ns ? from->most : 1;
-    if (kind == WN_PORT_TAP && from->most <= WN_BUFFERS)
+    if (kind == WN_PORT_TAP && from->is_bulk)
         wn_runs_lend(self->all->queues, self->batch, most);
     int got = wn_port_read(dp, self->batch, from->fd, kind, most);
     if (got < 0) /* a packet socket reports once that its interface was down */
@@ -56,7 +56,7 @@ static int read_socket(wn_worker *self, wn_reader *from, uint64_t now_ns)
         from->shed_until_ns = now_ns + OVERLOAD_NS;
         return wn_udp_recv_short(self->all->dp, self->batch, from->fd, SHORT_LEN);
     }
-    if (from->most <= WN_BUFFERS)
+    if (from->is_bulk)
         wn_runs_lend(self->all->queues, self->batch, from->most);
     return wn_udp_recv(self->all->dp, self->batch, from->fd, from->most);
 }
@@ -85,7 +85,10 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
         bytes += batch->frames[i].len;
     for (uint32_t i = 0; i < batch->n_dgrams; i++)
         bytes += batch->dgrams[i].len;
-    const uint32_t most = READ_BYTES / (bytes / (uint32_t)got + 1);
+    uint32_t most = READ_BYTES / (bytes / (uint32_t)got + 1);
+    from->is_bulk = most <= WN_BUFFERS;
+    if (got == 1 && batch->is_drained) /* each slot that is offered delays a lone datagram */
+        most = READ_MIN;
     from->most = most < READ_MIN ? READ_MIN : most > READ_MAX ? READ_MAX : most;
     wn_count(self->all->dp, WN_C_DIRECT_BATCHES, 1);
     return (int)bytes;

@@ -15,6 +15,7 @@ typedef struct wn_reader {
     int number; /* WN_SOURCE_ */
     int fd;
     uint32_t most;          /* frames or receive slots of the next read */
+    bool is_bulk;           /* the last ones were long, so the next are read into buffers that their runs keep */
     uint64_t last_ns;       /* of the last read */
     uint64_t standing_ns;   /* time of reading since the descriptor was last empty */
     uint64_t shed_until_ns; /* it was overloaded lately */
