@@ -13,17 +13,17 @@
 
 /* ---- flow queues: one thread at a time may use them, except for the wn_runs_ functions ------------------------- */
 typedef struct wn_queues wn_queues;
-/* Copies of consecutive frames of one flow. The functions take and return lists of runs; NULL is the empty list. */
+/* Consecutive frames of one flow. The functions take and return lists of runs; NULL is the empty list. */
 typedef struct wn_run wn_run;
 
 /* Make queues that hold `limit` bytes in all and count their drops in `dp`. `seed` varies the hash of flows. */
 wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed);
 void wn_queues_free(wn_queues *queues);
-/* Copy the frames of a batch: captured ones before wn_lookup, received ones after wn_decap. */
+/* Put the frames of a batch into runs: captured ones before wn_lookup, received ones after wn_decap. */
 wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch);
 /* Make the captured or the received frames of a job the contents of a batch; return their number. */
 int wn_runs_load(wn_run *job, wn_batch *batch, int received);
-/* Name the per-peer socket by which the flows of a job have left, from 1 on. */
+/* Name the per-peer socket by which the flows of a job have left, from 1 on; for tests and fuzzing. */
 void wn_runs_set_socket(wn_run *job, uint8_t socket);
 void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns);
 /* Take the runs that are due next, as a job. Their flows get no further turn until it is finished. */
