@@ -244,6 +244,17 @@ def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
 
 
 @in_new_netns
+def test_the_nat_chain_is_needed_only_for_masquerade() -> None:
+    sh(WELL)
+    address = IPv4Interface("10.32.0.1/12")
+    for exposed in ((), (Exposed(address, masquerade=False),), (Exposed(address),)):
+        install(HostRules(exposed=exposed))
+        assert found() == {}
+    sh("nft flush chain ip weave postrouting; nft delete chain ip weave postrouting")
+    assert found() == {"packet filter": "fail"}
+
+
+@in_new_netns
 def test_joined_bridges() -> None:
     sh(WELL)
     install()

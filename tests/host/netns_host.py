@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import json
+import re
 import subprocess
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -37,11 +38,21 @@ def sh(command: str) -> str:
 
 
 def ruleset() -> str:
-    """All of nftables as text."""
-    return sh("nft list ruleset")
+    """Return all of nftables as text, in a fixed order."""
+    return sort_listing(sh("nft list ruleset"))
 
 
-def rule_comments(family: str, table: str) -> list[str]:
-    """Comments of a table's rules."""
+def sort_listing(listing: str) -> str:
+    """Sort the tables, chains and sets in nft's output, whose order says only which came first."""
+    tables = re.findall(r"^(table .*? \{)\n(.*?)^\}", listing, re.MULTILINE | re.DOTALL)
+    return "".join(
+        "\n".join([head, *sorted(body.strip("\n").split("\n\n")), "}\n"])
+        for head, body in sorted(tables)
+    )
+
+
+def rule_comments(family: str, table: str, chain: str = "") -> list[str]:
+    """Return the comments of a table's rules, or of those in one chain."""
     objects = json.loads(sh(f"nft -j list table {family} {table}"))["nftables"]
-    return [each["rule"].get("comment", "") for each in objects if "rule" in each]
+    rules = (each["rule"] for each in objects if "rule" in each)
+    return [rule.get("comment", "") for rule in rules if chain in ("", rule["chain"])]

@@ -35,7 +35,10 @@ def on_bridge() -> list[str]:
 
 
 def nat() -> list[str]:
-    comments = rule_comments("ip", "weave")
+    comments = [
+        *rule_comments("ip", "weave", "postrouting"),
+        *rule_comments("ip", "weave", "forward"),
+    ]
     return [each for each in comments if each.startswith(("masq", "multi", "exposed"))]
 
 

@@ -338,7 +338,10 @@ async def _table(bridge: str, family: Family) -> Check:
     listing = await nft.list_table(family.nft, ruleset.table_name(bridge))
     if listing is None:
         return Check("packet filter", WARN, f"there is no table {table}", "weft launch installs it")
-    needed = {"forward", "input", *(["postrouting"] if family is Family.IPV4 else [])}
+    needed = {"forward", "input"}
+    is_exposed = any(comment.startswith("exposed ") for _, comment in nft.comments(listing))
+    if is_exposed and not nft.elements(listing, ruleset.PLAIN_SET):
+        needed.add("postrouting")  # there is no NAT chain while nothing is masqueraded
     missing = needed - {each["chain"]["name"] for each in listing if "chain" in each}
     return either(
         not missing,

@@ -176,13 +176,16 @@ async def test_damage_before_the_watch_began_is_repaired() -> None:
 @in_netns
 async def test_third_party_tables_survive() -> None:
     sh(THIRD_PARTY)
-    before = text()
+    before = sh("nft list ruleset")
     async with watched(Firewall(FULL)):
         sh("nft delete table ip weave")
         await until(lambda: "masquerade from" in text(), "restored")
-        await until(lambda: text().startswith(before), "third-party ones as before, ours behind")
+        await until(
+            lambda: sh("nft list ruleset").startswith(before),
+            "third-party ones as before, ours behind",
+        )
     sh("for family in ip bridge ip6; do nft delete table $family weave; done")
-    assert text() == before
+    assert sh("nft list ruleset") == before
 
 
 @in_netns

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.host.netns_host import sort_listing
 from tests.netns.addresses import (
     RANGE,
     ask,
@@ -67,13 +68,12 @@ def _namespaces_held(pid: int) -> list[str]:
     return found
 
 
-async def _rules(host: Host) -> list[str]:
+async def _rules(host: Host) -> str:
     """Return all nftables tables without counters, in a fixed order."""
-    listed = (await host.run("nft", "--stateless", "list", "ruleset")).stdout
-    return sorted(table.strip() for table in f"\n{listed}".split("\ntable "))
+    return sort_listing((await host.run("nft", "--stateless", "list", "ruleset")).stdout)
 
 
-async def _nothing_left(host: Host, rules: list[str]) -> bool:
+async def _nothing_left(host: Host, rules: str) -> bool:
     return not await _leftovers(host) and await _rules(host) == rules
 
 

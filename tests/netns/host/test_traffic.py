@@ -5,7 +5,6 @@ Ref: docs/internals/smoke-tests.md#checked-behaviour.
 
 from __future__ import annotations
 
-import re
 import socket
 from collections.abc import Iterator
 from ipaddress import IPv4Interface
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
+from tests.host.netns_host import sort_listing
 from tests.netns.host.hosted import (
     HOST,
     OUTSIDE,
@@ -285,12 +285,8 @@ def test_a_joined_bridge_is_not_masqueraded(world: World, tool: str) -> None:
     until_sync(lambda: "joined bridges" not in world.sh("nft list table ip weave"), "cable gone")
 
 
-def chains_of(world: World) -> dict[str, list[str]]:
-    """Return the chains and sets of each table, whose order only says which was added first."""
-    tables = re.findall(
-        r"^(table .*?) \{\n(.*?)^\}", world.sh("nft list ruleset"), re.MULTILINE | re.DOTALL
-    )
-    return {name: sorted(body.strip("\n").split("\n\n")) for name, body in tables}
+def rules_of(world: World) -> str:
+    return sort_listing(world.sh("nft list ruleset"))
 
 
 @pytest.mark.parametrize("exposed", [True, False])
@@ -302,7 +298,7 @@ def test_deleted_rules_are_restored(world: World, exposed: bool) -> None:
     served = world.serve(FakeAddresses())
     if exposed:
         expose(served)
-    before = chains_of(world)
+    before = rules_of(world)
     chain = "postrouting" if exposed else "input"
     for damage in (
         "nft delete table ip weave",
@@ -310,7 +306,7 @@ def test_deleted_rules_are_restored(world: World, exposed: bool) -> None:
         f"nft flush chain ip weave {chain}; nft delete chain ip weave {chain}",
     ):
         world.sh(damage)
-        until_sync(lambda: chains_of(world) == before, damage)
+        until_sync(lambda: rules_of(world) == before, damage)
         if exposed:
             assert world.source_seen(server, pod, OUTSIDE, 80) == HOST
 
@@ -322,11 +318,11 @@ def test_killed_with_the_bridge_down_and_without_rules(world: World) -> None:
     addresses = FakeAddresses()
     served = world.serve(addresses)
     expose(served)
-    before = chains_of(world)
+    before = rules_of(world)
     served.stop()
     world.sh("nft delete table ip weave; ip link set weave down; ip link set weave up")
     world.serve(addresses)
-    assert chains_of(world) == before
+    assert rules_of(world) == before
     until_sync(lambda: world.source_seen(server, pod, OUTSIDE, 80, 2) == HOST, "as before")
 
 

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from tests.host.netns_host import sort_listing
 from tests.netns.addresses import (
     RANGE,
     allocate,
@@ -61,7 +62,8 @@ async def _owns(host: Host) -> bool:
 
 
 async def _rules(host: Host) -> str:
-    return (await host.run("nft", "list", "table", "ip", BRIDGE, check=False)).stdout
+    listed = await host.run("nft", "list", "table", "ip", BRIDGE, check=False)
+    return sort_listing(listed.stdout)
 
 
 async def _same_rules(host: Host, rules: str) -> bool:
