@@ -55,7 +55,7 @@ typedef struct wn_vnet {
 #define WN_GSO_ECN 0x80
 
 /* What the FDB knew of a captured frame's source. */
-enum { WN_SOURCE_KNOWN, WN_SOURCE_NEW, WN_SOURCE_MOVED };
+enum { WN_ORIGIN_KNOWN, WN_ORIGIN_NEW, WN_ORIGIN_MOVED };
 
 typedef struct wn_frame {
     uint8_t *data;
@@ -71,7 +71,7 @@ typedef struct wn_frame {
     uint8_t headroom;  /* 1: WN_HEADROOM writable bytes precede data */
     uint8_t here;      /* received: the destination is known to be on our bridge */
     uint8_t fragment;  /* deliver in fragments: the frame is longer than the bridge takes */
-    uint8_t origin;    /* captured: WN_SOURCE_ */
+    uint8_t origin;    /* captured: WN_ORIGIN_ */
     uint8_t n_targets; /* captured, for a group: it goes only to so many peers; see wn_targets_of */
     uint8_t buffer;    /* index in wn_batch.buffers plus 1; 0: it is in none */
     wn_vnet vnet;

@@ -114,7 +114,7 @@ void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
     wn_sighting_note(dp, frame, &seen.sender);
     const bool derived = memcmp(frame->data + WN_MAC_LEN, settings->mac_prefix, sizeof settings->mac_prefix) == 0;
     /* Other routers may know its source at another host. Reports are no sign of that: a new router asks for them. */
-    if (frame->origin == WN_SOURCE_MOVED || (frame->origin == WN_SOURCE_NEW && !derived && !seen.report))
+    if (frame->origin == WN_ORIGIN_MOVED || (frame->origin == WN_ORIGIN_NEW && !derived && !seen.report))
         return;
     wn_targets targets = {.peers = wn_targets_of(batch, frame)};
     if (seen.kind == WN_GROUP_REQUEST) {

@@ -62,7 +62,8 @@ static uint8_t ecn_of(const wn_frame *frame, const wn_view *view)
 {
     if (!view->ip_version)
         return 0;
-    return frame->data[view->l3_off + 1] >> (view->ip_version == 6 ? 4 : 0) & ECN_MASK;
+    const uint8_t second = frame->data[view->l3_off + 1];
+    return (uint8_t)((view->ip_version == 6 ? second >> 4 : second) & ECN_MASK);
 }
 
 static void mark_congestion(const wn_frame *frame)
