@@ -129,7 +129,12 @@ async def test_a_limit_rule_for_ipv6_leaves_ipv4_cached(pair: NetworkPair) -> No
 
 async def test_a_killed_router(pair: NetworkPair) -> None:
     with pair.changed(KillRouter("h1")):
-        assert find_broken(pair.compare()) == _ON_H1 - {LOCAL_TCP, LOCAL_UDP}
+        remote = _ON_H1 - {LOCAL_TCP, LOCAL_UDP}
+        # About now the neighbours fall back to the sleeve, in each network at another tick. So
+        # only the second window has the same headers.
+        pair.run(FOLLOWS_S)
+        assert [find_broken(outcome) for outcome in pair.observe()] == [remote, remote]
+        assert find_broken(pair.compare()) == remote
         pair.cached.count_uncached()
         pair.observe()
         assert f"{LOCAL_TCP} on h1" in pair.find_uncached()
