@@ -6,6 +6,7 @@ bench/system/hostile.py measures how fast real traffic remains, with the same pr
 
 from __future__ import annotations
 
+import itertools
 import random
 import socket
 import struct
@@ -164,22 +165,19 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
     victim, neighbour, ourself = lab.hosts[1], _name(lab.hosts[0]), _name(lab.hosts[1])
     one, other, third = lab.containers
     before = await counters(victim)
-    per_datagram, per_burst = 50, 5000
+    per_datagram, numbers = 50, itertools.count()
 
-    def datagram(first: int) -> bytes:
+    def datagram() -> bytes:
         return neighbour + b"".join(
             neighbour
             + ourself
             + struct.pack("!H6sHI2s", 14, b"\x02" * 6, 0x0600, number, b"\x88\xb5")
-            for number in range(first, first + per_datagram)
+            for number in itertools.islice(numbers, per_datagram)
         )
 
     async def full() -> bool:
-        """Forge more addresses than fit. A busy router sheds some, so it may take two rounds."""
-        for first in range(0, FDB_CAPACITY + per_burst, per_burst):
-            firsts = range(first, first + per_burst, per_datagram)
-            _forge(lab.hosts[0], victim, list(map(datagram, firsts)))
-            await anyio.sleep(0.01)
+        """Forge some more new addresses. An overloaded router sheds a part of them."""
+        _forge(lab.hosts[0], victim, [datagram() for _ in range(500)])
         return grown(before, await counters(victim)).get("fdb_full", 0) > 0
 
     await until(full, "the FDB is full", poll_s=0.2)
