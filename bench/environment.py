@@ -22,6 +22,8 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "bench" / "results"
 #: CPU load before the start above which results are doubtful.
 BUSY_PERCENT = 10.0
+#: The kernel may need so long to remove the namespaces of the previous part.
+_SETTLE_S = 10
 
 _SYSCTLS = (
     "net.bridge.bridge-nf-call-iptables",
@@ -108,8 +110,11 @@ class Run(msgspec.Struct, frozen=True):
 
     @classmethod
     def begin(cls) -> Self:
-        """Return the record of a run that begins now."""
-        now = {"began": datetime.now(UTC), "busy_before_percent": round(busy_percent(), 1)}
+        """Wait a little for an idle machine; return the record of a run that begins then."""
+        for _ in range(_SETTLE_S):
+            if (busy := busy_percent()) <= BUSY_PERCENT:
+                break
+        now = {"began": datetime.now(UTC), "busy_before_percent": round(busy, 1)}
         return msgspec.convert({**now, "version": VERSION, **machine()}, type=cls)
 
     def differences(self, other: Run) -> list[str]:
