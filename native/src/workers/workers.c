@@ -34,6 +34,8 @@
  * their cost, so only a part of that time counts. */
 #define READING_MAX_NS 1000000
 #define OPENING_PARTS 3
+/* Reading delays a job at most so long. On a slow host even a thin stream may never leave its source empty. */
+#define JOB_DUE_NS 2000000u
 /* The number of long jobs is adapted when each has had so much time. */
 #define ADAPT_NS 20000000u
 #define FLOOD_PAUSE_NS 50000
@@ -84,11 +86,13 @@ static bool has_job(const wn_workers *workers)
 
 /* When the queues are full, frames are read only for others to be dropped. That lets sparse flows through, but has to
  * leave time for forwarding. */
-static bool may_read(const wn_worker *self)
+static bool may_read(const wn_worker *self, uint64_t now_ns)
 {
     const wn_queues *queues = self->all->queues;
-    return !queues->sparse.head &&
-           (!has_job(self->all) || queues->bytes < queues->limit / 4 * 3 || self->reading_ns < READING_MAX_NS);
+    if (!has_job(self->all))
+        return true;
+    return !queues->sparse.head && now_ns < self->all->forwarded_ns + JOB_DUE_NS &&
+           (queues->bytes < queues->limit / 4 * 3 || self->reading_ns < READING_MAX_NS);
 }
 
 /* Parallel jobs gain nothing on a host without a free CPU. They only take it from those who consume the frames, and
@@ -210,6 +214,7 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     const uint64_t end_ns = clock_ns();
     pthread_mutex_lock(&workers->lock);
     jobs->running -= is_long;
+    workers->forwarded_ns = end_ns;
     if (is_long)
         adapt_jobs(workers, end_ns - start_ns, cpu_ns);
     wn_send_limits_sent(workers, job, end_ns);
@@ -291,7 +296,7 @@ static void *work(void *argument)
     pthread_mutex_lock(&workers->lock);
     for (uint64_t now_ns = clock_ns();;) {
         wn_send_limits_poll(workers, now_ns);
-        wn_source *source = may_read(self) ? next_source(workers) : NULL;
+        wn_source *source = may_read(self, now_ns) ? next_source(workers) : NULL;
         const bool has_step = source || has_job(workers);
         int64_t reading_parts = 0;
         if (workers->is_stopping && !has_step)

@@ -97,7 +97,8 @@ struct wn_workers {
     uint32_t n_calls;   /* parked workers that may go on */
     uint64_t polled_ns;
     uint64_t helped_ns;
-    bool is_waking; /* wake_fd was written, and no worker has noticed yet */
+    uint64_t forwarded_ns; /* when the last job ended */
+    bool is_waking;        /* wake_fd was written, and no worker has noticed yet */
     bool was_port_empty;
     bool is_stopping;
     wn_worker threads[WN_WORKERS_MAX];
