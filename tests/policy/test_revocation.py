@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import struct
 import threading
@@ -9,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
+import anyio
 import pytest
 from msgspec.structs import replace
 
@@ -19,6 +21,7 @@ from tests.policy.chance import both, mapped
 from tests.policy.kernel import transact
 from tests.policy.wire import Probe, Station, Wire, packet
 from tests.policy.world import World, cluster_policy, policy
+from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.host.firewall.ruleset import HostRules, replace_table
 from weftnet.linux.netns import Netns
@@ -57,11 +60,15 @@ class Enforced:
         self.local = [LocalPod(each, both(each)) for each in local]
         self.node_addresses = ()
         self.is_partial = False
+        self.unreported: set[str] = set()
         self.lock = threading.Lock()
         self._pods = {one: pod for pod in world.pods.values() for one in both(*pod.addresses)}
 
     def pod_at(self, address: str) -> Pod | None:
-        return self._pods.get(address)
+        return None if address in self.unreported else self._pods.get(address)
+
+    def lacks_addresses(self) -> bool:
+        return bool(self.unreported)
 
 
 def is_revoked(
@@ -229,6 +236,33 @@ def test_both_ends_of_an_idle_connection_notice(local: str, family: int) -> None
             with pytest.raises((ConnectionAbortedError, ConnectionResetError)):
                 each.recv(9)
         assert works(*pods.connect(C, B, listener))
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+@in_new_netns
+def test_after_a_start_a_pods_address_is_awaited_but_not_for_ever(is_early: bool) -> None:
+    enforced = Enforced(ONLY_C_TO_B, (B,))
+    enforced.written = replace(enforced.written, pod_ranges=((number_of(A), number_of(HOST)),))
+    enforced.unreported = {C}
+
+    async def ended(end: socket.socket) -> None:
+        await until(lambda: bool(select.select([end], [], [], 0)[0]), "the connection ends")
+
+    async def restart(pods: Pods) -> None:
+        listener = pods.listen()
+        denied, allowed = (pods.connect(each, B, listener) for each in (A, C))
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(Revoker(enforced, pods.open_netns).run, 600 if is_early else 0.5)
+            await ended(denied[1])
+            if is_early:
+                await ended(pods.connect(A, B, listener)[1])  # so the first sweep is complete
+                assert works(*allowed)
+            else:
+                await ended(allowed[1])
+            tasks.cancel_scope.cancel()
+
+    with three_pods() as pods:
+        anyio.run(restart, pods)
 
 
 @in_new_netns

@@ -69,6 +69,7 @@ class PolicyPart:
         self._peers = PeerKinds(mesh.node)
         self._outside = frozenset[int]()
         self._ranges_changed = Trigger()
+        self._nodes_listed = anyio.Event()
         self._attachments = attachments
         self._host = host
         self._kube = kube
@@ -159,8 +160,10 @@ class PolicyPart:
         await self._host.apply_ports(self._attachments.registry.ports())
 
     async def _end_connections(self) -> None:
-        # the saved snapshot may lack pods and policies that allow a connection
+        # the saved snapshot may lack pods, policies and Nodes that allow a connection
         await self.service.established.wait()
+        await self._nodes_listed.wait()
+        await self.service.next_round()
         revoker = Revoker(self.service.rounds, self._open_netns)
         self.service.applied.connect(revoker.notify)
         await revoker.run()
@@ -198,6 +201,7 @@ class PolicyPart:
         self._ranges_changed.set()  # old routers are told from Nodes by their names
         while True:
             self.service.change_nodes(changes)
+            self._nodes_listed.set()
             changes.clear()
             await changed.wait()
 

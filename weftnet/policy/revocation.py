@@ -36,6 +36,7 @@ from weftnet.linux.netlink import NetlinkSocket
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.revoked_flows import Changes, Endpoints, mark_flows
 from weftnet.policy.kernel.selection import LocalPod
+from weftnet.policy.knowledge.claims import BRIEF_S
 from weftnet.policy.rules.addresses import preferred
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
 from weftnet.policy.rules.model import SCTP, TCP, UDP, Direction, Domains, Pod
@@ -80,18 +81,28 @@ class Enforced(Protocol):
     def pod_at(self, address: str, /) -> Pod | None:
         """Return the pod that has an address, if it is known."""
 
+    def lacks_addresses(self) -> bool:
+        """Return whether a known pod has no known address."""
+
 
 class FlowJudge:
     """The verdicts of one sweep. Without I/O.
 
     Only flows from or to ``changed`` are judged, all if that is None. ``host`` are this host's own
-    addresses.
+    addresses. With ``awaits_addresses``, an address without a pod may yet prove to be a known
+    pod's.
     """
 
     def __init__(
-        self, enforced: Enforced, changed: Collection[str] | None, host: Collection[str]
+        self,
+        enforced: Enforced,
+        changed: Collection[str] | None,
+        host: Collection[str],
+        *,
+        awaits_addresses: bool = False,
     ) -> None:
         self._enforced = enforced
+        self._awaits_addresses = awaits_addresses
         #: The packed addresses of this host's pods.
         self.local = frozenset(pack(address) for pod in enforced.local for address in pod.addresses)
         #: The packed addresses whose flows are judged.
@@ -121,7 +132,8 @@ class FlowJudge:
     def _decide(self, client: bytes, server: bytes, protocol: int, port: int) -> bool | None:
         source, destination = self._end(client), self._end(server)
         written, ends = self._enforced.written, (source, destination)
-        if self._enforced.is_partial and any(map(written.is_unattributed, ends)):
+        is_incomplete = self._enforced.is_partial or self._awaits_addresses
+        if is_incomplete and any(map(written.is_unattributed, ends)):
             return None
         if any(end.pod and end.pod.namespace not in written.namespaces for end in ends):
             return None
@@ -186,6 +198,7 @@ class Revoker:
         #: The addresses that the next sweep has to check, None for all.
         self._changed: set[str] | None = None
         self._trigger = Trigger()
+        self._awaits_addresses = False
 
     def notify(self, changed: Collection[str] | None) -> None:
         """Request a sweep for the addresses whose pods have changed; None stands for all."""
@@ -197,12 +210,21 @@ class Revoker:
             return
         self._trigger.set()
 
-    async def run(self) -> None:
-        """Sweep at once, and after each change, until cancelled."""
+    async def run(self, catch_up_s: float = BRIEF_S) -> None:
+        """Sweep at once, and after each change, until cancelled.
+
+        A crash loses the addresses that peers announced last. Peers and API get ``catch_up_s`` to
+        report them again, and no longer, since a pod that cannot start never gets an address.
+        """
+        deadline = anyio.current_time() + catch_up_s
         self.notify(None)
         while True:
             await self._trigger.wait()
             changed, self._changed = self._changed, set()
+            is_early = anyio.current_time() < deadline
+            self._awaits_addresses = is_early and self._enforced.lacks_addresses()
+            if self._awaits_addresses:
+                self.notify(None)
             try:
                 cpu_s = await anyio.to_thread.run_sync(self._timed_sweep, changed)
             except NetlinkError as err:
@@ -231,7 +253,9 @@ class Revoker:
         Raises:
             NetlinkError: the kernel refused.
         """
-        judge = FlowJudge(self._enforced, changed, host_addresses())
+        judge = FlowJudge(
+            self._enforced, changed, host_addresses(), awaits_addresses=self._awaits_addresses
+        )
         with ExitStack() as held:
             diag_socket = cache(partial(self._open_diag_socket, held))
 

@@ -139,6 +139,10 @@ class Rounds:
         """Return all pods that have a network of their own, with their current addresses."""
         return self._index.pods.copy()
 
+    def lacks_addresses(self) -> bool:
+        """Return whether a known pod has no known address."""
+        return not all(pod.addresses for pod in self.pods().values())
+
     def known_pods(self) -> dict[str, KnownPod]:
         """Return all pods as the API shows them."""
         return self._addresses.known.copy()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,6 +18,7 @@ from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.linux.netns import Netns
+from weftnet.policy.knowledge import snapshot
 
 pytestmark = netns()
 
@@ -84,9 +86,14 @@ async def test_connections_end_with_their_right(tmp_path: Path) -> None:
             await ended(early)
 
             await cluster.kill(second)
+            # file and API lack the address of web-2, and its node is slow to announce it
+            (second.run_path / snapshot.FILE).unlink()
+            first.kill_control(signal.SIGSTOP)
+            shop.report("web-1")
             relabel("web-1")
             cluster.start(second, **_ENDING)
             await ended(late[1:])
+            first.kill_control(signal.SIGCONT)
             await second.wait_established(1)
             for sender, receiver in (kept, reversed(kept)):
                 sender.send(b"data")
