@@ -130,13 +130,14 @@ async def test_a_limit_rule_for_ipv6_leaves_ipv4_cached(pair: NetworkPair) -> No
 async def test_a_killed_router(pair: NetworkPair) -> None:
     with pair.changed(KillRouter("h1")):
         remote = _ON_H1 - {LOCAL_TCP, LOCAL_UDP}
-        # About now the neighbours fall back to the sleeve, in each network at another tick. So
-        # only the second window has the same headers.
-        pair.run(FOLLOWS_S)
-        assert [find_broken(outcome) for outcome in pair.observe()] == [remote, remote]
-        assert find_broken(pair.compare()) == remote
+        assert not find_broken(pair.compare(set(PLANS) - remote))
         pair.cached.count_uncached()
-        pair.observe()
+        # How far a lost message gets is up to chance: when its sender's neighbour entry fails, when
+        # the other routers fall back to the sleeve, and which frames then share a datagram.
+        for outcome in pair.observe():
+            for lost in (outcome[plan, direction] for plan in remote for direction in (0, 1)):
+                assert lost.count == 0
+                assert not any("at switch: mac h1 >" in each for each in lost.headers)
         assert f"{LOCAL_TCP} on h1" in pair.find_uncached()
     pair.warm_up()
 
