@@ -25,6 +25,7 @@ class Hosts:
 
     The first two trust each other's network, so their datagrams are unencrypted; those to and from
     the third are encrypted. The first and third capture by a TAP, the second by a packet socket.
+    The third may run eight workers.
     """
 
     def __init__(self) -> None:
@@ -55,6 +56,7 @@ class Hosts:
         await host.start_weft(
             "--no-fastdp",  # the scenarios are about what the router does
             *("--capture", "packet" if host.index == 2 else "tap"),
+            *(("--workers", "8") if host.index == 3 else ()),
             *("--trusted-subnets", f"{one}/32,{other}/32"),
             peers=self.lab.targets(host),
             password=_PASSWORD,

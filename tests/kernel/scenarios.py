@@ -15,6 +15,7 @@ from typing import Final
 import anyio
 
 from tests import forged
+from tests.busy_router import load_tap_queues
 from tests.kernel import esp_end, fast_path, underlays
 from tests.kernel.esp import Talk, begin, by_esp, says, unencrypted
 from tests.kernel.hosts import Hosts, kernel_before, offloads, status
@@ -147,6 +148,14 @@ async def encrypted(hosts: Hosts) -> None:
     await tcp_arrives(one, third)
     await tcp_arrives(third, one)
     _udp_arrives(one, third, 300)
+
+
+@_scenario
+async def a_busy_router_opens_its_tap_queues(hosts: Hosts) -> None:
+    """Check the programs that divert and steer the frames, with this kernel's verifier."""
+    one, _, third = hosts.containers
+    paths = third.namespace.net_path, one.namespace.net_path
+    load_tap_queues(*third.host.pids("router"), *paths, one.ipv4, timeout_s=300.0)
 
 
 @_scenario

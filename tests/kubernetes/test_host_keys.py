@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from tests.busy_router import load_tap_queues
 from tests.helm import CHART, needs_helm
 from tests.kubernetes.test_helm_upgrade import SYSTEM, helm
 from tests.netns.support import netns
@@ -14,7 +15,7 @@ from weftnet.cluster.nodes import HOST_KEY
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import flowing
+from weftnet.lab.kubernetes.traffic import flowing, pod_namespace
 
 pytestmark = [*netns(1200), needs_helm, pytest.mark.alone]
 
@@ -30,6 +31,17 @@ async def token_of_pod(cluster: Cluster, node: KubeNode) -> str:
     (pod,) = (one for one in await cluster.network_pods() if one["spec"]["nodeName"] == node.name)
     bound = ("--bound-object-kind=Pod", f"--bound-object-name={pod['metadata']['name']}")
     return (await cluster.kubectl("create", "token", SYSTEM, "weave-net", *bound)).strip()
+
+
+async def check_tap_queues(first: KubeNode, second: KubeNode, servers: web.Web) -> None:
+    """Check that a pod's router may open the TAP queues, which only the sleeve's traffic needs."""
+    paths = [
+        f"/proc/{node.logs['containerd'].pid}/root"
+        + await pod_namespace(node, servers.addresses[node.name])
+        for node in (first, second)
+    ]
+    await until(lambda: len(first.host.pids("router")) == 1, "the old router has ended")
+    load_tap_queues(*first.host.pids("router"), *paths, servers.addresses[second.name])
 
 
 async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
@@ -48,7 +60,8 @@ async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
             return all([(await ask(node, "members"))["Locked"] for node in cluster.nodes])
 
         async with flowing(cluster, servers) as silence:
-            await helm(cluster, "upgrade", "weftnet", str(CHART), "--set=encryption.hostKeys=true")
+            values = "--set=encryption.hostKeys=true,workers=8"
+            await helm(cluster, "upgrade", "weftnet", str(CHART), values)
             await until(is_locked, "the cluster locks itself", poll_s=1)
         print(silence)
         assert silence.longest_s < 1
@@ -60,6 +73,7 @@ async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
         status = await first.host.weft_command("status")
         assert "cannot be watched" not in status
         assert "host-keys-unconfined" not in status
+        await check_tap_queues(first, second, servers)
 
         token = f"--token={await token_of_pod(cluster, first)}"
         patch = ("patch", token, "--subresource=status", "--dry-run=server", "node")

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.busy_router import load_tap_queues
 from tests.cli.launch.env_files import AWKWARD, PLAIN, TYPED, WORDS
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
@@ -24,6 +25,7 @@ from tests.waiting import until_sync
 from weftnet.base.version import VERSION, described
 from weftnet.cli.launch.env_file import EnvFile
 from weftnet.cli.launch.stored import correct_service
+from weftnet.lab.host import find_pids
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("package")]
 
@@ -296,6 +298,20 @@ def test_two_units(hosts: tuple[Machine, Machine]) -> None:
     ends(host)
     assert not host.is_active("weft-router")
     assert host.ask("systemctl", "is-enabled", "weft-control").returncode != 0
+
+
+@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
+def test_a_busy_router_opens_its_tap_queues(hosts: tuple[Machine, Machine], units: str) -> None:
+    other, host = hosts
+    host.write("/etc/weft/weft.env", "WEFT_WORKERS=8\n")
+    host.shell(f"systemctl start {units}; rm /etc/weft/weft.env")
+    attach(host, "c1")
+    other.run("weft", "launch", "--detach", "--no-fastdp", host.address)
+    address = attach(other, "c1").partition("/")[0]
+    host.run("ip", "netns", "exec", "c1", "ping", "-q", "-c", "3", "-W", "5", address)
+    (router,) = find_pids(str(host.path("/proc/1/ns/net")), "router")
+    load_tap_queues(router, *(str(each.path("/run/netns/c1")) for each in (host, other)), address)
+    ends(host)
 
 
 def test_files_of_the_first_release(hosts: tuple[Machine, Machine]) -> None:

@@ -51,6 +51,22 @@ def weft_environment(code: Path | None = None) -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
 
 
+def find_pids(netns: str, role: Role) -> list[int]:
+    """Return the ids of the weft processes in ``role`` in the network namespace at a path."""
+    here = Path(netns).stat().st_ino
+    # as in `weft control` and `python -m weftnet.router`
+    modules = {role.encode(), f"weftnet.{role}".encode()}
+    found = []
+    for entry in Path("/proc").iterdir():
+        if not entry.name.isdigit():
+            continue
+        with suppress(OSError):
+            words = (entry / "cmdline").read_bytes().split(b"\0")
+            if modules & set(words[1:5]) and (entry / "ns/net").stat().st_ino == here:
+                found.append(int(entry.name))
+    return sorted(found)
+
+
 class Host(Machine):
     """A machine that runs ``weft`` and has containers."""
 
@@ -244,18 +260,7 @@ class Host(Machine):
 
     def pids(self, role: Role) -> list[int]:
         """Return the ids, as seen here, of this host's weft processes in ``role``."""
-        here = os.fstat(self.namespace.net_fd).st_ino
-        # as in `weft control` and `python -m weftnet.router`
-        modules = {role.encode(), f"weftnet.{role}".encode()}
-        found = []
-        for entry in Path("/proc").iterdir():
-            if not entry.name.isdigit():
-                continue
-            with suppress(OSError):
-                words = (entry / "cmdline").read_bytes().split(b"\0")
-                if modules & set(words[1:5]) and (entry / "ns/net").stat().st_ino == here:
-                    found.append(int(entry.name))
-        return sorted(found)
+        return find_pids(self.namespace.net_path, role)
 
     def kill_router(self, signal_number: int = signal.SIGKILL) -> int:
         """Signal the router process and return its id.

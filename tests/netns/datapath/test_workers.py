@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 import anyio
 import pytest
 
+from tests.busy_router import count_diverted, load_tap_queues
 from tests.netns.node.successors import stand_by
 from tests.netns.support import (
     PASSWORD,
@@ -37,9 +37,9 @@ EIGHT = ("--workers", "8")
 
 
 @asynccontextmanager
-async def bulk(one: Container, other: Container, rate: str = "0") -> AsyncIterator[None]:
+async def bulk(one: Container, other: Container) -> AsyncIterator[None]:
     """Run 16 TCP streams during the block."""
-    argv = ("-c", other.ipv4, "-p", str(IPERF_PORT), "-P", "16", "-C", "cubic", "-b", rate)
+    argv = ("-c", other.ipv4, "-p", str(IPERF_PORT), "-P", "16", "-C", "cubic")
     with closing(await other.serve_iperf()), closing(one.spawn("iperf3", *argv, "-t", "120")):
         await flows_on(other)
         yield
@@ -54,25 +54,9 @@ async def link(host: Host, name: str) -> dict[str, Any]:
     return json.loads((await host.run("ip", "-j", "-d", "-s", "link", "show", name)).stdout)[0]
 
 
-async def diverted(host: Host) -> int:
-    """Return the number of frames that the workers have read from the TAP queues."""
-    if not has_interface(host, TAP_QUEUES):
-        return 0
-    return (await link(host, TAP_QUEUES))["stats64"]["tx"]["packets"]
-
-
-async def open_queues(host: Host, one: Container, other: Container) -> None:
-    """Load a router until it reads further queues. A pause gives it a backlog on any machine."""
-
-    async def has_queues() -> bool:
-        host.kill_router(signal.SIGSTOP)
-        await anyio.sleep(0.05)
-        host.kill_router(signal.SIGCONT)
-        await anyio.sleep(0.2)
-        return await diverted(host) > 0
-
-    async with bulk(one, other):
-        await until(has_queues, "the workers read the TAP queues")
+def open_queues(host: Host, one: Container, other: Container) -> None:
+    paths = one.namespace.net_path, other.namespace.net_path
+    load_tap_queues(host.pids("router")[0], *paths, other.ipv4)
 
 
 async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
@@ -84,7 +68,7 @@ async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
         host, (one, other) = lab.hosts[0], lab.containers
         await host.wait_established(1)
         assert not has_interface(host, TAP_QUEUES)
-        await open_queues(host, one, other)
+        open_queues(host, one, other)
         assert (await link(host, TAP_QUEUES))["linkinfo"]["info_data"]["numqueues"] == 4
         assert not (await link(host, PORT))["linkinfo"]["info_data"]["multi_queue"]
 
@@ -96,11 +80,12 @@ async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
                 UdpFlow(one, other, address, 100, 8000, seed, df=False),
             )
         ]
-        before = await diverted(host)
+        (router,) = host.pids("router")
+        before = count_diverted(router)
         async with anyio.create_task_group() as group:
             for number, flow in enumerate(flows):
                 group.start_soon(send, stream_tool, flow, 120.0, str(7100 + number))
-        assert await diverted(host) > before + 400
+        assert count_diverted(router) > before + 400
 
         host.code = old_code
         standby = await stand_by(lab, host)
@@ -119,11 +104,11 @@ async def test_the_queues_give_way_to_the_operator_and_to_a_crash(options: tuple
         await lab.start_weft(*EIGHT, *options, mesh=True, password=PASSWORD)
         host, (one, other) = lab.hosts[0], lab.containers
         await host.wait_established(1)
-        await open_queues(host, one, other)
+        open_queues(host, one, other)
         async with Pinging(one, other) as ping:
             host.ip(f"link del {TAP_QUEUES}")
             await ping.back()
-            await open_queues(host, one, other)
+            open_queues(host, one, other)
 
             shaper = ("root", "tbf", "rate", "1gbit", "burst", "1m", "limit", "4m")
             await host.run("tc", "qdisc", "add", "dev", PORT, *shaper)
@@ -132,7 +117,7 @@ async def test_the_queues_give_way_to_the_operator_and_to_a_crash(options: tuple
             await ping.back()
             await host.run("tc", "qdisc", "del", "dev", PORT, "root")
             host.ip("link del event")
-            await open_queues(host, one, other)
+            open_queues(host, one, other)
 
             host.kill_router()
             await until(lambda: not has_interface(host, TAP_QUEUES), "the queues are gone")
