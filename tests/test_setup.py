@@ -7,6 +7,7 @@ import hashlib
 import os
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
@@ -214,6 +215,14 @@ def test_a_failed_build_leaves_no_cache_entry(tree: Tree) -> None:
     assert not entry.exists()
     tree.with_cache("use_entry a key; fill_entry true; fill_entry false")
     assert entry.exists()
+
+
+@pytest.mark.parametrize(("age_days", "is_kept"), [(29.9, True), (30.1, False)])
+def test_debians_files_are_renewed_by_their_age(tree: Tree, age_days: float, is_kept: bool) -> None:
+    stamp = tree.with_cache('archive_date >/dev/null; echo "$cache/archive-date"')
+    made = time.time() - age_days * 86400
+    os.utime(stamp, (made, made))
+    assert (tree.with_cache("archive_date") == time.strftime("%F", time.gmtime(made))) is is_kept
 
 
 def test_only_unused_cache_entries_expire(tree: Tree) -> None:

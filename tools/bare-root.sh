@@ -30,7 +30,7 @@ bootstrap() {
     rm -f "$root.log" "$1"/var/cache/apt/archives/*.deb
 }
 mkdir -p "$root"
-use_entry "debian-$release" "$packages" "$host_arch" "$month"
+use_entry "debian-$release" "$packages" "$host_arch" "$(archive_date)"
 fill_entry bootstrap
 cp -aT "$entry" "$root"
 

@@ -7,8 +7,15 @@ existing=$(realpath -m "$cache")
 while [[ ! -e $existing ]]; do existing=$(dirname "$existing"); done
 [[ -n ${WEFT_CACHE:-} || (-O $existing && -w $existing) ]] || cache=build/cache
 cache=$(realpath -m "$cache")/uid-$EUID
-# Part of the key of whatever comes from Debian's archive, whose packages change under one name.
-month=$(date -u +%Y-%m)
+
+# Print a part of the key of whatever comes from Debian's archive, whose packages change under one name.
+# It lasts 30 days from its first use; a calendar month would also discard what was built an hour ago.
+archive_date() {
+    local stamp=$cache/archive-date
+    mkdir -p "$cache"
+    [[ -e $stamp && -n $(find "$stamp" -mtime -30) ]] || touch "$stamp"
+    date -u -r "$stamp" +%F
+}
 
 entry_path() { # NAME KEY...
     echo "$cache/$1-$(printf '%s\n' "${@:2}" | sha256sum | cut -c1-16)"

@@ -26,7 +26,7 @@ if [[ -n ${1:-} ]]; then
     commit() { :; }
 fi
 tree=${1:-.}
-use_entry "image-$arch" "$month"
+use_entry "image-$arch" "$(archive_date)"
 store=$entry
 mkdir -p "$store" "$work"
 # podman's run-time state must not outlive the mounts, and its path may have 50 characters at most.
