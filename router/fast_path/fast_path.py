@@ -21,6 +21,7 @@ import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial
+from typing import Final
 
 import anyio
 import msgspec
@@ -54,6 +55,8 @@ from weftnet.router.fast_path.link import (
 from weftnet.router.peer_table import Neighbour, PeerTable
 
 log = logging.getLogger(__name__)
+
+_ON_STREAM: Final = "frames go over TCP"
 
 
 class _Entry(msgspec.Struct):
@@ -319,8 +322,9 @@ class FastPath:
             return why
         if not neighbour.connection.fast:
             return "one end does not offer the fast path"
-        if sleeve.forwarder.on_stream:
-            return "frames go over TCP"
+        # a link with ESP only pauses, since its keys cannot be installed a second time
+        if sleeve.forwarder.on_stream and not (name in self._links and self._links[name].esp):
+            return _ON_STREAM
         if sleeve.forwarder.state is not State.ESTABLISHED:
             return "the sleeve is not established"
         if sleeve.forwarder.port != self._port:
@@ -433,7 +437,7 @@ class FastPath:
         mtu = 0
         if entry.link.mtu and entry.connection.bridge_loses:
             self._connections.limit(name, entry.link.mtu)
-        is_up = entry.link.state is FastState.UP
+        is_up = entry.link.state is FastState.UP and not self._is_on_stream(name)
         uid = entry.link.uid if is_up and entry.connection.echoes else None
         self._connections.liveness.watch(entry.forwarder, uid, FAST)
         if is_up and sleeve is not None and not self._is_given_up(entry):
@@ -458,6 +462,10 @@ class FastPath:
                 "fast path up" if mtu else "fast path down; using sleeve",
                 extra=kv(peer=PeerName(name), overlay=FAST if mtu else "sleeve", mtu=mtu or None),
             )
+
+    def _is_on_stream(self, name: bytes) -> bool:
+        sleeve = self._connections.get(name)
+        return sleeve is not None and sleeve.forwarder.on_stream
 
     def _is_given_up(self, entry: _Entry) -> bool:
         return self._connections.liveness.state(entry.forwarder, FAST).is_given_up
@@ -495,6 +503,8 @@ class FastPath:
         entry = self._links.get(name)
         if entry is None:
             return self._refusal(name, self._table.neighbour(name))
+        if self._is_on_stream(name):
+            return _ON_STREAM
         reason = entry.link.reason(
             time.monotonic(), is_given_up=self._is_given_up(entry), cause=self.kernel.conflict
         )

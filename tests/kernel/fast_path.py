@@ -77,6 +77,7 @@ async def broken_ipsec() -> str:
     async with Lab(2, underlay_offloads=False) as lab:
         with lab.hosts[0].capture() as capture:
             await _start(lab, password="correct horse battery", cipher="secretbox")
+            await _fall_back_to_tcp(lab)
             begun, seen, sealed = time.monotonic(), 0, 0
             for count in itertools.count(1):
                 await _break(lab, lab.hosts[count % 2], _BREAKS[(count - 1) % len(_BREAKS)])
@@ -89,6 +90,17 @@ async def broken_ipsec() -> str:
                 lab.hosts[0].kill_router()  # the next connection has new keys
                 await anyio.sleep(1.0)
     return f"{count} breaks in {elapsed_s:.0f} s: {seen} packets, {sealed} by ESP, none unencrypted"
+
+
+async def _fall_back_to_tcp(lab: Lab) -> None:
+    """Block UDP under ESP until frames go over TCP. ESP has to resume afterwards."""
+    one, other = lab.containers
+    rule = ("INPUT", "-p", "udp", "-j", "DROP")
+    await _shows(one.host, " fastdp ")
+    await one.host.run("iptables-legacy", "-I", *rule, timeout_s=60.0)
+    await tcp_arrives(one, other, length=1000)
+    await _shows(one.host, "frames go over TCP")
+    await one.host.run("iptables-legacy", "-D", *rule, timeout_s=60.0)
 
 
 async def _break(lab: Lab, victim: Host, commands: tuple[str, ...]) -> None:

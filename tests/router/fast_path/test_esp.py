@@ -199,6 +199,17 @@ def test_keys_are_not_made_again_when_a_link_ends_and_its_connection_goes_on(
     assert "were used before" in node.fast.not_fast(P1)
 
 
+def test_esp_resumes_after_a_fallback_to_tcp(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = ready(monkeypatch)
+    keys, forwarder = dict(node.ipsec.keys), node.connections.get(P1).forwarder
+    for on_stream, reason in ((True, "frames go over TCP"), (False, "")):
+        forwarder.use_stream(time.monotonic(), on=on_stream)
+        node.fast.offer()
+        assert bool(node.kernel.forwarded) is not on_stream
+        assert node.fast.not_fast(P1) == reason
+        assert node.ipsec.keys == keys
+
+
 def test_a_weave_net_router_is_connected_to_again_after_a_flush(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
