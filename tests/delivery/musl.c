@@ -5,6 +5,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 static wn_datapath *dp;
@@ -62,7 +63,9 @@ int main(void)
         fputs("a reader has overtaken the writer\n", stderr);
         return 1;
     }
-    wn_workers *workers = wn_workers_start(dp, &(wn_workers_settings){.workers = 1});
+    const int idle_port = socket(AF_UNIX, SOCK_DGRAM | SOCK_NONBLOCK, 0);
+    wn_workers *workers =
+        wn_workers_start(dp, &(wn_workers_settings){.port_fd = idle_port, .sockets.frag = {-1, -1}, .workers = 1});
     while (!__atomic_load_n(&stack_bytes, __ATOMIC_SEQ_CST))
         usleep(1000);
     wn_workers_free(workers);
