@@ -101,7 +101,8 @@ def test_workloads_stand_for_their_pods() -> None:
             "line 3: items[1]: this is not an object of Kubernetes; it has no kind",
         ),
         ("kind: " + "[" * 990, "it is nested too deeply"),
-        ('{"kind": ' + "[" * 5000, "it is nested too deeply"),
+        # the JSON decoder's limit depends on Python's version
+        ('{"kind": ' + "[" * 500_000, "it is nested too deeply"),
         ("kind: Pod\n\tmetadata: {}", "line 2: the line begins with a tab; indent it by spaces"),
         ("kind: [Pod}", "line 1: it is not valid YAML: did not find expected ',' or ']'"),
         ("kind: &a [*a]", "line 1: *a refers to no anchor that is complete"),
