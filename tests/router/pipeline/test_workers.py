@@ -334,17 +334,20 @@ async def test_an_overloaded_socket_loses_long_datagrams_and_no_heartbeat(
     _, b = nodes
     sent = heartbeats = 0
 
-    def overload() -> bool:
-        """Let the worker take about one step, and keep its socket from running empty."""
+    async def overload() -> bool:
+        """Let the worker take few steps at a time, so that its socket stands for over 100 ms."""
         nonlocal sent, heartbeats
-        for _ in range(10):
+        for _ in range(100):
             with b.datapath.held():
                 while sent - b.counted("received_datagrams") - b.counted("drop_overload") < 9000:
                     send_to(b, datagram(frame(bytes(500))), times=199)
                     send_to(b, datagram(bytes(22)))
                     sent, heartbeats = sent + 200, heartbeats + 1
-                time.sleep(0.006)
-        return b.counted("drop_overload") > 0
+                await anyio.sleep(0.006)
+            time.sleep(0.0001)  # noqa: ASYNC251  the loop's timers are too coarse
+            if b.counted("drop_overload"):
+                return True
+        return False
 
     await until(overload, "the worker sheds load")
     await until(lambda: len(b.specials) == heartbeats, "all heartbeats have arrived")
