@@ -8,6 +8,8 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+
 from tests.docs.pages import Page
 from tests.kubernetes import other_networks
 from tests.kubernetes.checks import all_answer
@@ -19,7 +21,7 @@ from weftnet.lab.kubernetes import programs, settings, web
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from weftnet.lab.kubernetes.node import KubeNode
 
-pytestmark = netns(1200)
+pytestmark = [*netns(1200), pytest.mark.daily]
 
 MIGRATION = Page("migrate/other-networks.md")
 UNINSTALL = Page("operate/uninstall.md", "Kubernetes")

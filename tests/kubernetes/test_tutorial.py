@@ -16,7 +16,7 @@ from tests.waiting import until
 from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 
-pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(900), pytest.mark.daily]
 
 ENVIRONMENT = programs.environment() | {"KUBECONFIG": settings.KUBECONFIG}
 

@@ -78,7 +78,7 @@ _IN_CI: Final = "system and not smoke and not daily"
 _WITH_C_CODE: Final = ("tests/native", "tests/crypto", "tests/capture", "tests/router")
 #: The Kubernetes tests that start a cluster of their own. The suite "kubernetes" does their set-up.
 MIGRATIONS: Final = Suite(
-    "migrations", (*_PYTEST, "-m", "not alone", "tests/kubernetes"), needs_root=True
+    "migrations", (*_PYTEST, "-m", "not alone and not daily", "tests/kubernetes"), needs_root=True
 )
 ROOT: Final[tuple[Stage, ...]] = (
     (_pytest("root", "root and not system or smoke and not alone", _SOME_WAIT),),
@@ -97,6 +97,7 @@ DAILY: Final[tuple[Stage, ...]] = (
     (_pytest("daily", "system and daily and not alone", _MOST_WAIT),),
     (_pytest("daily-alone", "system and daily and alone", 1),),
     (Suite("sanitized-sim", ("tools/sanitize.sh", "tests/sim/router")),),
+    (replace(_make("test-kubernetes", "PYTEST_ARGS=-m daily tests/kubernetes"), name="guides"),),
 )
 #: Emulated kernels have timers too, so nothing runs beside them.
 BEFORE_RELEASE: Final[tuple[Stage, ...]] = (
