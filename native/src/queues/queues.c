@@ -50,6 +50,14 @@ static void deactivate(wn_queues *queues, wn_flow_queue *flow)
     flow->is_active = false;
 }
 
+static void end_turn(wn_queues *queues, wn_flow_queue *flow)
+{
+    if (flow->head)
+        schedule(queues, flow);
+    else
+        deactivate(queues, flow);
+}
+
 static wn_run *remove_head(wn_queues *queues, wn_flow_queue *flow)
 {
     wn_run *run = flow->head;
@@ -253,8 +261,8 @@ static void serve(wn_queues *queues, wn_flow_queue *flow, job *to, uint64_t now_
         *to->end = run;
         to->end = &run->next;
     }
-    if (!flow->is_in_job)
-        deactivate(queues, flow);
+    if (!flow->is_in_job) /* CoDel has dropped its runs, but perhaps only until one did not fit */
+        end_turn(queues, flow);
 }
 
 wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
@@ -288,10 +296,8 @@ void wn_queues_finish(wn_queues *queues, wn_run *runs)
         wn_flow_queue *flow = &queues->flows[run->hash % WN_FLOWS];
         runs = run->next;
         flow->socket = run->socket;
-        if (flow->is_in_job && flow->head)
-            schedule(queues, flow);
-        else if (flow->is_in_job)
-            deactivate(queues, flow);
+        if (flow->is_in_job)
+            end_turn(queues, flow);
         flow->is_in_job = false;
         wn_run_free(queues, run);
     }
