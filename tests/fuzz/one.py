@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 from tests.fuzz.mutate import mutated
@@ -26,12 +27,28 @@ def replay(target: str, paths: list[Path]) -> None:
         TARGETS[target](path.read_bytes())
 
 
+def load_targets() -> list[str]:
+    """Import all targets, instrumented if there is Atheris, and return their names. Slow."""
+    with ExitStack() as stack:
+        if _has_atheris():
+            import atheris
+
+            stack.enter_context(atheris.instrument_imports(include=PACKAGES))
+        from tests.fuzz.targets import TARGETS
+    return list(TARGETS)
+
+
+def fuzz(target: str, arguments: list[str]) -> None:
+    """Fuzz a target, after :func:`load_targets`."""
+    (by_coverage if _has_atheris() else by_chance)(target, arguments)
+
+
 def by_coverage(target: str, arguments: list[str]) -> None:
     """Hand over to Atheris, which ends the process."""
     import atheris
 
-    with atheris.instrument_imports(include=PACKAGES):
-        from tests.fuzz.targets import TARGETS
+    from tests.fuzz.targets import TARGETS
+
     atheris.Setup([f"tests.fuzz.one {target}", *arguments], TARGETS[target])
     atheris.Fuzz()
 
@@ -66,10 +83,9 @@ def main() -> None:
     files = [Path(text) for text in arguments if Path(text).is_file()]
     if files:
         replay(target, files)
-    elif _has_atheris():
-        by_coverage(target, arguments)
     else:
-        by_chance(target, arguments)
+        load_targets()
+        fuzz(target, arguments)
 
 
 def _has_atheris() -> bool:
