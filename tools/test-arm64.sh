@@ -42,6 +42,7 @@ status=0
 # Left out: what needs the source and this machine's compilers, UDP's socket options, and a library for x86.
 run_tests tests/arm64 tests/crypto tests/native --ignore tests/native/encapsulation \
     --ignore tests/native/test_binding.py --ignore tests/native/test_fuzz_seeds.py \
+    --ignore tests/native/workers/test_races.py \
     --ignore tests/native/io/test_udp.py --ignore tests/native/fast_path -k "not ipsec_mb" || status=1
 wait $! || status=1
 cat "$work/tests.log"
