@@ -14,8 +14,6 @@ import os
 import re
 from typing import Final
 
-from pyroute2.ethtool.ioctl import IoctlEthtool, NoSuchDevice, NotSupportedError
-
 from weftnet.base.errors import NetlinkError
 
 #: Features whose work native/src/encapsulation/segment.c and lookup.c can do.
@@ -41,6 +39,8 @@ def disable_unsupported_offloads(interface: str) -> bool:
     Raises:
         NetlinkError: the interface is gone, or the kernel refused.
     """
+    from pyroute2.ethtool.ioctl import IoctlEthtool, NoSuchDevice, NotSupportedError
+
     ethtool = IoctlEthtool(interface)
     try:
         features = ethtool.get_features()

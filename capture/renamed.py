@@ -8,18 +8,17 @@ alias, which holds the original name and which a rename does not change.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
 
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
-
+from weftnet.linux import link_requests as req
 from weftnet.linux.devices import USUAL_NAME
-from weftnet.linux.iproute import find_link, name_of, netlink
+from weftnet.linux.links import Link, all_links, find_link, find_link_of
+from weftnet.linux.rtnetlink import RouteSocket
 
 
-def mark_device(ip: Any, link: Any, name: str) -> None:
+def mark_device(host: RouteSocket, link: Link, name: str) -> None:
     """Write the device's name into its alias, unless it has an alias already."""
-    if not link.get_attr("IFLA_IFALIAS"):
-        ip.link("set", index=link["index"], ifalias=f"{USUAL_NAME}{name}")
+    if not link.alias:
+        host.one(req.set_alias(link.index, name, f"{USUAL_NAME}{name}"))
 
 
 def restore_names(names: Iterable[str]) -> list[str]:
@@ -30,12 +29,12 @@ def restore_names(names: Iterable[str]) -> list[str]:
     """
     changed: list[str] = []
     for name in names:
-        with netlink("configure", name) as ip:
-            if find_link(ip, name) is not None:
+        with RouteSocket() as host:
+            if find_link(host, name) is not None:
                 continue
-            found = [link for link in ip.get_links() if _is_marked(link, name)]
+            found = [link for link in all_links(host) if link.alias == f"{USUAL_NAME}{name}"]
         if found:
-            changed += restore_name(name, found[0]["index"])
+            changed += restore_name(name, found[0].index)
     return changed
 
 
@@ -45,18 +44,10 @@ def restore_name(name: str, index: int) -> list[str]:
     Raises:
         NetlinkError: the kernel refused.
     """
-    with netlink("configure", name) as ip:
-        try:
-            now = name_of(ip, index)
-        except KernelRefusal:
-            return []  # the device is gone
-        if now == name or find_link(ip, name) is not None:
+    with RouteSocket() as host:
+        link = find_link_of(host, index)
+        if link is None or find_link(host, name) is not None:
             return []
-        ip.link("set", index=index, state="down")  # older kernels rename nothing that is up
-        ip.link("set", index=index, ifname=name)
-        ip.link("set", index=index, state="up")
-    return [f"{now} renamed to {name}"]
-
-
-def _is_marked(link: Any, name: str) -> bool:
-    return str(link.get_attr("IFLA_IFALIAS") or "") == f"{USUAL_NAME}{name}"
+        for request in req.rename(index, name):
+            host.one(request)
+    return [f"{link.name} renamed to {name}"]

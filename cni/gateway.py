@@ -45,7 +45,7 @@ from weftnet.containers.inventory import read_addresses
 from weftnet.host.service import HostService
 from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
-from weftnet.linux.addresses import list_messages
+from weftnet.linux.addresses import list_addresses
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -374,5 +374,5 @@ def _read_bridge(host: RouteSocket, name: str) -> Bridge:
     link = find_link(host, name)
     if link is None:
         return Bridge()
-    found = list_messages(host, link.index)
+    found = list_addresses(host, link.index)
     return Bridge(link.mac, read_addresses(found, link.index))

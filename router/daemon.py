@@ -29,7 +29,6 @@ from weftnet.base.log import kv, setup
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import is_standby, report_unready, wait_for_activation
 from weftnet.base.trigger import Trigger
-from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.capture.device import FramePort
 from weftnet.capture.renamed import restore_names
@@ -215,6 +214,8 @@ class Router:
         """Take over from Weave Net if asked to, and refuse a host with conflicting devices."""
         layout = self._desired_layout("", 0)
         if self._settings.adopt:
+            from weftnet.capture.adopt import adopt
+
             for done in adopt(layout):
                 log.warning("host taken over", extra=kv(what=done))
         for done in restore_names((layout.bridge, layout.port)):

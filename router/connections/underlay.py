@@ -10,16 +10,18 @@ Ref: docs/protocol/bridge.md#mtu.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.crypto.ciphers import Cipher
-from weftnet.linux import iproute
+from weftnet.linux.addresses import list_addresses
+from weftnet.linux.links import Link, all_links
+from weftnet.linux.routes import KernelRoute, list_routes
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.router.connections.path_mtu import PACKET_MAX, overhead
 
 #: MTU of plain Ethernet, used if no interface is found.
 DEFAULT_MTU: Final = 1500
-_MAIN_TABLE: Final = 254
 _RTN_UNICAST: Final = 1
 _LOOPBACK: Final = 1
 #: The kinds of ports that containers and virtual machines have.
@@ -46,52 +48,36 @@ def uplinks(host: str, bridge: str) -> list[UnderlayPath]:
     routes except the overlay's own ``bridge``: those of IPv6 if IPv4 leads only to this host's
     guests, else those of IPv4.
     """
-    with iproute.netlink("list", "uplinks") as netlink:
-        links = {
-            link["index"]: link
-            for link in netlink.get_links()
-            if link.get_attr("IFLA_IFNAME") != bridge
-        }
+    with RouteSocket() as netlink:
+        links = {link.index: link for link in all_links(netlink) if link.name != bridge}
         if host:
             family = Family.of(host)
-            found = {each["index"] for each in netlink.get_addr(family=family.af, address=host)}
+            found = {each.index for each in list_addresses(netlink) if str(each.address.ip) == host}
         else:
             family, found = _routed(netlink, links)
-    mtus = [int(links[index].get_attr("IFLA_MTU")) for index in found & links.keys()]
+    mtus = [links[index].mtu for index in found & links.keys()]
     return [UnderlayPath(family, mtu) for mtu in mtus or [DEFAULT_MTU]]
 
 
-def _routed(netlink: Any, links: Mapping[int, Any]) -> tuple[Family, set[int]]:
+def _routed(netlink: RouteSocket, links: Mapping[int, Link]) -> tuple[Family, set[int]]:
     """Return the family of the underlay, and the interfaces that have routes of it."""
-    routes = list(netlink.get_routes(family=Family.IPV4.af, table=_MAIN_TABLE))
+    routes = list_routes(netlink, Family.IPV4)
     if not _outward(routes, links):
-        routes6 = [
-            route
-            for route in netlink.get_routes(family=Family.IPV6.af, table=_MAIN_TABLE)
-            if route["family"] == Family.IPV6.af and route.get_attr("RTA_DST") != "fe80::"
-        ]
-        if found := _outward(routes6, links):
+        routes6 = list_routes(netlink, Family.IPV6)
+        if found := _outward((one for one in routes6 if not one.destination.is_link_local), links):
             return Family.IPV6, found
-    return Family.IPV4, {route.get_attr("RTA_OIF") for route in routes}
+    return Family.IPV4, {route.index for route in routes}
 
 
-def _outward(routes: Iterable[Any], links: Mapping[int, Any]) -> set[int]:
+def _outward(routes: Iterable[KernelRoute], links: Mapping[int, Link]) -> set[int]:
     """Return the interfaces by which routes lead to other hosts, unlike one to ``docker0``."""
-    wired = {
-        link.get_attr("IFLA_MASTER") for link in links.values() if _kind(link) not in _GUEST_PORTS
-    }
-    found = set()
+    wired = {link.bridge for link in links.values() if link.kind not in _GUEST_PORTS}
+    found: set[int] = set()
     for route in routes:
-        hops = route.get_attr("RTA_MULTIPATH") or ()
-        found |= {hop["oif"] for hop in hops}
-        index = route.get_attr("RTA_OIF")
-        if route["type"] != _RTN_UNICAST or index not in links or index == _LOOPBACK:
+        found.update(route.multipath)
+        index = route.index
+        if route.kind != _RTN_UNICAST or index not in links or index == _LOOPBACK:
             continue
-        if route.get_attr("RTA_GATEWAY") or _kind(links[index]) != "bridge" or index in wired:
+        if route.gateway or links[index].kind != "bridge" or index in wired:
             found.add(index)
     return found
-
-
-def _kind(link: Any) -> str | None:
-    kind: str | None = link.get_nested("IFLA_LINKINFO", "IFLA_INFO_KIND")
-    return kind

@@ -8,10 +8,13 @@ from typing import Any
 
 import pytest
 from msgspec.structs import astuple
+from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg, protinfo_bridge
 
 from tests.native.namespace import in_new_netns
 from weftnet.linux import link_requests as req
-from weftnet.linux.links import read_link, read_whole
+from weftnet.linux import netlink
+from weftnet.linux.link_requests import BridgeOption, PortOption
+from weftnet.linux.links import all_links, read_link
 from weftnet.linux.netlink import read_attributes
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -25,6 +28,12 @@ link set port9 type bridge_slave hairpin on
 link add vx9 type vxlan id 4 dstport 4789
 tuntap add tap9 mode tap
 """
+
+
+def read_whole(raw: bytes) -> Any:
+    message = ifinfmsg(raw)
+    message.decode()
+    return message
 
 
 def _by_pyroute2(message: Any) -> tuple[object, ...]:
@@ -62,6 +71,29 @@ def test_links_are_read_as_pyroute2_reads_them() -> None:
     assert (port.kind, port.bridge, port.hairpin) == ("veth", found["br9"].index, True)
     assert port.peer_index == found["far9"].index
     assert port.alias == "h\N{LATIN SMALL LETTER A WITH DIAERESIS}l lo"
+
+
+def test_options_have_the_numbers_that_pyroute2_has() -> None:
+    for each in PortOption:
+        assert protinfo_bridge.nla_map[each][0] == f"IFLA_BRPORT_{each.name}"
+    for each in set(BridgeOption) - {BridgeOption.MULTI_BOOLOPT}:  # which pyroute2 lacks
+        assert ifinfmsg.ifinfo.bridge_data.nla_map[each][0] == f"IFLA_BR_{each.name}"
+
+
+@in_new_netns
+def test_an_interrupted_dump_is_repeated(monkeypatch) -> None:
+    subprocess.run(["ip", "-batch", "-"], input=b"link add type veth\n" * 100, check=True)
+    changes, split = [["ip", "link", "delete", "veth0"]], netlink.split
+
+    def split_during_a_change(datagram):
+        if changes:  # the kernel has sent only the first part, which has that link
+            subprocess.run(changes.pop(), check=True)
+        return split(datagram)
+
+    monkeypatch.setattr(netlink, "split", split_during_a_change)
+    with RouteSocket() as host:
+        names = [link.name for link in all_links(host) if link.kind == "veth"]
+    assert sorted(names) == sorted(f"veth{number}" for number in range(2, 200))
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -42,7 +42,7 @@ from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment, has_link
 from weftnet.host.address_spec import AddressSpec, parse_specs
-from weftnet.linux.addresses import list_messages
+from weftnet.linux.addresses import list_addresses
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
@@ -250,7 +250,7 @@ def _expose(netlink: RouteSocket, bridge: str) -> dict[str, Any]:
     link = find_link(netlink, bridge)
     if link is None:
         return {"Mac": "", "Addresses": []}
-    found = list_messages(netlink, link.index)
+    found = list_addresses(netlink, link.index)
     return {"Mac": link.mac, "Addresses": list(map(str, read_addresses(found, link.index)))}
 
 

@@ -10,10 +10,8 @@ Source of truth: docs/protocol/attachments.md#records-and-recovery.
 from __future__ import annotations
 
 import errno
-import ipaddress
 import logging
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import msgspec
 
@@ -21,9 +19,9 @@ from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
 from weftnet.linux import link_requests as req
-from weftnet.linux.addresses import list_messages
+from weftnet.linux.addresses import LinkAddress, list_addresses
 from weftnet.linux.interface_names import HOST_PREFIX, Alias, host_ifname
-from weftnet.linux.links import Link, find_link, find_link_of, read_link
+from weftnet.linux.links import Link, find_link, find_link_of, nsid_of, read_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -136,8 +134,7 @@ def container_end(host: RouteSocket, link: Link) -> ContainerEnd | None:
         far = find_link_of(host, link.peer_index, netnsid=link.peer_nsid)
         if far is None:
             return None
-        request = req.list_addresses(link.peer_index, netnsid=link.peer_nsid)
-        found = host.one(request).found
+        found = list_addresses(host, link.peer_index, netnsid=link.peer_nsid)
     except NetlinkError as err:
         if err.errno in (errno.EINVAL, errno.ENONET, errno.ENODEV):
             return None  # the namespace is being deleted
@@ -164,10 +161,10 @@ def overlaps(host: RouteSocket, link: Link) -> list[Overlap]:
     """
     if not link.peer_index or link.peer_nsid is None or link.peer_nsid < 0:
         return []
-    found = host.one(req.list_addresses(0, netnsid=link.peer_nsid)).found
+    found = list_addresses(host, netnsid=link.peer_nsid)
     ours = {one.network for one in read_addresses(found, link.peer_index)}
     made = []
-    for index in sorted({message["index"] for message in found} - {link.peer_index}):
+    for index in sorted({each.index for each in found} - {link.peer_index}):
         theirs = {one.network for one in read_addresses(found, index)}
         shared = [(one, other) for one in ours for other in theirs if _share(one, other)]
         if shared and (far := find_link_of(host, index, netnsid=link.peer_nsid)) is not None:
@@ -185,9 +182,7 @@ def is_other_end_in(host: RouteSocket, link: Link, netns: Netns) -> bool:
     Raises:
         NetlinkError: the kernel refused.
     """
-    (found,) = host.one(req.get_nsid(netns.fileno())).found
-    number = found.get_attr("NETNSA_NSID")
-    return number is not None and link.peer_nsid is not None and number == link.peer_nsid
+    return nsid_of(host, netns.fileno()) == link.peer_nsid
 
 
 def addresses_on(host: RouteSocket, ifname: str) -> tuple[Interface, ...]:
@@ -198,16 +193,10 @@ def addresses_on(host: RouteSocket, ifname: str) -> tuple[Interface, ...]:
     """
     if (link := find_link(host, ifname)) is None:
         return ()
-    return read_addresses(list_messages(host, link.index), link.index)
+    return read_addresses(list_addresses(host, link.index), link.index)
 
 
-def read_addresses(messages: list[Any], index: int) -> tuple[Interface, ...]:
-    """Read the addresses of interface ``index`` from pyroute2's messages; skip link-local ones."""
-    found: list[Interface] = []
-    for message in messages:
-        text = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-        if message["index"] == index and text:
-            address = ipaddress.ip_interface(f"{text}/{message['prefixlen']}")
-            if not address.is_link_local:
-                found.append(address)
-    return tuple(found)
+def read_addresses(listed: Iterable[LinkAddress], index: int) -> tuple[Interface, ...]:
+    """Return the addresses of the interface ``index``, without link-local ones."""
+    found = (each.address for each in listed if each.index == index)
+    return tuple(each for each in found if not each.is_link_local)

@@ -27,7 +27,7 @@ from weftnet.containers.registry import AttachmentRegistry, LockedContainer
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
-from weftnet.linux.links import Link, find_link, find_link_of
+from weftnet.linux.links import Link, find_link, find_link_of, nsid_of
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore
@@ -64,10 +64,10 @@ class Namespaces:
                 raise PlatformError("enter", f"the namespace behind {end.name}", "it has no path")
             try:
                 with Netns.open(path) as netns:
-                    (found,) = self._host.one(req.get_nsid(netns.fileno())).found
+                    nsid = nsid_of(self._host, netns.fileno())
             except WeftError:  # a process has ended, or a file is no namespace
                 continue
-            self._paths.setdefault(found.get_attr("NETNSA_NSID"), path)
+            self._paths.setdefault(nsid, path)
         return Netns.open(self._paths[end.peer_nsid or 0])
 
 

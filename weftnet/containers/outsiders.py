@@ -12,11 +12,10 @@ import errno
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
-from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from weftnet.base.errors import WeftError
-from weftnet.base.ip import Address
+from weftnet.base.ip import Address, Family
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.attachments import Attachments
@@ -25,6 +24,7 @@ from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.links import find_link
+from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.networks.service import NetworkService
 
@@ -109,17 +109,18 @@ class OutsiderRoutes:
             if netns.ident == record.netns_id:
                 with netns.run(RouteSocket) as inside:
                     if (link := find_link(inside, record.ifname)) is not None:
-                        versions: set[int] = {each.version for each in record.addresses}
-                        _set_routes(inside, link.index, versions, desired)
+                        families = {Family.of(each) for each in record.addresses}
+                        _set_routes(inside, link.index, families, desired)
 
 
-def _set_routes(inside: RouteSocket, index: int, versions: set[int], desired: set[_Route]) -> None:
+def _set_routes(
+    inside: RouteSocket, index: int, families: set[Family], desired: set[_Route]
+) -> None:
     present = {
-        (ip_address(each.get_attr("RTA_DST")), source and ip_address(source))
-        for version in versions
-        for each in inside.one(req.list_routes(index, version), errno.ENOENT).found
-        if each["dst_len"] and each.get_attr("RTA_PRIORITY") == METRIC
-        for source in [each.get_attr("RTA_PREFSRC")]
+        (each.destination.network_address, each.source)
+        for family in families
+        for each in list_routes(inside, family, index)
+        if each.destination.prefixlen and each.metric == METRIC
     }
     for routes, add in ((present - desired, False), (desired - present, True)):
         for outsider, source in routes:

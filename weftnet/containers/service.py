@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import errno
 import time
 from collections.abc import Callable, Container
 from contextlib import ExitStack, closing
 from functools import partial
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address
 
 import anyio
 from anyio.abc import TaskStatus
@@ -15,7 +14,7 @@ from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import WeftError
-from weftnet.base.ip import Address
+from weftnet.base.ip import Address, Family
 from weftnet.base.names import PeerName
 from weftnet.containers.allocations import OtherIpams
 from weftnet.containers.attachments import Attachments, AttachmentsView
@@ -43,9 +42,9 @@ from weftnet.ipam.database import IpamStore
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IpamService
-from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
+from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.networks.service import NetworkService
 from weftnet.options.node import ControlOptions
@@ -261,9 +260,9 @@ def _read_use(files: HostFiles, record: Attachment, addresses: set[Address]) -> 
             link = find_link(inside, record.ifname)
             if link is None:
                 return set()
-            requests = [req.list_routes(link.index, each.version) for each in addresses]
-            found = [each for one in requests for each in inside.one(one, errno.EAFNOSUPPORT).found]
-            return {ip_address(via) for each in found if (via := each.get_attr("RTA_GATEWAY"))}
+            families = set(map(Family.of, addresses))
+            found = (each for one in families for each in list_routes(inside, one, link.index))
+            return {each.gateway for each in found if each.gateway is not None}
 
     try:
         with files.netns(record.netns) as netns:

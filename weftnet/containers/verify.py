@@ -7,17 +7,18 @@ docs/protocol/cni.md#other-commands (CHECK).
 from __future__ import annotations
 
 import errno
-import ipaddress
 from pathlib import Path
-from typing import Any
 
+from weftnet.base.ip import Family
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.containers.inventory import is_host_end, is_other_end_in, read_addresses
 from weftnet.containers.records import Attachment
 from weftnet.linux import link_requests as req
+from weftnet.linux.addresses import list_addresses
 from weftnet.linux.link_requests import Route
 from weftnet.linux.links import Link, find_link
 from weftnet.linux.netns import Netns
+from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.interfaces import guard_host_end, guard_problems
 
@@ -50,7 +51,7 @@ def problems(
             found.append(f"{desired.ifname} has MTU {inner.mtu}, not {desired.mtu}")
         if not inner.up:
             found.append(f"{desired.ifname} is down")
-        here = read_addresses(inside.one(req.list_addresses(inner.index)).found, inner.index)
+        here = read_addresses(list_addresses(inside, inner.index), inner.index)
         found += [f"address {each} is missing" for each in desired.addresses if each not in here]
         found += _missing_routes(inside, inner.index, desired)
     found += netns.run(lambda: guard_problems(desired.ifname))
@@ -182,29 +183,9 @@ def _missing_routes(inside: RouteSocket, index: int, desired: DesiredInterface) 
     routes: list[Route] = list(desired.routes)
     if desired.multicast_route:
         routes.append(Route(req.MULTICAST))
-    if not routes:
-        return []
-    here = _routes_of(inside, index, {route.destination.version for route in routes})
-    return [
-        f"route {route.destination} is missing"
-        for route in routes
-        if (str(route.destination), _text(route.gateway)) not in here
-    ]
-
-
-def _routes_of(inside: RouteSocket, index: int, versions: set[int]) -> set[tuple[str, str]]:
-    found: set[tuple[str, str]] = set()
-    for version in versions:
-        messages = inside.one(req.list_routes(index, version), errno.EAFNOSUPPORT).found
-        found |= {_route_of(message, version) for message in messages}
-    return found
-
-
-def _route_of(message: Any, version: int) -> tuple[str, str]:
-    everywhere = "0.0.0.0" if version == 4 else "::"
-    destination = f"{message.get_attr('RTA_DST') or everywhere}/{message['dst_len']}"
-    return str(ipaddress.ip_network(destination)), _text(message.get_attr("RTA_GATEWAY"))
-
-
-def _text(gateway: object) -> str:
-    return "" if gateway is None else str(gateway)
+    here = {
+        Route(each.destination, each.gateway)
+        for family in {Family.of(route.destination) for route in routes}
+        for each in list_routes(inside, family, index)
+    }
+    return [f"route {route.destination} is missing" for route in routes if route not in here]

@@ -22,7 +22,7 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.docker.duties import Duties
 from weftnet.host.service import HostService
-from weftnet.linux.addresses import address_of, list_messages
+from weftnet.linux.addresses import list_addresses
 from weftnet.linux.devices import index_of
 from weftnet.linux.policy_routing import TableRoute, own_routes
 from weftnet.linux.rtnetlink import RouteSocket
@@ -73,7 +73,7 @@ class HostRoutes:
         if not index or forwarding.forwarding_changes(Family.IPV6, self._bridge):
             return None
         with RouteSocket() as netlink:
-            own = [address_of(each).ip for each in list_messages(netlink, index)]
+            own = [each.address.ip for each in list_addresses(netlink, index)]
         return next((ip for ip in own if isinstance(ip, IPv6Address) and ip.is_link_local), None)
 
     def _set_routes(self, addresses: Iterable[IPv6Interface]) -> None:

@@ -13,21 +13,24 @@ docs/protocol/bridge.md#exposed-addresses.
 from __future__ import annotations
 
 import errno
-import socket
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
+from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family, Interface
 from weftnet.linux import link_requests as req
 from weftnet.linux import listeners
-from weftnet.linux.addresses import Mark, address_of, list_messages, mark_of
+from weftnet.linux.addresses import LinkAddress, Mark, list_addresses
 from weftnet.linux.devices import FAST_DATAPATH, PORT
-from weftnet.linux.iproute import find_link, kind_of, netlink
-from weftnet.linux.links import read_whole
+from weftnet.linux.link_requests import BridgeOption, PortOption
+from weftnet.linux.links import (
+    find_device,
+    find_link,
+    find_link_of,
+)
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.router_advertisements import refuse_advertisements
 from weftnet.linux.settings.router_port import settings_to_change
@@ -81,28 +84,30 @@ def read(bridge: str, port: str = PORT) -> BridgeState | None:
         NetlinkError: netlink failed.
     """
     with RouteSocket() as host:
-        link = _link(host, bridge)
+        link = find_device(host, bridge)
         if link is None:
             return None
-        data = _info(link, "IFLA_INFO_DATA")
-        stp = _flag(data, "IFLA_BR_STP_STATE")
-        router = _port_of(_link(host, port), link["index"])
-        found = list_messages(host, link["index"])
+        on = {option for option, value in link.bridge_options.items() if value}
+        stp = BridgeOption.STP_STATE in on
+        router = find_device(host, port)
+        if router is not None and router.bridge != link.index:
+            router = None
+        found = list_addresses(host, link.index)
         wrong = [] if router is None else settings_to_change(router, spanning_tree=stp)
         return BridgeState(
-            index=link["index"],
-            kind=kind_of(link),
-            up=bool(link["flags"] & 1),
-            mac=str(link.get_attr("IFLA_ADDRESS")),
-            mtu=int(link.get_attr("IFLA_MTU")),
+            index=link.index,
+            kind=link.kind,
+            up=link.up,
+            mac=link.mac,
+            mtu=link.mtu,
             stp=stp,
-            snooping=_flag(data, "IFLA_BR_MCAST_SNOOPING"),
-            nf_call=_flag(data, "IFLA_BR_NF_CALL_IPTABLES") or global_nf_call(),
-            nf_call6=_flag(data, "IFLA_BR_NF_CALL_IP6TABLES") or global_nf_call(Family.IPV6),
-            port_hairpin=None if router is None else _hairpin(router),
+            snooping=BridgeOption.MCAST_SNOOPING in on,
+            nf_call=BridgeOption.NF_CALL_IPTABLES in on or global_nf_call(),
+            nf_call6=BridgeOption.NF_CALL_IP6TABLES in on or global_nf_call(Family.IPV6),
+            port_hairpin=None if router is None else router.hairpin,
             port_wrong=tuple(each.words for each in wrong),
-            addresses=tuple(address_of(each) for each in found if _is_exposed(each)),
-            of_range=frozenset(address_of(each) for each in found if _is_of_range(each)),
+            addresses=tuple(each.address for each in found if _is_exposed(each)),
+            of_range=frozenset(each.address for each in found if _is_of_range(each)),
         )
 
 
@@ -126,15 +131,15 @@ def predecessor(port: str = PORT) -> Predecessor:
     Raises:
         NetlinkError: netlink failed.
     """
-    with netlink("read", port) as ip:
-        link = find_link(ip, port)
-        pair = link is not None and kind_of(link) == "veth"
+    with RouteSocket() as host:
+        link = find_link(host, port)
+        pair = link is not None and link.kind == "veth"
         other_end, is_read = "", False
-        if link is not None and pair and (index := link.get_attr("IFLA_LINK")):
-            found = ip.link("get", index=index)
-            other_end = str(found[0].get_attr("IFLA_IFNAME")) if found else ""
+        if link is not None and pair and (index := link.peer_index):
+            found = find_link_of(host, index)
+            other_end = found.name if found else ""
             is_read = listeners.is_read(index)
-        return Predecessor(pair, other_end, is_read, find_link(ip, FAST_DATAPATH) is not None)
+        return Predecessor(pair, other_end, is_read, find_link(host, FAST_DATAPATH) is not None)
 
 
 def repair(
@@ -151,15 +156,16 @@ def repair(
     if not bypassed and not state.stp and not state.port_hairpin:
         return []
     changed: list[str] = []
-    with netlink("configure", bridge) as ip:
+    with RouteSocket() as host:
         for name in bypassed:
-            ip.link("set", index=state.index, kind="bridge", **{f"br_nf_call_{name}": 1})
+            option = BridgeOption[f"NF_CALL_{name.upper()}"]
+            host.one(req.set_bridge(state.index, bridge, option, 1))
             changed.append(f"bridged packets pass {name}")
         if state.stp:
-            ip.link("set", index=state.index, kind="bridge", br_stp_state=0)
+            host.one(req.set_bridge(state.index, bridge, BridgeOption.STP_STATE, 0))
             changed.append("spanning tree off")
-        if state.port_hairpin and (link := find_link(ip, port)) is not None:
-            ip.brport("set", index=link["index"], mode=0)
+        if state.port_hairpin and (link := find_link(host, port)) is not None:
+            host.one(req.set_port(link.index, port, {PortOption.MODE: 0}))
             changed.append(f"hairpin off on {port}")
     return changed
 
@@ -180,12 +186,13 @@ def refuse_advertisements_by(indexes: Iterable[int]) -> None:
     Raises:
         NetlinkError: netlink failed.
     """
-    with netlink("configure", "links on the bridge") as ip:
+    with RouteSocket() as host:
         for index in indexes:
             try:
-                refuse_advertisements(ip, ip.link("get", index=index)[0])
-            except KernelRefusal as err:
-                if err.code != errno.ENODEV:
+                if (link := find_link_of(host, index)) is not None:
+                    refuse_advertisements(link)
+            except NetlinkError as err:
+                if err.errno != errno.ENODEV:
                     raise
 
 
@@ -201,14 +208,12 @@ def subnets_of(interface: str, family: str) -> list[str]:
     Raises:
         NetlinkError: netlink failed.
     """
-    with netlink("read", interface) as ip:
-        link = find_link(ip, interface)
+    with RouteSocket() as host:
+        link = find_link(host, interface)
         if link is None:
             return []
-        number = socket.AF_INET if family == "ip" else socket.AF_INET6
-        found = {
-            address_of(each).network for each in ip.get_addr(index=link["index"], family=number)
-        }
+        listed = list_addresses(host, link.index, in_networks=True)
+        found = {each.address.network for each in listed if Family.of(each.address).nft == family}
         return sorted(str(each) for each in found if not each.is_link_local)
 
 
@@ -221,33 +226,10 @@ def global_nf_call(family: Family = Family.IPV4) -> bool:
         return False  # br_netfilter is not loaded
 
 
-def _is_exposed(message: Any) -> bool:
+def _is_exposed(found: LinkAddress) -> bool:
     """Return whether an address counts as exposed. The user's own IPv6 addresses do not."""
-    return message["family"] == socket.AF_INET or mark_of(message) in (Mark.MAPPED, Mark.FIXED)
+    return Family.of(found.address) is Family.IPV4 or found.mark in (Mark.MAPPED, Mark.FIXED)
 
 
-def _is_of_range(message: Any) -> bool:
-    return message.get_attr("IFA_PROTO") == OF_THE_RANGE or mark_of(message) is Mark.MAPPED
-
-
-def _link(host: RouteSocket, name: str) -> Any | None:
-    found = host.listed(req.get_link(name), read_whole, errno.ENODEV)
-    return found[0] if found else None
-
-
-def _info(link: Any, part: str) -> Any | None:
-    info = link.get_attr("IFLA_LINKINFO")
-    return info.get_attr(part) if info is not None else None
-
-
-def _flag(data: Any | None, name: str) -> bool:
-    return data is not None and bool(data.get_attr(name))
-
-
-def _port_of(link: Any | None, bridge_index: int) -> Any | None:
-    """Return ``link`` if it is a port of this bridge, else None."""
-    return link if link is not None and link.get_attr("IFLA_MASTER") == bridge_index else None
-
-
-def _hairpin(port: Any) -> bool:
-    return _flag(_info(port, "IFLA_INFO_SLAVE_DATA"), "IFLA_BRPORT_MODE")
+def _is_of_range(found: LinkAddress) -> bool:
+    return found.protocol == OF_THE_RANGE or found.mark is Mark.MAPPED

@@ -10,14 +10,13 @@ import hashlib
 import time
 from typing import Final
 
-from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
-
 from weftnet.base.errors import CaptureError, NetlinkError
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import BridgeMissingError
 from weftnet.linux.interface_names import check_ifname
+from weftnet.linux.link_requests import BridgeOption, PortOption
 from weftnet.linux.links import Link, find_link, read_link
-from weftnet.linux.rtnetlink import NEWLINK, Request, RouteSocket
+from weftnet.linux.rtnetlink import Request, RouteSocket
 from weftnet.linux.settings.interfaces import guard_host_end
 
 OUR_END: Final = "vethwebl"
@@ -49,22 +48,7 @@ def without_forward_delay(index: int, bridge: str) -> Request:
 
     A port's timer starts when it comes up, and a later change of the delay does not stop it.
     """
-    body = ifinfmsg()
-    body["index"] = index
-    data = {"attrs": [("IFLA_BR_FORWARD_DELAY", 0)]}
-    info = [("IFLA_INFO_KIND", "bridge"), ("IFLA_INFO_DATA", data)]
-    body["attrs"] = [("IFLA_LINKINFO", {"attrs": info})]
-    return Request(NEWLINK, body, bridge)
-
-
-def set_port(index: int, name: str, setting: str, value: int | None) -> Request:
-    """Return the request that changes an ``IFLA_BRPORT_`` setting of a bridge port."""
-    body = ifinfmsg()
-    body["index"] = index
-    data = {"attrs": [(f"IFLA_BRPORT_{setting}", value)]}
-    info = [("IFLA_INFO_SLAVE_KIND", "bridge"), ("IFLA_INFO_SLAVE_DATA", data)]
-    body["attrs"] = [("IFLA_LINKINFO", {"attrs": info})]
-    return Request(NEWLINK, body, name)
+    return req.set_bridge(index, bridge, BridgeOption.FORWARD_DELAY, 0)
 
 
 def join_bridges(bridge: str, other: str, *, blocked: bool = False) -> str:
@@ -146,7 +130,9 @@ def _block(host: RouteSocket, port: Link, far_end: str) -> None:
     while True:
         try:
             # EBUSY: spanning tree runs, and blocks the port itself
-            host.one(set_port(port.index, port.name, "STATE", LISTENING), errno.EBUSY)
+            host.one(
+                req.set_port(port.index, port.name, {PortOption.STATE: LISTENING}), errno.EBUSY
+            )
             return
         except NetlinkError as err:
             if err.errno != errno.ENETDOWN or time.monotonic() > deadline:

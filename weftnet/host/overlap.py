@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Interface, ip_network
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -19,8 +19,9 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Interface, Network
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.ipam.addresses import EXPOSE_IDENT, exposed_bridge
-from weftnet.linux.iproute import netlink
-from weftnet.linux.settings.ipv6 import kernel_families
+from weftnet.linux.links import all_links
+from weftnet.linux.routes import KernelRoute, list_routes
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore, state_path
 
 _TABLE_LOCAL: Final = 255
@@ -67,13 +68,13 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
         NetlinkError: netlink failed.
     """
     skipped = set(ignored)
-    with netlink("list", "routes") as ip:
-        names = {link["index"]: str(link.get_attr("IFLA_IFNAME")) for link in ip.get_links()}
+    with RouteSocket() as host:
+        names = {link.index: link.name for link in all_links(host)}
         found = [
-            HostRoute(network, names.get(_device(route), ""))
-            for family in kernel_families()
-            for route in ip.get_routes(family=family.af)
-            if (network := _destination(route)) is not None
+            HostRoute(route.destination, names.get((*route.multipath, route.index)[0], ""))
+            for family in Family
+            for route in list_routes(host, family, table=0)
+            if _counts(route)
         ]
     return [route for route in found if route.device not in skipped]
 
@@ -178,20 +179,11 @@ def is_allowed(network: Network, allowed: Iterable[Network]) -> bool:
     return any(network.overlaps(each) and network.prefixlen >= each.prefixlen for each in allowed)
 
 
-def _destination(route: Any) -> Network | None:
-    table = route.get_attr("RTA_TABLE") or route["table"]
-    if table == _TABLE_LOCAL or route["type"] not in _ROUTE_TYPES or not route["dst_len"]:
-        return None
-    found = ip_network((route.get_attr("RTA_DST"), route["dst_len"]), strict=False)
-    return None if Family.of(found) is Family.IPV6 and found.is_link_local else found
-
-
-def _device(route: Any) -> int:
-    index = route.get_attr("RTA_OIF")
-    if index is None:
-        hops = route.get_attr("RTA_MULTIPATH") or ()
-        index = hops[0]["oif"] if hops else 0
-    return int(index)
+def _counts(route: KernelRoute) -> bool:
+    to = route.destination
+    if route.table == _TABLE_LOCAL or route.kind not in _ROUTE_TYPES or not to.prefixlen:
+        return False
+    return Family.of(to) is Family.IPV4 or not to.is_link_local
 
 
 def third_party_routes(bridge: str, db_prefix: str | None = None) -> list[HostRoute]:

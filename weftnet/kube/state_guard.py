@@ -41,7 +41,6 @@ from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.identity import bridge_mac
-from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
 from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.files import HostFiles
@@ -233,6 +232,8 @@ def _clear_host(bridge: str) -> None:
         try:
             anyio.run(withdraw)
         finally:
+            from weftnet.control.reset import Keep, clean
+
             clean(bridge, Keep.WEAVE_NET)
     except PlatformError as err:
         if bridge_mac(bridge) is not None:

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import enum
+import struct
 from collections.abc import Iterable
 from ipaddress import IPv6Interface, ip_interface
-from typing import Any, Final
+from typing import Final
 
-from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+import msgspec
 
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
-from weftnet.linux.netlink import CREATE, attribute
-from weftnet.linux.rtnetlink import Request, RouteSocket
+from weftnet.linux.netlink import HEADER, attribute, number_of, read_attributes, text_of
+from weftnet.linux.rtnetlink import REPLACE, Request, RouteSocket
 
-_IFA_RT_PRIORITY: Final = 9
-_REPLACE: Final = 0x100
+#: ifaddrmsg: family, prefix length, flags, scope, interface.
+_HEAD: Final = struct.Struct("=BBBBI")
+_IFA_ADDRESS, _IFA_LOCAL, _IFA_LABEL, _IFA_RT_PRIORITY, _IFA_PROTO = 1, 2, 3, 9, 11
 _IP: Final = [each.af for each in Family]
 
 
@@ -38,23 +40,23 @@ class Mark(enum.IntEnum):
 NETWORK_MARK: Final = attribute(_IFA_RT_PRIORITY, int(Mark.NETWORK))
 
 
+class LinkAddress(msgspec.Struct, frozen=True):
+    """An address of the link ``index``. ``flags`` has the lower eight of the bits ``IFA_F_*``."""
+
+    index: int
+    address: Interface
+    flags: int
+    scope: int
+    label: str
+    protocol: int
+    mark: Mark | None
+
+
 def add_marked(index: int, address: IPv6Interface, mark: Mark) -> Request:
     """Request an address with a mark for a link; if the link has the address, it gets the mark."""
     plain = req.add_address(index, address)
     body = plain.body + attribute(_IFA_RT_PRIORITY, int(mark))
-    return Request(plain.kind, body, plain.what, CREATE | _REPLACE)
-
-
-def mark_of(message: Any) -> Mark | None:
-    """Return the mark in pyroute2's message about an address; None if it has none."""
-    metric = message.get_attr("IFA_RT_PRIORITY")
-    return next((each for each in Mark if each == metric), None)
-
-
-def address_of(message: Any) -> Interface:
-    """Return the address in a message of pyroute2."""
-    text = message.get_attr("IFA_LOCAL") or message.get_attr("IFA_ADDRESS")
-    return ip_interface((text, message["prefixlen"]))
+    return Request(plain.kind, body, plain.what, REPLACE)
 
 
 def addresses_of(names: Iterable[str]) -> dict[str, list[Address]]:
@@ -69,7 +71,7 @@ def addresses_of(names: Iterable[str]) -> dict[str, list[Address]]:
     with RouteSocket() as host:
         for name in names:
             if (link := find_link(host, name)) is not None:
-                listed = (address_of(each).ip for each in list_messages(host, link.index))
+                listed = (each.address.ip for each in list_addresses(host, link.index))
                 found[name] = [one for one in listed if one.version == 4 or not one.is_link_local]
     return found
 
@@ -77,19 +79,37 @@ def addresses_of(names: Iterable[str]) -> dict[str, list[Address]]:
 def host_addresses() -> set[str]:
     """Return the addresses of all interfaces. Blocks, and raises as :func:`addresses_of`."""
     with RouteSocket() as host:
-        return {str(address_of(each).ip) for each in list_messages(host)}
+        return {str(each.address.ip) for each in list_addresses(host)}
 
 
-def list_messages(host: RouteSocket, index: int = 0) -> list[Any]:
-    """List pyroute2's messages about the IP addresses of a link, or of all links.
+def list_addresses(
+    host: RouteSocket, index: int = 0, *, netnsid: int | None = None, in_networks: bool = False
+) -> list[LinkAddress]:
+    """List the IP addresses of a link, or of all links; here or in the namespace ``netnsid``.
 
-    Those in named networks are left out; :mod:`.network_addresses` reads them.
+    The host's addresses in named networks are left out, unless ``in_networks`` is set.
 
     Raises:
         NetlinkError: the kernel refused.
     """
-    listed = host.listed(req.list_addresses(index), bytes)
-    found = [ifaddrmsg(each) for each in listed if NETWORK_MARK not in each]
-    for each in found:
-        each.decode()
-    return [one for one in found if one["family"] in _IP and index in (0, one["index"])]
+    found = [
+        _read(each)
+        for each in host.one(req.list_addresses(index, netnsid=netnsid)).found
+        if each[HEADER.size] in _IP and (in_networks or NETWORK_MARK not in each)
+    ]
+    return [each for each in found if index in (0, each.index)]
+
+
+def _read(message: bytes) -> LinkAddress:
+    _, length, flags, scope, index = _HEAD.unpack_from(message, HEADER.size)
+    found = read_attributes(message[HEADER.size + _HEAD.size :])
+    metric = number_of(found.get(_IFA_RT_PRIORITY))
+    return LinkAddress(
+        index,
+        ip_interface((found.get(_IFA_LOCAL) or found[_IFA_ADDRESS], length)),
+        flags,
+        scope,
+        text_of(found.get(_IFA_LABEL, b"")),
+        number_of(found.get(_IFA_PROTO)),
+        next((each for each in Mark if each == metric), None),
+    )

@@ -1,4 +1,7 @@
-"""Link operations through pyroute2's IPRoute. All calls block; use a worker thread."""
+"""Link operations through pyroute2's IPRoute. All calls block; use a worker thread.
+
+A node imports this module only when it needs it: see :mod:`weftnet.linux.netlink`.
+"""
 
 from __future__ import annotations
 
@@ -79,16 +82,6 @@ def remove_link(ip: Any, link: Any) -> None:
         openvswitch.remove_datapath(link.get_attr("IFLA_IFNAME"))
     else:
         ip.link("del", index=link["index"])
-
-
-def name_of(ip: Any, index: int) -> str:
-    """Return the name of the link with this index.
-
-    Raises:
-        KernelRefusal: there is no such link (any more).
-    """
-    found = ip.link("get", index=index)
-    return str(found[0].get_attr("IFLA_IFNAME")) if found else f"device {index}"
 
 
 def kind_of(link: Any) -> str:

@@ -7,10 +7,11 @@ Source of truth: Linux include/uapi/linux/rtnetlink.h, if_link.h, if_addr.h, vet
 
 from __future__ import annotations
 
+import enum
 import ipaddress
 import socket
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 import msgspec
@@ -26,6 +27,7 @@ MULTICAST6: Final = ipaddress.IPv6Network("ff00::/8")
 _IFF_UP: Final = 1
 _SKIP_STATS: Final = 8
 _NODAD: Final = 0x02
+_IFA_PROTO: Final = 11
 _IFA_FLAGS, _NOPREFIXROUTE = 8, 0x200
 _SCOPE_LINK: Final = 253
 _TABLE_MAIN: Final = 254
@@ -41,8 +43,8 @@ _LINK: Final = struct.Struct("=4xiII")
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_MASTER, _IFLA_LINKINFO = 1, 3, 4, 10, 18
 _IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_TARGET_NETNSID = 20, 28, 29, 46
 _INFO_KIND, _INFO_DATA, _INFO_SLAVE_KIND, _INFO_SLAVE_DATA = 1, 2, 4, 5
-_VETH_INFO_PEER, _BRPORT_MODE = 1, 4
-_BR_MULTI_BOOLOPT, _NO_LL_LEARN = 46, 1
+_VETH_INFO_PEER: Final = 1
+_NO_LL_LEARN: Final = 1
 _VXLAN_LEARNING, _VXLAN_PORT, _VXLAN_UDP_CSUM = 7, 15, 18
 _VXLAN_UDP_ZERO_CSUM6_RX, _VXLAN_COLLECT_METADATA = 20, 25
 #: ifaddrmsg: family, prefix length, flags, index.
@@ -55,6 +57,49 @@ _NETNSA_FD = 3
 
 #: Values of attributes by their types; those that are None are left out.
 _Values = dict[int, bytes | str | int | None]
+
+
+class BridgeOption(enum.IntEnum):
+    """The attributes ``IFLA_BR_*`` of a bridge."""
+
+    FORWARD_DELAY = 1
+    STP_STATE = 5
+    VLAN_FILTERING = 7
+    MCAST_SNOOPING = 23
+    NF_CALL_IPTABLES = 36
+    NF_CALL_IP6TABLES = 37
+    MULTI_BOOLOPT = 46
+
+
+class PortOption(enum.IntEnum):
+    """The attributes ``IFLA_BRPORT_*`` of a bridge port. MODE is the hairpin mode."""
+
+    STATE = 1
+    MODE = 4
+    GUARD = 5
+    PROTECT = 6
+    LEARNING = 8
+    UNICAST_FLOOD = 9
+    PROXYARP = 10
+    PROXYARP_WIFI = 12
+    FLUSH = 24
+    MCAST_FLOOD = 27
+    MCAST_TO_UCAST = 28
+    VLAN_TUNNEL = 29
+    BCAST_FLOOD = 30
+    NEIGH_SUPPRESS = 32
+    ISOLATED = 33
+    LOCKED = 39
+    MAB = 40
+    NEIGH_VLAN_SUPPRESS = 43
+
+
+#: The formats of the bridge's options that are wider than one byte.
+_WIDE: Final = {
+    BridgeOption.FORWARD_DELAY: "=I",
+    BridgeOption.STP_STATE: "=I",
+    BridgeOption.MULTI_BOOLOPT: "=II",
+}
 
 
 class Route(msgspec.Struct, frozen=True):
@@ -79,6 +124,10 @@ def _link(values: _Values, index: int = 0, *, up: bool | None = None) -> bytes:
     return _LINK.pack(index, _IFF_UP if up else 0, 0 if up is None else _IFF_UP) + _pack(values)
 
 
+def _octets(mac: str) -> bytes:
+    return bytes(int(each, 16) for each in mac.split(":"))
+
+
 def _veth(near: _Values, far: _Values) -> bytes:
     info = _pack({_INFO_KIND: "veth", _INFO_DATA: attribute(_VETH_INFO_PEER, _link(far))})
     return _link(near | {_IFLA_LINKINFO: info})
@@ -95,18 +144,43 @@ def get_link_of(index: int, *, netnsid: int | None = None) -> Request:
     return Request(rt.GETLINK, body, f"device {index}")
 
 
-def list_links(*, master: int | None = None) -> Request:
-    """Request a list of all veth links, or of those on the bridge with the index ``master``."""
-    kind = attribute(_INFO_KIND, "veth")
-    body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_LINKINFO: kind, _IFLA_MASTER: master})
+def list_links(*, master: int | None = None, kind: str | None = "veth") -> Request:
+    """Request the links of a kind, or of all kinds; with ``master`` only that bridge's ports."""
+    info = None if kind is None else attribute(_INFO_KIND, kind)
+    body = _link({_IFLA_EXT_MASK: _SKIP_STATS, _IFLA_LINKINFO: info, _IFLA_MASTER: master})
     return Request(rt.GETLINK, body, "links", rt.DUMP)
+
+
+def _bridge(option: BridgeOption, *values: int) -> bytes:
+    data = attribute(option, struct.pack(_WIDE.get(option, "B"), *values))
+    return _pack({_INFO_KIND: "bridge", _INFO_DATA: data})
+
+
+def _port(options: Mapping[PortOption, int | None]) -> bytes:
+    data = _pack({key: b"" if each is None else bytes([each]) for key, each in options.items()})
+    return _pack({_INFO_SLAVE_KIND: "bridge", _INFO_SLAVE_DATA: data})
+
+
+def make_bridge(name: str) -> Request:
+    """Request a bridge without multicast snooping; it is down."""
+    info = _bridge(BridgeOption.MCAST_SNOOPING, 0)
+    return Request(rt.NEWLINK, _link({_IFLA_IFNAME: name, _IFLA_LINKINFO: info}), name, rt.MAKE)
+
+
+def set_bridge(index: int, name: str, option: BridgeOption, *values: int) -> Request:
+    """Request another value for an option of a bridge."""
+    return Request(rt.NEWLINK, _link({_IFLA_LINKINFO: _bridge(option, *values)}, index), name)
+
+
+def set_port(index: int, name: str, options: Mapping[PortOption, int | None]) -> Request:
+    """Request other values for options of a bridge port; FLUSH takes None."""
+    return Request(rt.NEWLINK, _link({_IFLA_LINKINFO: _port(options)}, index), name)
 
 
 def ignore_link_local(bridge: int) -> Request:
     """Request that a bridge learns no MAC address from frames to 01:80:c2:00:00:0X."""
-    options = attribute(_BR_MULTI_BOOLOPT, struct.pack("=II", _NO_LL_LEARN, _NO_LL_LEARN))
-    info = _pack({_INFO_KIND: "bridge", _INFO_DATA: options})
-    return Request(rt.NEWLINK, _link({_IFLA_LINKINFO: info}, bridge), f"device {bridge}")
+    value = mask = _NO_LL_LEARN
+    return set_bridge(bridge, f"device {bridge}", BridgeOption.MULTI_BOOLOPT, value, mask)
 
 
 class Pair(msgspec.Struct, frozen=True):
@@ -128,7 +202,7 @@ def make_pair(pair: Pair) -> Request:
 
     The container's end is created directly in its namespace, under its final name.
     """
-    mac = None if pair.mac is None else bytes(int(each, 16) for each in pair.mac.split(":"))
+    mac = None if pair.mac is None else _octets(pair.mac)
     body = _veth(
         {_IFLA_IFNAME: pair.host_ifname, _IFLA_MTU: pair.mtu, _IFLA_MASTER: pair.bridge},
         {
@@ -141,7 +215,7 @@ def make_pair(pair: Pair) -> Request:
     return Request(rt.NEWLINK, body, pair.host_ifname, rt.MAKE)
 
 
-def make_veth_pair(name: str, other: str, *, mtu: int) -> Request:
+def make_veth_pair(name: str, other: str, *, mtu: int | None = None) -> Request:
     """Request a veth pair with both ends in this namespace, both down."""
     body = _veth({_IFLA_IFNAME: name, _IFLA_MTU: mtu}, {_IFLA_IFNAME: other, _IFLA_MTU: mtu})
     return Request(rt.NEWLINK, body, name, rt.MAKE)
@@ -162,8 +236,7 @@ def make_vxlan(name: str, udp_port: int) -> Request:
 
 def finish_host_end(index: int, name: str, alias: str, *, hairpin: bool) -> Request:
     """Request alias, hairpin mode and state "up" for a host end that is already on its bridge."""
-    port = attribute(_BRPORT_MODE, bytes([hairpin]))
-    info = _pack({_INFO_SLAVE_KIND: "bridge", _INFO_SLAVE_DATA: port})
+    info = _port({PortOption.MODE: hairpin})
     body = _link({_IFLA_IFALIAS: alias, _IFLA_LINKINFO: info}, index, up=True)
     return Request(rt.NEWLINK, body, name)
 
@@ -181,6 +254,11 @@ def set_up(index: int, name: str) -> Request:
 def set_mtu(index: int, name: str, mtu: int) -> Request:
     """Request another MTU for a link."""
     return Request(rt.NEWLINK, _link({_IFLA_MTU: mtu}, index), name)
+
+
+def set_mac(index: int, name: str, mac: str) -> Request:
+    """Request another MAC address for a link."""
+    return Request(rt.NEWLINK, _link({_IFLA_ADDRESS: _octets(mac)}, index), name)
 
 
 def set_alias(index: int, name: str, alias: str) -> Request:
@@ -225,6 +303,12 @@ def add_address(
     if address.version == 4 and address.network.prefixlen < 31:
         body += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
     return Request(rt.NEWADDR, body + _pack({_IFA_LABEL: label}), str(address), rt.MAKE)
+
+
+def replace_address(index: int, address: Interface, protocol: int = 0) -> Request:
+    """Request an IPv4 address with an IFA_PROTO for a link, which may have the address already."""
+    body = _address(index, address) + _pack({_IFA_PROTO: bytes([protocol]) if protocol else None})
+    return Request(rt.NEWADDR, body, str(address), rt.REPLACE)
 
 
 def delete_address(index: int, address: Interface) -> Request:
@@ -287,12 +371,6 @@ def add_routes(index: int, routes: Iterable[Route], networks: Collection[Network
             made.append(add_route(index, Route(host_network(gateway)), on_link=True))
         made.append(add_route(index, route))
     return made
-
-
-def list_routes(index: int, version: int) -> Request:
-    """Request the routes of the main table that go through a link; ``version`` is 4 or 6."""
-    body = _ROUTE.pack(_FAMILIES[version], 0, _TABLE_MAIN, 0, 0, 0) + attribute(_RTA_OIF, index)
-    return Request(rt.GETROUTE, body, f"routes of device {index}", rt.DUMP)
 
 
 def get_nsid(netns_fd: int) -> Request:

@@ -15,23 +15,24 @@ from __future__ import annotations
 import errno
 import struct
 import sys
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from weftnet.linux import link_requests as req
-from weftnet.linux.netlink import read_attributes, text_of
+from weftnet.linux.link_requests import PortOption
+from weftnet.linux.netlink import HEADER, number_of, read_attributes, text_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _HEAD: Final = struct.Struct("=4xH10xBxxxiI")
 _ATTRIBUTES_AT: Final = 32
 _ADDRESS, _IFNAME, _MTU, _LINK, _MASTER = 1, 3, 4, 5, 10
 _PROTINFO, _LINKINFO, _IFALIAS, _LINK_NETNSID = 12, 18, 20, 37
-_KIND, _SLAVE_KIND, _SLAVE_DATA = 1, 4, 5
-_STATE, _HAIRPIN = 1, 4
+_KIND, _DATA, _SLAVE_KIND, _SLAVE_DATA = 1, 2, 4, 5
 _XDP, _XDP_ATTACHED = 43, 2
 _FORWARDING: Final = 3
-_UP: Final = 1
+_UP, _LOWER_UP = 1, 0x10000
+_NETNSA_NSID: Final = 1
 
 
 class Link(msgspec.Struct, frozen=True):
@@ -57,6 +58,33 @@ class Link(msgspec.Struct, frozen=True):
     has_xdp: bool = False
 
 
+class Device(Link, frozen=True, kw_only=True):
+    """A link with all its options, as a bridge and as a bridge port. Decoding those takes longer.
+
+    The keys are ``BridgeOption`` and ``PortOption``. An option that the kernel lacks is missing.
+    """
+
+    has_carrier: bool
+    bridge_options: dict[int, int]
+    port_options: dict[int, int]
+
+
+def read_device(message: bytes) -> Device:
+    """Decode the response to a request for a link, with its options."""
+    info = read_attributes(read_attributes(message[_ATTRIBUTES_AT:]).get(_LINKINFO, b""))
+
+    def options(kind: int, data: int) -> dict[int, int]:
+        found = info.get(data, b"") if text_of(info.get(kind, b"")) == "bridge" else b""
+        return {key: number_of(value) for key, value in read_attributes(found).items()}
+
+    return Device(
+        *msgspec.structs.astuple(read_link(message)),
+        has_carrier=bool(_HEAD.unpack_from(message)[3] & _LOWER_UP),
+        bridge_options=options(_KIND, _DATA),
+        port_options=options(_SLAVE_KIND, _SLAVE_DATA),
+    )
+
+
 def read_link(message: bytes) -> Link:
     """Decode a message about a link."""
     _, _, index, flags = _HEAD.unpack_from(message)
@@ -72,20 +100,16 @@ def read_link(message: bytes) -> Link:
         name=text_of(found.get(_IFNAME, b"")),
         kind=text_of(info.get(_KIND, b"")),
         mac=found.get(_ADDRESS, b"").hex(":"),
-        mtu=_number(found.get(_MTU)),
+        mtu=number_of(found.get(_MTU)),
         up=bool(flags & _UP),
         alias=text_of(found.get(_IFALIAS, b"")),
-        bridge=_number(found.get(_MASTER)),
-        peer_index=_number(found.get(_LINK)),
+        bridge=number_of(found.get(_MASTER)),
+        peer_index=number_of(found.get(_LINK)),
         peer_nsid=None if nsid is None else int.from_bytes(nsid, sys.byteorder, signed=True),
-        hairpin=_number(settings.get(_HAIRPIN)) != 0,
-        forwards=_number(settings.get(_STATE)) == _FORWARDING,
-        has_xdp=_number(read_attributes(found.get(_XDP, b"")).get(_XDP_ATTACHED)) != 0,
+        hairpin=number_of(settings.get(PortOption.MODE)) != 0,
+        forwards=number_of(settings.get(PortOption.STATE)) == _FORWARDING,
+        has_xdp=number_of(read_attributes(found.get(_XDP, b"")).get(_XDP_ATTACHED)) != 0,
     )
-
-
-def _number(value: bytes | None) -> int:
-    return 0 if value is None else int.from_bytes(value, sys.byteorder)
 
 
 def find_link(netlink: RouteSocket, name: str) -> Link | None:
@@ -111,10 +135,19 @@ def find_link_of(netlink: RouteSocket, index: int, *, netnsid: int | None = None
     return found[0] if found else None
 
 
-def read_whole(message: bytes) -> Any:
-    """Decode everything in a message about a link; this uses pyroute2, which is slow."""
-    from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
+def find_device(netlink: RouteSocket, name: str) -> Device | None:
+    """Find a link as :func:`find_link` does, and read its options too."""
+    found = netlink.listed(req.get_link(name), read_device, errno.ENODEV)
+    return found[0] if found else None
 
-    found = ifinfmsg(message)
-    found.decode()
-    return found
+
+def all_links(netlink: RouteSocket) -> list[Link]:
+    """List the links of every kind. Raises as :func:`find_link`."""
+    return netlink.listed(req.list_links(kind=None), read_link)
+
+
+def nsid_of(netlink: RouteSocket, netns_fd: int) -> int:
+    """Return the ID that another namespace has here, or -1. Raises as :func:`find_link`."""
+    (message,) = netlink.one(req.get_nsid(netns_fd)).found
+    value = read_attributes(message[HEADER.size + 4 :])[_NETNSA_NSID]
+    return int.from_bytes(value, sys.byteorder, signed=True)

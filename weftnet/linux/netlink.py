@@ -6,10 +6,9 @@ A datagram holds messages, aligned to 4 bytes and in host byte order::
     | length | type | flags | sequence | port ID | header of the protocol | attributes ...
     attribute: length u16, type u16, value
 
-pyroute2's sockets take milliseconds to open and need a system call for each request, so they are
-used only where time does not matter: to set up, examine and clean up a host
-(:mod:`weftnet.linux.iproute`). Whatever runs for each container or notification, or handles keys,
-uses this socket. pyroute2 then at most encodes or decodes a rare message.
+pyroute2 costs a process 8 MB and a fifth of a second, and its sockets take milliseconds to open. So
+it is imported only for rare work, such as the take-over from Weave Net and ``weft reset``
+(:mod:`weftnet.linux.iproute`). What runs at each start or for each container uses this socket.
 
 Source of truth: Linux include/uapi/linux/netlink.h.
 """
@@ -19,6 +18,7 @@ from __future__ import annotations
 import os
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final, Self, TypeVar
@@ -87,6 +87,11 @@ def each_attribute(data: bytes) -> Iterator[tuple[int, bytes]]:
 def text_of(value: bytes) -> str:
     """Decode a NUL-terminated attribute."""
     return value.partition(b"\0")[0].decode("utf-8", "replace")
+
+
+def number_of(value: bytes | None) -> int:
+    """Decode an unsigned attribute of any width; a missing one is 0."""
+    return 0 if value is None else int.from_bytes(value, sys.byteorder)
 
 
 def read_status(kind: int, flags: int, message: bytes) -> tuple[int, str]:

@@ -12,17 +12,19 @@ import errno
 import struct
 import sys
 from collections.abc import Collection
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Address, Family, Network
+from weftnet.linux import routes
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux.netlink import HEADER, attribute, read_attributes
+from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
-MAIN: Final = 254
+MAIN: Final = routes.MAIN
 #: Not assigned in iproute2's rt_protos.
 PROTOCOL: Final = 119
 #: rtmsg: family, prefix lengths of destination and source, protocol, scope, type. A rule's header
@@ -97,14 +99,13 @@ def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRou
     ours: list[Entry] = []
     others = []
     for family in Family:
-        rules = (_read_rule(family, each) for each in _dump(netlink, rt.GETRULE, family))
+        rules = (_read_rule(family, each) for each in _list_rules(netlink, family))
         ours += reversed([each for each in rules if each is not None])
-        for message in _dump(netlink, rt.GETROUTE, family):
-            protocol, route = _read_route(family, message)
-            if protocol == PROTOCOL:
-                ours.append(route)
+        for route in list_routes(netlink, family, table=0):
+            if route.protocol == PROTOCOL:
+                ours.append(_table_route(route))
             else:
-                others.append(route)
+                others.append(_table_route(route))
     wanted, present = dict.fromkeys(desired), set(ours)
     # IPv6 would merge an old and a new next hop into one multipath route
     early = [each for each in ours if isinstance(each, TableRoute) and each.gateway is not None]
@@ -118,30 +119,19 @@ def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRou
 
 def own_routes(netlink: RouteSocket, family: Family, index: int) -> set[TableRoute]:
     """Return the node's routes through a link. The kernel filters, since a host may have many."""
-    body = _HEAD.pack(family.af, 0, 0, PROTOCOL, 0, 0)
-    found = (_read_route(family, each) for each in _dump(netlink, rt.GETROUTE, family, body))
-    return {route for protocol, route in found if (protocol, route.index) == (PROTOCOL, index)}
+    found = list_routes(netlink, family, table=0, protocol=PROTOCOL)
+    return {_table_route(one) for one in found if (one.protocol, one.index) == (PROTOCOL, index)}
 
 
-def _dump(netlink: RouteSocket, kind: int, family: Family, body: bytes = b"") -> list[bytes]:
-    request = Request(
-        kind, body or _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routes and rules", rt.DUMP
-    )
+def _list_rules(netlink: RouteSocket, family: Family) -> list[bytes]:
+    request = Request(rt.GETRULE, _HEAD.pack(family.af, 0, 0, 0, 0, 0), "routing rules", rt.DUMP)
     found = netlink.listed(request, bytes, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)
-    # a kernel without IPv6 responds with the routes of all families
+    # a kernel without IPv6 responds with the rules of all families
     return [each[HEADER.size :] for each in found if each[HEADER.size] == family.af]
 
 
-def _read_route(family: Family, message: bytes) -> tuple[int, TableRoute]:
-    _, length, _, protocol, _, _ = _HEAD.unpack_from(message)
-    found = read_attributes(message[_HEAD.size :])
-    return protocol, TableRoute(
-        ip_network((found.get(_DST, bytes(family.bits // 8)), length), strict=False),
-        _number(found, _OIF),
-        ip_address(found[_GATEWAY]) if _GATEWAY in found else None,
-        _number(found, _TABLE),
-        _number(found, _PRIORITY),
-    )
+def _table_route(route: KernelRoute) -> TableRoute:
+    return TableRoute(route.destination, route.index, route.gateway, route.table, route.metric)
 
 
 def _read_rule(family: Family, message: bytes) -> Rule | None:

@@ -1,17 +1,19 @@
-"""Route lookups, as by ``ip route get``. They do not block."""
+"""Route lookups, as by ``ip route get``, which do not block; and lists of routes."""
 
 from __future__ import annotations
 
 import errno
 import struct
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
 from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import NetlinkError
-from weftnet.base.ip import Family, pack, unpack
+from weftnet.base.ip import Address, Family, Network, pack, unpack
 from weftnet.linux import rtnetlink as rt
-from weftnet.linux.netlink import HEADER, attribute, read_attributes
+from weftnet.linux.netlink import HEADER, attribute, number_of, read_attributes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink groups with changes of the host's IPv4 and IPv6 addresses.
@@ -19,9 +21,13 @@ ADDRESS_GROUP: Final = 0x10 | 0x100
 #: The other groups whose events may change a lookup: links, routes and rules of both families, and
 #: next hops.
 ROUTING_GROUPS: Final = 0x1 | 0x40 | 0x80 | 0x400 | 1 << 18 | 1 << 31
-#: rtmsg: family, prefix lengths of destination and source, type.
-_HEAD: Final = struct.Struct("=BBB4xB4x")
-_RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_PREFSRC = 1, 2, 4, 7
+MAIN: Final = 254
+#: rtmsg: family, prefix lengths of destination and source, table, protocol, type.
+_HEAD: Final = struct.Struct("=BBBxBBxB4x")
+#: rtnexthop: length, interface.
+_NEXT_HOP: Final = struct.Struct("=H2xi")
+_RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY = 1, 2, 4, 5, 6
+_RTA_PREFSRC, _RTA_MULTIPATH, _RTA_TABLE = 7, 9, 15
 _RTN_LOCAL: Final = 2
 
 
@@ -42,7 +48,7 @@ def route(target: str, source: str = "") -> Path:
     family = Family.of(target)
     if source and family is Family.IPV6 and not is_local(source):  # the kernel checks only IPv4
         raise NetlinkError("find", f"a route from {source}", "no such address", errno.EADDRNOTAVAIL)
-    body = _HEAD.pack(family.af, family.bits, family.bits if source else 0, 0)
+    body = _HEAD.pack(family.af, family.bits, family.bits if source else 0, 0, 0, 0)
     body += attribute(_RTA_DST, pack(target))
     if source:
         body += attribute(_RTA_SRC, pack(source))
@@ -52,7 +58,7 @@ def route(target: str, source: str = "") -> Path:
     return Path(
         source or unpack(found.get(_RTA_PREFSRC, bytes(family.bits // 8))),
         struct.unpack("=I", found.get(_RTA_OIF, bytes(4)))[0],
-        _HEAD.unpack_from(message, HEADER.size)[3] == _RTN_LOCAL,
+        _HEAD.unpack_from(message, HEADER.size)[5] == _RTN_LOCAL,
     )
 
 
@@ -62,3 +68,59 @@ def is_local(address: str) -> bool:
         return route(address).local
     except NetlinkError:
         return False
+
+
+class KernelRoute(msgspec.Struct, frozen=True):
+    """A route as the kernel lists it. ``kind`` is its ``RTN_*`` type.
+
+    ``index`` is its link, or 0. A multipath route has the links of its next hops in ``multipath``.
+    """
+
+    destination: Network
+    index: int
+    multipath: tuple[int, ...]
+    gateway: Address | None
+    source: Address | None
+    metric: int
+    table: int
+    protocol: int
+    kind: int
+
+
+def list_routes(
+    netlink: RouteSocket, family: Family, index: int = 0, *, table: int = MAIN, protocol: int = 0
+) -> list[KernelRoute]:
+    """List the routes with this link, table and protocol; 0 stands for any. This blocks.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    body = _HEAD.pack(family.af, 0, 0, table, protocol, 0)
+    body += attribute(_RTA_OIF, index) if index else b""
+    absent = (errno.ENOENT, errno.EAFNOSUPPORT, errno.EOPNOTSUPP)  # the table, or the family
+    found = netlink.one(Request(rt.GETROUTE, body, "routes", rt.DUMP), *absent).found
+    # a kernel without IPv6 responds with the routes of all other families
+    return [_read(family, each) for each in found if each[HEADER.size] == family.af]
+
+
+def _read(family: Family, message: bytes) -> KernelRoute:
+    _, length, _, table, protocol, kind = _HEAD.unpack_from(message, HEADER.size)
+    found = read_attributes(message[HEADER.size + _HEAD.size :])
+    return KernelRoute(
+        ip_network((found.get(_RTA_DST, bytes(family.bits // 8)), length), strict=False),
+        number_of(found.get(_RTA_OIF)),
+        tuple(_next_hops(found.get(_RTA_MULTIPATH, b""))),
+        ip_address(found[_RTA_GATEWAY]) if _RTA_GATEWAY in found else None,
+        ip_address(found[_RTA_PREFSRC]) if _RTA_PREFSRC in found else None,
+        number_of(found.get(_RTA_PRIORITY)),
+        number_of(found.get(_RTA_TABLE)) or table,
+        protocol,
+        kind,
+    )
+
+
+def _next_hops(data: bytes) -> Iterator[int]:
+    while len(data) >= _NEXT_HOP.size:
+        length, index = _NEXT_HOP.unpack_from(data)
+        yield index
+        data = data[max(length, _NEXT_HOP.size) :]

@@ -12,9 +12,9 @@ import errno
 import os
 import socket
 import threading
+import time
 from collections.abc import Callable, Sequence
-from functools import cache
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -37,7 +37,6 @@ DELRULE: Final = 33
 GETRULE: Final = 34
 GETQDISC: Final = 38
 GETTFILTER: Final = 46
-_NEWNSID: Final = 88
 GETNSID: Final = 90
 #: The request for conntrack entries, in the protocol NETFILTER.
 GETFLOW: Final = 0x101
@@ -45,38 +44,39 @@ _LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETRULE, GETQDISC, GETTFILTER)
 
 #: Flags of a request that creates an object.
 MAKE: Final = nl.CREATE | nl.EXCL
+#: NLM_F_CREATE and NLM_F_REPLACE: create an object, or change the one that exists.
+REPLACE: Final = 0x500
 #: NLM_F_CREATE and NLM_F_APPEND: add a route after those to the same destination.
 APPEND: Final = 0xC00
 #: Flags of a dump request.
 DUMP: Final = nl.DUMP
 
+_DUMP_INTR: Final = 0x10
 _SOL_NETLINK: Final = 270
 _CAP_ACK, _EXT_ACK, _STRICT_CHECK = 10, 11, 12
 
 
 class Request(msgspec.Struct):
-    """A netlink request. ``body`` is a message without header: bytes, or one of pyroute2.
+    """A netlink request. ``body`` is a message without header.
 
     ``what`` names the object of the request in error messages.
     """
 
     kind: int
-    body: Any
+    body: bytes
     what: str
     flags: int = 0
 
 
 class Response(msgspec.Struct):
-    """The result of a request: ``errno`` is 0 for success; ``found`` has the requested messages.
-
-    Messages about links are undecoded, because pyroute2 is slow at that;
-    :func:`weftnet.linux.links.read_link` reads them. All others are messages of pyroute2.
-    """
+    """The result of a request: ``errno`` is 0 for success; ``found`` has undecoded messages."""
 
     request: Request
     errno: int = 0
     reason: str = ""
-    found: list[Any] = msgspec.field(default_factory=list)
+    found: list[bytes] = msgspec.field(default_factory=list)
+    #: The list changed during the dump, so ``found`` may lack entries, or repeat some.
+    is_interrupted: bool = False
 
     def error(self) -> NetlinkError:
         """Return the exception for a failed request."""
@@ -127,11 +127,17 @@ class RouteSocket(nl.NetlinkSocket):
     def one(self, request: Request, *tolerated: int) -> Response:
         """Execute one request, which may be a dump, and return the response.
 
+        A dump is repeated if a change has interrupted it, such as a container's start.
+
         Raises:
             NetlinkError: the kernel refused, with an error that is not in ``tolerated``.
         """
         with self._lock:
-            (response,) = self._exchange([request])
+            deadline = time.monotonic() + nl.TIMEOUT_S
+            while (response := self._exchange([request])[0]).is_interrupted:
+                if time.monotonic() > deadline:
+                    reason = "the kernel's list keeps changing"
+                    raise NetlinkError("list", request.what, reason, errno.EAGAIN)
         response.check(*tolerated)
         return response
 
@@ -141,71 +147,38 @@ class RouteSocket(nl.NetlinkSocket):
         Raises:
             NetlinkError: the kernel refused, with an error that is not in ``tolerated``.
         """
-        with self._lock:
-            (response,) = self._exchange([request], read)
-        response.check(*tolerated)
-        return response.found
+        return [read(each) for each in self.one(request, *tolerated).found]
 
-    def _exchange(
-        self, requests: Sequence[Request], read: Callable[[bytes], Any] | None = None
-    ) -> list[Response]:
+    def _exchange(self, requests: Sequence[Request]) -> list[Response]:
         responses: dict[int, Response] = {}
         octets = bytearray()
         for request in requests:
             # a dump ends with DONE; there is no separate acknowledgement
             is_dump = request.flags & DUMP == DUMP and request.kind in _LISTS
             flags = request.flags if is_dump else request.flags | nl.ACK
-            octets += self._encode(request.kind, flags, _body(request))
+            octets += self._encode(request.kind, flags, request.body)
             responses[self._sequence] = Response(request)
         waiting = set(responses)
         try:
             if octets:
                 self._socket.send(octets)
             while waiting:
-                self._take(self._socket.recv(nl.RECEIVE_LEN), responses, waiting, read)
+                self._take(self._socket.recv(nl.RECEIVE_LEN), responses, waiting)
         except OSError as err:
             raise _translated(err, requests[0].what) from err
         return list(responses.values())
 
-    def _take(
-        self,
-        datagram: bytes,
-        responses: dict[int, Response],
-        waiting: set[int],
-        read: Callable[[bytes], Any] | None,
-    ) -> None:
+    def _take(self, datagram: bytes, responses: dict[int, Response], waiting: set[int]) -> None:
         for kind, flags, sequence, message in nl.split(datagram):
             response = responses.get(sequence)
             if response is None:
                 continue  # the response to an earlier request that timed out
+            response.is_interrupted |= bool(flags & _DUMP_INTR)
             if kind in (nl.ERROR, nl.DONE):
                 response.errno, response.reason = nl.read_status(kind, flags, message)
                 waiting.discard(sequence)
-            elif read is not None:
-                response.found.append(read(message))
-            elif kind == NEWLINK:
+            else:
                 response.found.append(message)
-            elif codec := _codecs().get(kind):
-                found = codec(message)
-                found.decode()
-                response.found.append(found)
-
-
-@cache
-def _codecs() -> dict[int, Any]:
-    """Return pyroute2's classes by message type; its import would dominate a short process."""
-    from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
-    from pyroute2.netlink.rtnl.nsidmsg import nsidmsg
-    from pyroute2.netlink.rtnl.rtmsg import rtmsg
-
-    return {NEWADDR: ifaddrmsg, NEWROUTE: rtmsg, _NEWNSID: nsidmsg}
-
-
-def _body(request: Request) -> bytes:
-    if isinstance(request.body, bytes):
-        return request.body
-    request.body.encode()
-    return bytes(request.body.data[nl.HEADER.size :])
 
 
 def _translated(err: OSError, what: str) -> NetlinkError:

@@ -5,25 +5,21 @@ Source of truth: Linux include/uapi/linux/if_addr.h, rtnetlink.h.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Collection
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 from weftnet.base.errors import NetlinkError, PlatformError
-from weftnet.base.ip import Family, unpack
+from weftnet.base.ip import Family
 from weftnet.linux import link_requests as req
+from weftnet.linux.addresses import LinkAddress, list_addresses
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link_of, read_link
-from weftnet.linux.netlink import HEADER, read_attributes
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 
 #: Most addresses of one family.
 ADDRESSES_MAX: Final = 2
-#: ifaddrmsg: family, flags, scope, interface.
-_HEAD: Final = struct.Struct("=BxBBI")
-_IFA_ADDRESS, _IFA_LOCAL = 1, 2
 #: IFA_F_TEMPORARY (for IPv4: SECONDARY), DADFAILED, DEPRECATED and TENTATIVE.
 _UNSTABLE: Final = 0x01 | 0x08 | 0x20 | 0x40
 _TEMPORARY: Final = 0x01
@@ -33,13 +29,6 @@ _INWARD: Final = ("bridge", "dummy")
 _VIRTUAL: Final = ("veth", "tun", "vxlan")
 #: Addresses for documentation, whose route is the default one.
 _ELSEWHERE: Final = ("203.0.113.255", "2001:db8:ffff::ffff")
-
-
-class _Address(NamedTuple):
-    ip: str
-    interface: int
-    flags: int
-    scope: int
 
 
 def underlay_addresses(in_use: Collection[str]) -> list[str]:
@@ -53,28 +42,28 @@ def underlay_addresses(in_use: Collection[str]) -> list[str]:
         NetlinkError: the kernel refused.
     """
     with RouteSocket() as netlink:
-        found = [each for each in netlink.listed(req.list_addresses(0), _read) if each is not None]
+        found = list_addresses(netlink, in_networks=True)
         fit = [each for each in found if _is_fit(each, in_use)]
-        used = {each.interface for each in found if each.ip in in_use}
+        used = {each.index for each in found if str(each.address.ip) in in_use}
         uplinks = _uplinks()
-        indexes = {each.interface for each in fit}
+        indexes = {each.index for each in fit}
         ranks = {index: _rank(netlink, index, used, uplinks) for index in indexes}
     chosen: list[str] = []
     for family in Family:
         ranked = [
-            (0 if each.ip in in_use else rank, each.ip)
+            (0 if str(each.address.ip) in in_use else rank, str(each.address.ip))
             for each in fit
-            if Family.of(each.ip) is family and (rank := ranks[each.interface]) is not None
+            if Family.of(each.address) is family and (rank := ranks[each.index]) is not None
         ]
         best = min(ranked, default=(0, ""))[0]
         chosen += [ip for rank, ip in ranked if rank == best][:ADDRESSES_MAX]
     return chosen
 
 
-def _is_fit(address: _Address, in_use: Collection[str]) -> bool:
-    if address.ip not in in_use:
-        return not (address.scope or address.flags & _UNSTABLE)
-    return Family.of(address.ip) is Family.IPV4 or not address.flags & _TEMPORARY
+def _is_fit(found: LinkAddress, in_use: Collection[str]) -> bool:
+    if str(found.address.ip) not in in_use:
+        return not (found.scope or found.flags & _UNSTABLE)
+    return Family.of(found.address) is Family.IPV4 or not found.flags & _TEMPORARY
 
 
 def _rank(
@@ -96,15 +85,6 @@ def _uplinks() -> set[int]:
         with suppress(NetlinkError):
             found.add(route(address).interface)
     return found
-
-
-def _read(message: bytes) -> _Address | None:
-    """Decode a message about an address; return None unless it is one of IP."""
-    af, flags, scope, index = _HEAD.unpack_from(message, HEADER.size)
-    if af not in (Family.IPV4.af, Family.IPV6.af):
-        return None
-    found = read_attributes(message[HEADER.size + _HEAD.size :])
-    return _Address(unpack(found.get(_IFA_LOCAL) or found[_IFA_ADDRESS]), index, flags, scope)
 
 
 def is_recursive(bridge: str, addr: str, source: str = "") -> bool:

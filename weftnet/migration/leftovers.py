@@ -31,14 +31,12 @@ from typing import Any, Final
 
 import anyio
 import anyio.to_thread
-from pyroute2 import IPSet
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
 
 from weftnet.base.errors import NetlinkError, NftError, PlatformError
 from weftnet.base.log import kv
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.host.firewall.ruleset import LOCAL_SET
-from weftnet.linux.iproute import map_refusals
+from weftnet.linux import netlink as nl
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import (
     find_iptables,
@@ -47,6 +45,7 @@ from weftnet.linux.packet_filter.iptables import (
     split_words,
 )
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.rtnetlink import Request, RouteSocket
 from weftnet.linux.xfrm import MARK, Direction, Ipsec, Policy
 
 log = logging.getLogger(__name__)
@@ -56,6 +55,14 @@ _FAMILY: Final = "ip"
 CHAIN_PREFIX: Final = "WEAVE"
 IPSEC_PREFIX: Final = "WEAVE-IPSEC"
 SET_PREFIX: Final = "weave-"
+#: IPSET_CMD_LIST, with the protocol version 6 and IPSET_FLAG_LIST_SETNAME in network byte order.
+_LIST_SETS: Final = Request(
+    6 << 8 | 7,
+    bytes([socket.AF_INET, 0, 0, 0]) + nl.attribute(1, b"\6") + nl.attribute(0x4006, b"\0\0\0\2"),
+    "ipsets",
+    nl.DUMP,
+)
+_SETNAME: Final = 2
 _PORTS: Final = ("6783", "6784")
 #: Port of weaveDNS, which Weave Net opens for containers of Docker.
 _DNS: Final = 53
@@ -341,12 +348,20 @@ async def _listed(tool: str, table: str) -> str:
 
 
 def _sets() -> list[str]:
-    with map_refusals("list", "ipsets"), IPSet() as ipset:
-        return [name for each in ipset.list() if is_set(name := _name(each))]
+    with RouteSocket(nl.NETFILTER) as netfilter:
+        listed = netfilter.one(_LIST_SETS, errno.EINVAL).found  # a kernel without ipset has none
+    found = (nl.read_attributes(each[nl.HEADER.size + 4 :]).get(_SETNAME, b"") for each in listed)
+    return [name for name in map(nl.text_of, found) if is_set(name)]
 
 
 def _remove_sets() -> list[str]:
-    names = _sets()
+    if not (names := _sets()):
+        return []
+    from pyroute2 import IPSet
+    from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
+
+    from weftnet.linux.iproute import map_refusals
+
     with map_refusals("remove", "ipsets"), IPSet() as ipset:
         for name in names:  # a set cannot be destroyed while a set of sets has it as a member
             ipset.flush(name)
@@ -356,10 +371,6 @@ def _remove_sets() -> list[str]:
     if kept := _sets():
         raise NetlinkError("remove", f"ipsets {', '.join(kept)}", "a rule still uses them")
     return names
-
-
-def _name(described: Any) -> str:
-    return str(described.get_attr("IPSET_ATTR_SETNAME"))
 
 
 # IPsec -------------------------------------------------------------------------------------------

@@ -32,7 +32,7 @@ from weftnet.containers.runtimes.description import Joined, guards_queries, join
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import open_files
-from weftnet.linux.addresses import address_of, list_messages
+from weftnet.linux.addresses import list_addresses
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.links import find_link_of
@@ -347,7 +347,7 @@ def _has_default_route() -> bool:
 def _gateways(netns: Netns, own_bridge: str) -> dict[Interface, str]:
     """Return the host's address for each that a container has on another bridge. This blocks."""
     with netns.run(RouteSocket) as inside:
-        addresses = [address_of(each) for each in list_messages(inside)]
+        addresses = [each.address for each in list_addresses(inside)]
     found = {}
     with RouteSocket() as host:
         for each in [one for one in addresses if not one.is_link_local][:_BRIDGED_MAX]:

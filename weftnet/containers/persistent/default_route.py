@@ -10,10 +10,8 @@ Ref: rtnetlink(7).
 from __future__ import annotations
 
 import errno
-import struct
 from collections.abc import Collection, Mapping
-from ipaddress import ip_address
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.containers.records import Attachment
@@ -21,14 +19,12 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
 from weftnet.linux.netlink import attribute
 from weftnet.linux.netns import Netns
-from weftnet.linux.rtnetlink import DELROUTE, DUMP, GETROUTE, Request, RouteSocket
+from weftnet.linux.routes import KernelRoute, list_routes
+from weftnet.linux.rtnetlink import DELROUTE, Request, RouteSocket
 
 METRIC: Final = 6783
 _RTA_PRIORITY: Final = 6
 _RTA_PREFSRC: Final = 7
-#: An rtmsg with family and table, which select routes.
-_SELECTION: Final = struct.Struct("=B3xB7x")
-_MAIN_TABLE: Final = 254
 
 
 #: The gateways for addresses on isolated networks.
@@ -79,22 +75,18 @@ def has_default_route(netns: Netns) -> bool:
     """Return whether a container has a route of :func:`set_default_routes`. Raises as that."""
     with netns.run(RouteSocket) as inside:
         routes = (route for family in Family for route in _defaults(inside, family))
-        return any(route.get_attr("RTA_PRIORITY") == METRIC for route in routes)
+        return any(route.metric == METRIC for route in routes)
 
 
-def _defaults(inside: RouteSocket, family: Family) -> list[Any]:
-    request = Request(GETROUTE, _SELECTION.pack(family.af, _MAIN_TABLE), "routes", DUMP)
-    found = inside.one(request, errno.ENOENT, errno.EAFNOSUPPORT).found
-    # a kernel without IPv6 responds with the routes of all other families
-    return [route for route in found if not route["dst_len"] and route["family"] == family.af]
+def _defaults(inside: RouteSocket, family: Family) -> list[KernelRoute]:
+    return [route for route in list_routes(inside, family) if not route.destination.prefixlen]
 
 
 def _set(inside: RouteSocket, index: int, family: Family, hop: _Hop | None) -> bool:
     has_default = removed = False
     for route in _defaults(inside, family):
-        via, source = route.get_attr("RTA_GATEWAY"), route.get_attr("RTA_PREFSRC")
-        is_ours = (route.get_attr("RTA_OIF"), route.get_attr("RTA_PRIORITY")) == (index, METRIC)
-        found = _Hop(ip_address(via), source and ip_address(source)) if via and is_ours else None
+        is_ours = (route.index, route.metric) == (index, METRIC)
+        found = _Hop(route.gateway, route.source) if route.gateway and is_ours else None
         if found is not None and found != hop:
             old = req.Route(family.everywhere, found.gateway)
             inside.one(own_route(index, old, found.source, add=False), errno.ESRCH)

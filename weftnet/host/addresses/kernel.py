@@ -10,18 +10,21 @@ Every function blocks, and raises NetlinkError if the kernel refuses.
 from __future__ import annotations
 
 import errno
-import socket
 from ipaddress import IPv6Interface
-from typing import Any, Final
+from typing import Final
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Interface
 from weftnet.host.bridge import OF_THE_RANGE, covers
 from weftnet.linux import link_requests as req
-from weftnet.linux.addresses import Mark, add_marked, address_of, list_messages, mark_of
+from weftnet.linux.addresses import (
+    LinkAddress,
+    Mark,
+    add_marked,
+    list_addresses,
+)
 from weftnet.linux.devices import index_of
 from weftnet.linux.errors import BridgeMissingError
-from weftnet.linux.iproute import netlink
 from weftnet.linux.links import find_link, find_link_of
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -39,52 +42,50 @@ def add_exposed(bridge: str, address: Interface, of_range: bool) -> bool:
         raise NetlinkError("find", bridge, "no such bridge; is the router running?", errno.ENODEV)
     if isinstance(address, IPv6Interface):
         return _add_ipv6(index, address, Mark.MAPPED if of_range else Mark.FIXED)
-    with netlink("add address to", bridge) as ip:
-        is_marked = _list_ipv4(ip, index).get(address)
+    with RouteSocket() as host:
+        is_marked = _list_ipv4(host, index).get(address)
         if is_marked is None or (of_range and not is_marked):
-            _put_ipv4(ip, index, address, of_range)
+            _put_ipv4(host, index, address, of_range)
         return is_marked is None
 
 
 def remove_exposed(bridge: str, address: Interface) -> None:
     """Remove an address from the node's bridge, if both exist."""
-    with netlink("remove address from", bridge) as ip, RouteSocket() as host:
+    with RouteSocket() as host:
         if (link := find_link(host, bridge)) is None:
             return
         index = link.index
-        before = _list_ipv4(ip, index)
+        before = _list_ipv4(host, index)
         gone = (errno.EADDRNOTAVAIL, errno.ENXIO, errno.EOPNOTSUPP)  # the address, or all of IPv6
         host.one(req.delete_address(index, address), *gone)
         # with the first address of a subnet the kernel removes the others, too
-        after = _list_ipv4(ip, index)
+        after = _list_ipv4(host, index)
         for other, of_range in before.items():
             if other != address and other not in after:
-                _put_ipv4(ip, index, other, of_range)
+                _put_ipv4(host, index, other, of_range)
 
 
-def _list_ipv4(ip: Any, index: int) -> dict[Interface, bool]:
+def _list_ipv4(host: RouteSocket, index: int) -> dict[Interface, bool]:
     """Return the IPv4 addresses of a link, and whether each is marked as one of the range."""
-    found = ip.get_addr(index=index, family=socket.AF_INET)
-    return {address_of(each): each.get_attr("IFA_PROTO") == OF_THE_RANGE for each in found}
+    found = list_addresses(host, index, in_networks=True)
+    return {one.address: one.protocol == OF_THE_RANGE for one in found if one.address.version == 4}
 
 
-def _put_ipv4(ip: Any, index: int, address: Interface, of_range: bool) -> None:
-    mark = {"proto": OF_THE_RANGE} if of_range else {}
-    length = address.network.prefixlen
-    ip.addr("replace", index=index, address=str(address.ip), prefixlen=length, **mark)
+def _put_ipv4(host: RouteSocket, index: int, address: Interface, of_range: bool) -> None:
+    host.one(req.replace_address(index, address, OF_THE_RANGE if of_range else 0))
 
 
 def _add_ipv6(index: int, address: IPv6Interface, mark: Mark) -> bool:
     """Add an address, which a link can have with one prefix length only: the shortest stays."""
     with RouteSocket() as host:
-        found = list_messages(host, index)
-        same = next((each for each in found if address_of(each).ip == address.ip), None)
-        if same is not None and covers(there := address_of(same), address):
-            if mark_of(same) is not mark and isinstance(there, IPv6Interface):
+        found = list_addresses(host, index)
+        same = next((each for each in found if each.address.ip == address.ip), None)
+        if same is not None and covers(there := same.address, address):
+            if same.mark is not mark and isinstance(there, IPv6Interface):
                 host.one(add_marked(index, there, mark))
             return False
         if same is not None:
-            host.one(req.delete_address(index, address_of(same)), errno.EADDRNOTAVAIL)
+            host.one(req.delete_address(index, same.address), errno.EADDRNOTAVAIL)
         else:  # it may be a network's anycast gateway so far
             host.one(req.delete_address(index, IPv6Interface(address.ip)), errno.EADDRNOTAVAIL)
         host.one(add_marked(index, address, mark))
@@ -105,7 +106,7 @@ def add_gateway(bridge: str, address: Interface) -> bool:
             raise BridgeMissingError(
                 "use", bridge, f"no such bridge; create it: ip link add {bridge} type bridge"
             )
-        there = _read(list_messages(host, link.index))
+        there = _read(list_addresses(host, link.index))
         if (link.index, address, True) in there:
             return False
         if isinstance(address, IPv6Interface):
@@ -136,18 +137,14 @@ def list_gateways() -> list[tuple[str, Interface]]:
     with RouteSocket() as host:
         return [
             (link.name, address)
-            for index, address, marked in _read(list_messages(host))
+            for index, address, marked in _read(list_addresses(host))
             if marked and (link := find_link_of(host, index)) is not None
         ]
 
 
-def _read(messages: list[Any]) -> list[tuple[int, Interface, bool]]:
-    """List each message's interface index and address, and whether the address has the mark."""
+def _read(found: list[LinkAddress]) -> list[tuple[int, Interface, bool]]:
+    """List each address with its interface index, and whether it has a gateway's mark."""
     return [
-        (
-            message["index"],
-            address_of(message),
-            str(message.get_attr("IFA_LABEL")).endswith(_MARK) or mark_of(message) is Mark.GATEWAY,
-        )
-        for message in messages
+        (each.index, each.address, each.label.endswith(_MARK) or each.mark is Mark.GATEWAY)
+        for each in found
     ]

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import socket
+import struct
 from collections.abc import Iterable
 from enum import Enum
 from pathlib import Path
@@ -17,20 +18,20 @@ from typing import Final
 
 import msgspec
 from msgspec.structs import replace
-from pyroute2.netlink.rtnl.ifinfmsg import ifinfmsg
 
 from weftnet.host.joined_bridges import (
     FORWARDING,
     LISTENING,
     OUR_END,
-    set_port,
     without_forward_delay,
 )
 from weftnet.linux import link_requests as req
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux.devices import PORT, index_of
 from weftnet.linux.link_events import LinkChange, read_change
-from weftnet.linux.links import Link, find_link, find_link_of, read_whole
+from weftnet.linux.link_requests import BridgeOption, PortOption
+from weftnet.linux.links import Link, find_link, find_link_of, read_device
+from weftnet.linux.netlink import HEADER, attribute, each_attribute, read_attributes
 from weftnet.linux.rtnetlink import RouteSocket
 
 #: File with a line for each device of the calling thread's network namespace.
@@ -38,7 +39,9 @@ _DEVICES: Final = Path("/proc/thread-self/net/dev")
 _OURS: Final = "vethwe"
 _PAIRED: Final = "veth"
 _TUN: Final = "tun"
-_SKIP_STATS: Final = 8
+#: ifinfomsg: family, index.
+_LINK: Final = struct.Struct("=B3xi8x")
+_IFLA_AF_SPEC, _IFLA_EXT_MASK, _VLAN_INFO = 26, 29, 2
 _WITH_VLANS: Final = 2
 #: Flag of the VLAN to which untagged frames belong.
 _UNTAGGED: Final = 2
@@ -138,10 +141,11 @@ class BridgePorts:
         Raises:
             NetlinkError: the kernel refused, as it does while spanning tree runs.
         """
-        requests = [set_port(port.index, port.name, "STATE", FORWARDING if forwards else LISTENING)]
+        state = FORWARDING if forwards else LISTENING
+        requests = [req.set_port(port.index, port.name, {PortOption.STATE: state})]
         if not forwards:
             requests.insert(0, without_forward_delay(self.index, self._bridge))
-            requests.append(set_port(port.index, port.name, "FLUSH", None))
+            requests.append(req.set_port(port.index, port.name, {PortOption.FLUSH: None}))
         with RouteSocket() as host:
             for response in host.batch(requests):
                 response.check()
@@ -213,22 +217,18 @@ def _port(host: RouteSocket, link: Link) -> BridgePort:
 
 def _vlans(host: RouteSocket, port: int, bridge: int) -> frozenset[int] | None:
     """Read the VLANs of a port; None if its bridge does not filter them."""
-    (message,) = host.listed(req.get_link_of(bridge), read_whole)
-    data = message.get_attr("IFLA_LINKINFO").get_attr("IFLA_INFO_DATA")
-    if not data.get_attr("IFLA_BR_VLAN_FILTERING"):
+    (device,) = host.listed(req.get_link_of(bridge), read_device)
+    if not device.bridge_options.get(BridgeOption.VLAN_FILTERING):
         return None
-    body = ifinfmsg()
-    body["family"] = socket.AF_BRIDGE
-    body["attrs"] = [("IFLA_EXT_MASK", _WITH_VLANS)]
-    found: set[int] = set()
-    for each in host.listed(rt.Request(rt.GETLINK, body, "VLANs of ports", rt.DUMP), read_whole):
-        members = each.get_attr("IFLA_AF_SPEC") if each["index"] == port else None
-        for vlan in () if members is None else members.get_attrs("IFLA_BRIDGE_VLAN_INFO"):
-            found.add(0 if vlan["flags"] & _UNTAGGED else vlan["vid"])
-    return frozenset(found)
+    body = _LINK.pack(socket.AF_BRIDGE, 0) + attribute(_IFLA_EXT_MASK, _WITH_VLANS)
+    members = b"".join(
+        read_attributes(each[HEADER.size + _LINK.size :]).get(_IFLA_AF_SPEC, b"")
+        for each in host.one(rt.Request(rt.GETLINK, body, "VLANs of ports", rt.DUMP)).found
+        if _LINK.unpack_from(each, HEADER.size)[1] == port
+    )
+    vlans = (struct.unpack("=HH", one) for key, one in each_attribute(members) if key == _VLAN_INFO)
+    return frozenset(0 if flags & _UNTAGGED else vid for flags, vid in vlans)
 
 
 def _ports_of(host: RouteSocket, bridge: int) -> list[LinkChange]:
-    body = ifinfmsg()
-    body["attrs"] = [("IFLA_MASTER", bridge), ("IFLA_EXT_MASK", _SKIP_STATS)]
-    return host.listed(rt.Request(rt.GETLINK, body, "ports of the bridge", rt.DUMP), read_change)
+    return host.listed(req.list_links(master=bridge, kind=None), read_change)

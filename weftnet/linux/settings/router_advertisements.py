@@ -7,18 +7,15 @@ protect the host without the filter, too.
 
 from __future__ import annotations
 
-import os
 import socket
 from contextlib import suppress
 from ipaddress import IPv6Interface, IPv6Network
 from typing import Any, Final
 
-from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
-
+from weftnet.linux.links import Link
 from weftnet.linux.settings import sysctl
 
 _SETTINGS: Final = ("accept_ra", "accept_redirects")
-_IFF_UP: Final = 1
 _PROTO_KERNEL: Final = 2
 _PROTO_RA: Final = 9
 #: Flags of addresses (linux/if_addr.h).
@@ -27,26 +24,37 @@ _PERMANENT: Final = 0x80
 _MANAGES_TEMPORARY: Final = 0x100
 
 
-def refuse_advertisements(ip: Any, link: Any) -> list[str]:
+def refuse_advertisements(link: Link) -> list[str]:
     """Make the kernel ignore router advertisements and redirects on a link.
 
-    ``link`` is a link message of pyroute2, ``ip`` an IPRoute. Returns the settings that were wrong
-    while the link was up. Addresses and routes that the kernel has accepted by then are removed.
+    Returns the settings that were wrong while the link was up. Addresses and routes that the kernel
+    has accepted by then are removed.
+
+    Raises:
+        NetlinkError: the kernel refused.
     """
-    name = os.fsdecode(link.get_attr("IFLA_IFNAME"))  # bytes if it is not UTF-8
+    name = link.name
+    if not name.isascii():  # the name in /proc need not be UTF-8
+        with suppress(OSError):
+            name = socket.if_indextoname(link.index)
     # for IPv4 the interface's own setting decides only on a host that forwards, as this one must
     sysctl.ensure(sysctl.NET / "ipv4/conf" / name / "accept_redirects", "0")
     ipv6 = sysctl.NET / "ipv6/conf" / name
     changed = [key for key in _SETTINGS if sysctl.ensure(ipv6 / key, "0")]
-    if not changed or not link["flags"] & _IFF_UP:
+    if not changed or not link.up:
         return []
     if "accept_ra" in changed:
-        _undo_advertisements(ip, link["index"], name)
+        from weftnet.linux.iproute import netlink
+
+        with netlink("configure", link.name) as ip:
+            _undo_advertisements(ip, link.index, name)
     return [f"{name}: {key} 0" for key in changed]
 
 
 def _undo_advertisements(ip: Any, index: int, name: str) -> None:
     """Undo what the kernel learnt from router advertisements: addresses, routes, MTU, hop limit."""
+    from pyroute2.netlink.exceptions import NetlinkError as KernelRefusal
+
     kept: set[IPv6Network] = set()
     for each in ip.get_addr(index=index, family=socket.AF_INET6):
         address = IPv6Interface((each.get_attr("IFA_ADDRESS"), each["prefixlen"]))
