@@ -25,7 +25,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Self
 
 from weftnet.base.timer_scale import scaled
-from weftnet.crypto.handshake import KEY_LEN
 from weftnet.native import ffi, lib
 
 #: The key in the feature map by which a node says that it renews keys.
@@ -75,7 +74,7 @@ class Key:
     @classmethod
     def generate(cls, number: int = 0, made_at: float = 0.0) -> Self:
         """Make a random key."""
-        key = cls(bytearray(KEY_LEN), number, made_at)
+        key = cls(bytearray(lib.WN_KEY_LEN), number, made_at)
         key.wipe()
         return key
 
@@ -149,7 +148,7 @@ class Renewal:
             return b""
         if self.phase is Phase.IDLE:
             self.private = Key.generate()
-            self.publics = (_public(self.private), bytes(KEY_LEN))
+            self.publics = (_public(self.private), bytes(lib.WN_KEY_LEN))
             self.phase, self.retry_s = Phase.REQUESTED, _RETRY_FIRST_S
         return self._transmit(now)
 
@@ -208,7 +207,7 @@ class Renewal:
 
 
 def _public(private: Key) -> bytes:
-    public = bytearray(KEY_LEN)
+    public = bytearray(lib.WN_KEY_LEN)
     lib.wn_key_public(ffi.from_buffer(public), private.c)
     return bytes(public)
 

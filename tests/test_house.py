@@ -76,6 +76,7 @@ ARROWS: dict[str, set[str]] = {
     "control": {
         "api",
         "base",
+        "capture",
         "cni",
         "containers",
         "contract",

@@ -5,8 +5,9 @@ from __future__ import annotations
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.api.views import THEM, forwarder, live, member, node, sample, target
+from weftnet.api.app import METRICS_TYPE
 from weftnet.api.node_view import NodeView
-from weftnet.api.views.metrics import CONTENT_TYPE, exposition
+from weftnet.api.views.metrics import exposition
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.contract.counters import DROP_REASONS, Counter
 
@@ -42,7 +43,7 @@ def test_connections_of_the_vectors() -> None:
         found = sorted(line for line in ours if line.startswith((name + " ", name + "{")))
         assert [_unordered(line) for line in found] == [_unordered(line) for line in expected]
         assert f"# TYPE {name} " in "\n".join(ours)
-    assert sample("/metrics")["content_type"] == CONTENT_TYPE
+    assert sample("/metrics")["content_type"] == METRICS_TYPE
 
 
 def _unordered(line: str) -> tuple[list[str], float]:

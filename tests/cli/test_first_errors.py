@@ -10,7 +10,8 @@ import pytest
 from weftnet.base.errors import AccessDeniedError, ConfigError, NetlinkError
 from weftnet.cli import client, removal
 from weftnet.cli.commands import about
-from weftnet.cli.main import main, print_error
+from weftnet.cli.errors import print_error
+from weftnet.cli.main import main
 from weftnet.containers.runtimes import names
 from weftnet.containers.runtimes.docker import SocketDeniedError
 

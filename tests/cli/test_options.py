@@ -14,6 +14,7 @@ from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, router_argv
 from weftnet.options.declaration import Option, Panel, declared
 from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
+from weftnet.options.parsing import parse_options
 from weftnet.router.settings import parse
 
 R = TypeVar("R")
@@ -64,10 +65,12 @@ def test_options_of_launch_reach_control_and_router(options: LaunchOptions) -> N
     passed = _parsed(ControlOptions, control_argv(options)[5:])
     for field in dataclasses.fields(ControlOptions):
         assert getattr(passed, field.name) == getattr(options, field.name), field.name
+    assert parse_options(ControlOptions, "weft control", control_argv(options)[5:]) == passed
     router = _parsed(RouterOptions, router_argv(options)[4:])
     for field in dataclasses.fields(RouterOptions):
         assert getattr(router, field.name) == getattr(options, field.name), field.name
     assert parse(router_argv(options)[4:]) == router
+    assert "secret" not in repr(options)
     assert "secret" not in " ".join(control_argv(options) + router_argv(options))
 
 

@@ -8,7 +8,7 @@ from ipaddress import ip_interface
 import httpx
 
 from weftnet.base.names import PeerName
-from weftnet.docker.driver import build_app
+from weftnet.docker.app import build_app
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import EngineError, Ipam, NetworkInfo, Subnet
 from weftnet.docker.joins import Joins

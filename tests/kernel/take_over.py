@@ -13,12 +13,12 @@ from tests import weave_host
 from tests.weave_host import run
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
+from weftnet.capture.fast_path_check import refusal
 from weftnet.control import reset
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import index_of
 from weftnet.migration import leftovers
 from weftnet.migration.hand_back import fit_containers, make_datapath
-from weftnet.router.fast_path.check import refusal
 
 MAC = "ce:01:00:00:00:01"
 LAYOUT = BridgeLayout("weave", MAC, 1438, "tap")

@@ -13,6 +13,7 @@ import posixpath
 import re
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import cache, partial
 from html import escape
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import quote
@@ -23,7 +24,7 @@ import msgspec
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, Response
+from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from weftnet.api import attach as attach_routes
@@ -34,7 +35,6 @@ from weftnet.api import names as names_routes
 from weftnet.api import networks as network_routes
 from weftnet.api import ping as ping_routes
 from weftnet.api import policy as policy_routes
-from weftnet.api import ui
 from weftnet.api.guard import Guard, read_body
 from weftnet.api.node_view import NodeView, Observe
 from weftnet.api.policy import DenialAccess
@@ -47,16 +47,16 @@ from weftnet.api.routing import (
     route,
     text_response,
 )
-from weftnet.api.views import metrics, report, status
+from weftnet.api.views import report, status
 from weftnet.api.views.connections import path_records
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
-from weftnet.nameserver.service import NameService
 
 MACS_MAX: Final = 100_000
+METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _FIXED: Final = "peers are fixed by the peers file (--static); change it and send SIGHUP"
 #: Paths of Docker's API. Weave Net's proxy served them on the socket that is now this API's.
 _DOCKER_PATH: Final = re.compile(r"/(_ping|version|info|v1\.[0-9]+/.*)")
@@ -97,7 +97,9 @@ class Commands(Protocol):
 
 
 if TYPE_CHECKING:
+    from weftnet.api.ui import WebUi
     from weftnet.members.commands import MemberCommands
+    from weftnet.nameserver.service import NameService
     from weftnet.policy.queries.live import LiveQueries
     from weftnet.policy.service import PolicyService
 
@@ -149,7 +151,7 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
             *(_absent_routes() if commands is None and services.containers is None else ()),
             *_status_routes(observe),
-            *ui.routes(observe, services.containers, services.denials, services.networks),
+            *_ui_routes(observe, services),
             route("/metrics", _metrics_handler(observe)),
             route("/connect", _connect(commands), "POST"),
             route("/forget", _forget(commands), "POST"),
@@ -167,14 +169,10 @@ def build_status_app(observe: Observe) -> Starlette:
 
 def build_metrics_app(observe: Observe) -> Starlette:
     """Build the application for ``--metrics-addr``, which every pod of a cluster can reach."""
-
-    async def make() -> bytes:
-        return metrics.exposition(await observe(0))
-
-    paced = PacedResponse(make)
+    paced = PacedResponse(partial(_exposition, observe))
 
     async def handle(_: Request) -> Response:
-        return Response(await paced.get(), headers={"Content-Type": metrics.CONTENT_TYPE})
+        return Response(await paced.get(), headers={"Content-Type": METRICS_TYPE})
 
     return _application([route("/metrics", handle)])
 
@@ -205,6 +203,29 @@ def _status_routes(observe: Observe) -> list[Route]:
         ),
         route("/report", _report_handler(observe)),
     ]
+
+
+def _ui_routes(observe: Observe, services: Services) -> list[Route]:
+    """Return the routes of the web UI, which its first request loads."""
+
+    @cache
+    def ui() -> WebUi:
+        from weftnet.api.ui import WebUi
+
+        return WebUi(observe, services.containers, services.denials, services.networks)
+
+    async def redirect(_: Request) -> Response:
+        return RedirectResponse("/ui", 302)
+
+    async def page(request: Request) -> Response:
+        return await ui().page(request)
+
+    async def file(request: Request) -> Response:
+        name = request.path_params["name"]
+        return await ui().picture() if name == "picture.svg" else ui().asset(name)
+
+    paths = {"/": redirect, "/ui/": redirect, "/ui": page, "/ui/{name}": file}
+    return [route(path, endpoint) for path, endpoint in paths.items()]
 
 
 def _application(routes: list[Route], middleware: Sequence[Middleware] = ()) -> Starlette:
@@ -256,10 +277,16 @@ def _report_handler(observe: Observe) -> Endpoint:
     return handle
 
 
+async def _exposition(observe: Observe) -> bytes:
+    from weftnet.api.views.metrics import exposition
+
+    return exposition(await observe(0))
+
+
 def _metrics_handler(observe: Observe) -> Endpoint:
     async def handle(_: Request) -> Response:
-        body = metrics.exposition(await observe(0))
-        return Response(body, headers={"Content-Type": metrics.CONTENT_TYPE})
+        body = await _exposition(observe)
+        return Response(body, headers={"Content-Type": METRICS_TYPE})
 
     return handle
 

@@ -18,12 +18,11 @@ vectors ``http_api_samples.json``.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 from urllib.parse import parse_qsl
 
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
@@ -37,7 +36,6 @@ from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family, Interface
 from weftnet.host.address_spec import parse_cidr, parse_specs
 from weftnet.host.addresses.reconciler import BridgeAddresses
-from weftnet.host.service import HostView
 from weftnet.ipam.address import AddressError, Cidr
 
 _JSON: Final = "application/json"
@@ -57,21 +55,6 @@ def routes(addresses: BridgeAddresses | None) -> list[Route]:
         route("/expose", handlers.hide, "DELETE"),
         route("/expose", handlers.exposed, "GET"),
     ]
-
-
-def metrics(view: HostView) -> Iterator[Metric]:
-    """Yield the metrics of the host's side."""
-    for name, documentation in (
-        ("reconciles", "Checks of the packet filter."),
-        ("restored", "Times the packet filter was put back."),
-        ("failures", "Transactions and listings that failed."),
-        ("bridge_changes", "Settings of the bridge that were set."),
-        ("loops", "Times a joined bridge was kept from making a loop."),
-    ):
-        yield CounterMetricFamily(f"weft_host_{name}", documentation, value=view.counters[name])
-    yield GaugeMetricFamily(
-        "weft_exposed_addresses", "Addresses of the bridge.", value=len(view.exposed)
-    )
 
 
 class _Handlers:

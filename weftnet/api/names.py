@@ -15,10 +15,9 @@ Source of truth: docs/reference/http-api.md#dns, vectors ``http_api_samples.json
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final
 
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
@@ -31,9 +30,11 @@ from weftnet.base.address_plan import FAMILIES
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import NUMBERS, Name, State, parse_address
-from weftnet.nameserver.service import NameService
 from weftnet.nameserver.status import NamesView
 from weftnet.state.store import StateWriteError
+
+if TYPE_CHECKING:
+    from weftnet.nameserver.service import NameService
 
 _REMARKS: Final = ("remarks", "true")
 _ID_SHOWN_LEN: Final = 12
@@ -216,16 +217,3 @@ def _record(name: Name, state: State) -> dict[str, Any]:
         "Version": state.version,
         "Tombstone": state.tombstone,
     }
-
-
-def metrics(view: NamesView) -> Iterator[Metric]:
-    """Yield the metrics of names: Weave Net's one, then ours."""
-    yield GaugeMetricFamily("weave_dns_entries", "Number of DNS entries.", value=view.own)
-    yield GaugeMetricFamily("weft_dns_names", "Names known in the network.", value=view.living)
-    for name, documentation in (
-        ("queries", "DNS queries."),
-        ("forwarded", "DNS queries forwarded to the host's resolvers."),
-        ("unanswered", "DNS queries to which no resolver responded."),
-        ("damaged", "Messages of other routers about names that could not be read."),
-    ):
-        yield CounterMetricFamily(f"weft_dns_{name}", documentation, value=view.counters[name])

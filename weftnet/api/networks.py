@@ -6,7 +6,7 @@ Source of truth: docs/reference/http-api.md#networks.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from starlette.requests import Request
@@ -15,10 +15,12 @@ from starlette.routing import Route
 
 from weftnet.api.node_view import NodeView, Observe
 from weftnet.api.routing import JSON, route, text_response
-from weftnet.api.views.networks import NetworksView
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import DEFAULT_NETWORK
+
+if TYPE_CHECKING:
+    from weftnet.api.views.networks import NetworksView
 
 _ABSENT: Final = (
     "this node has no networks by name, since it allocates no addresses or runs on Kubernetes"

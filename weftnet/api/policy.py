@@ -23,11 +23,9 @@ from __future__ import annotations
 import hmac
 import secrets
 import time
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
@@ -37,7 +35,6 @@ from weftnet.api.guard import RefusedError, may_change
 from weftnet.api.routing import CLIENT_GONE, JSON, FormError, route
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.base.errors import ConfigError
-from weftnet.policy.status import DomainCounts, PolicyView
 
 if TYPE_CHECKING:
     from weftnet.policy.denials import Denials
@@ -177,57 +174,3 @@ def _denial_routes(access: DenialAccess | None) -> list[Route]:
 def _json(found: object, indent: int = 0) -> Response:
     headers = {"Cache-Control": "no-store"}
     return Response(json_bytes(found, indent), headers=headers, media_type=JSON)
-
-
-def metrics(view: PolicyView) -> Iterator[Metric]:
-    """Yield the metrics of network policy."""
-    yield GaugeMetricFamily("weft_policies", "Network policies.", value=len(view.policies))
-    yield GaugeMetricFamily(
-        "weft_policy_pods", "Pods of this host that policies are about.", value=view.pods
-    )
-    yield CounterMetricFamily(
-        "weft_policy_restored", "Times the rules were put back.", value=view.repairs
-    )
-    accepted = CounterMetricFamily(
-        "weft_policy_accepted_connections",
-        "New connections that a policy's rules allowed here.",
-        labels=("policy",),
-    )
-    denied = CounterMetricFamily(
-        "weft_policy_denied_packets", "Packets that a policy stopped here.", labels=("policy",)
-    )
-    audited = CounterMetricFamily(
-        "weft_policy_audited_packets",
-        "Packets that a policy would have stopped here, but for audit mode.",
-        labels=("policy",),
-    )
-    for each in view.policies:
-        audited.add_metric((str(each.policy),), each.audited)
-        accepted.add_metric((str(each.policy),), each.accepted)
-        denied.add_metric((str(each.policy),), each.denied)
-    yield accepted
-    yield denied
-    yield audited
-    yield from _domain_metrics(view.domains)
-
-
-def _domain_metrics(counts: DomainCounts) -> Iterator[Metric]:
-    yield GaugeMetricFamily(
-        "weft_policy_domain_addresses",
-        "Pairs of domain name and address that pods of this host have learned.",
-        value=counts.entries,
-    )
-    yield CounterMetricFamily(
-        "weft_policy_domain_evictions",
-        "Learned addresses that were forgotten early, because their pod was at its limit.",
-        value=counts.evicted,
-    )
-    packets = CounterMetricFamily(
-        "weft_policy_dns_packets",
-        "Packets of DNS responses to pods under rules with domain names: read, dropped "
-        "beyond a pod's limit (over_limit), or dropped because the node took too long (late).",
-        labels=("result",),
-    )
-    for result in ("read", "over_limit", "late"):
-        packets.add_metric((result,), getattr(counts, result))
-    yield packets

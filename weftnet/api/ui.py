@@ -15,14 +15,12 @@ from typing import Final
 import anyio
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import RedirectResponse, Response
-from starlette.routing import Route
+from starlette.responses import Response
 
 from weftnet.api.attach import ContainerHost
 from weftnet.api.networks import NetworkHost
 from weftnet.api.node_view import NodeView, Observe
 from weftnet.api.policy import DenialAccess
-from weftnet.api.routing import route
 from weftnet.api.views.overview import counts, denial_list, overview
 from weftnet.linux.traffic import read_bytes
 from weftnet.ui.findings import changes
@@ -53,28 +51,9 @@ _PICTURE_POLICY: Final = "default-src 'none'; style-src 'unsafe-inline'; frame-a
 _CHANGES_MAX: Final = 20
 
 
-def routes(
-    observe: Observe,
-    containers: ContainerHost | None,
-    denials: DenialAccess | None,
-    networks: NetworkHost | None,
-) -> list[Route]:
-    """Return the routes of the web UI, which change nothing."""
-    handlers = _Handlers(observe, containers, denials, networks)
-    return [
-        route("/", _redirect),
-        route("/ui/", _redirect),
-        route("/ui", handlers.page),
-        route("/ui/picture.svg", handlers.picture),
-        route("/ui/{name}", handlers.asset),
-    ]
+class WebUi:
+    """The responses of the web UI, which changes nothing."""
 
-
-async def _redirect(_: Request) -> Response:
-    return RedirectResponse("/ui", 302)
-
-
-class _Handlers:
     def __init__(
         self,
         observe: Observe,
@@ -106,7 +85,7 @@ class _Handlers:
             return Response(status_code=304, headers=headers)
         return Response(body, headers=headers, media_type="text/html")
 
-    async def picture(self, _: Request) -> Response:
+    async def picture(self) -> Response:
         """Return the picture; without a recent request, traffic takes a second to measure."""
         if not self._meter.is_fresh(time.monotonic()):
             self._sample(await self._observe(0))
@@ -118,9 +97,8 @@ class _Handlers:
         headers = _HEADERS | {"Content-Security-Policy": _PICTURE_POLICY}
         return Response(body, headers=headers, media_type="image/svg+xml")
 
-    async def asset(self, request: Request) -> Response:
+    def asset(self, name: str) -> Response:
         """Return a static file."""
-        name = request.path_params["name"]
         if name not in _ASSETS:
             raise HTTPException(404)
         return Response(asset(name), headers=_HEADERS, media_type=_ASSETS[name])

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import array
 import os
-import secrets
 import socket
 import struct
 import time
@@ -90,7 +89,7 @@ class NotifyReceiver:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        token = f"weft-{os.getpid()}-{secrets.token_hex(8)}"
+        token = f"weft-{os.getpid()}-{os.urandom(8).hex()}"
         self._socket.bind("\0" + token)
         #: The value of NOTIFY_SOCKET for the children.
         self.address = "@" + token

@@ -17,6 +17,9 @@ from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier
 
 STANDBY: Final = "WEFT_STANDBY"
+#: Its values: the process replaces that of another node, or only waits for its own node's control.
+SUCCESSOR: Final = "1"
+EARLY: Final = "early"
 #: The variable that the process sends by sd_notify once its modules are imported.
 PREPARED: Final = "X_WEFT_PREPARED"
 #: The variable by which a child says why the node is not ready; empty if it is.
@@ -28,8 +31,8 @@ log = logging.getLogger(__name__)
 
 
 def is_standby() -> bool:
-    """Return whether this process was started as a standby, and has not begun to wait."""
-    return os.environ.get(STANDBY) == "1"
+    """Return whether this process is a successor that has not begun to wait."""
+    return os.environ.get(STANDBY) == SUCCESSOR
 
 
 def report_unready(notifier: Notifier, reason: str) -> bool:
@@ -39,12 +42,14 @@ def report_unready(notifier: Notifier, reason: str) -> bool:
 
 
 def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
-    """Wait until the parent closes standard input; return True.
+    """Wait until the parent closes standard input; return whether this process is a successor.
 
-    A process that was not started as a standby does not wait: the result is False. While
-    ``blocker`` returns a reason, the process does not report that it is prepared.
+    A process that was not started as a standby does not wait. While ``blocker`` returns a reason,
+    the process does not report that it is prepared.
     """
-    if os.environ.pop(STANDBY, "") != "1":
+    if (role := os.environ.pop(STANDBY, "")) == EARLY:
+        os.read(0, 1)
+    if role != SUCCESSOR:
         return False
     logged = ""
     while reason := blocker():

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
+
+#: The supervisor sets this variable for control, whose options it has parsed already.
+SUPERVISED = "WEFT_SUPERVISED"
 
 
 def main() -> int:
@@ -21,6 +25,11 @@ def main() -> int:
             return spare.main()
         from weftnet.base.importing import importing
 
+        if os.environ.pop(SUPERVISED, "") and sys.argv[1:2] == ["control"]:
+            with importing():
+                from weftnet.cli.errors import reporting_errors
+                from weftnet.cli.launch.control import run_supervised
+            return reporting_errors(lambda: run_supervised(sys.argv[2:]))
         with importing():
             from weftnet.cli.main import main as run
         return run()

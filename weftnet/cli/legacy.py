@@ -8,12 +8,10 @@ docs/reference/scripting.md#legacy-options.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
-from typer.core import TyperCommand
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
@@ -145,20 +143,3 @@ def _is_on(name: str, value: str) -> bool:
     if (on := parse_bool(value)) is None:
         raise ConfigError(f"{name}: {value!r} is neither true nor false; omit the value")
     return on
-
-
-class LegacyCommand(TyperCommand):
-    """A command whose arguments go through :func:`strip_legacy` first."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the arguments that are left, as the base class does."""
-        flags = {name for each in self.params if _is_flag(each) for name in each.opts}
-        valued = {name for each in self.params for name in each.opts if name.startswith("-")}
-        kept, warnings = strip_legacy(args, flags, valued - flags)
-        for warning in warnings:
-            print(f"weft: {warning}", file=sys.stderr)
-        return super().parse_args(ctx, kept)
-
-
-def _is_flag(param: Any) -> bool:
-    return bool(getattr(param, "is_flag", False))

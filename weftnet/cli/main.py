@@ -8,22 +8,20 @@ Weave Net. Source of truth: docs/reference/scripting.md#legacy-options, #output.
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import signal
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from weftnet.base.errors import AccessDeniedError, WeftError
 from weftnet.base.node_container import HOST_ROOT, in_container, in_local_terms
-from weftnet.cli.hints import command_first, command_line
-from weftnet.cli.terminal import tolerate_encoding
+from weftnet.cli.errors import EXIT_USER_ERROR, reporting_errors
+from weftnet.cli.hints import command_first
 from weftnet.cli.tree import AS_SERVICE, COMMANDS, Root
 
-EXIT_USER_ERROR: Final = 1
 #: The errors of policy queries, whose exit code 1 means "denied".
 EXIT_QUERY_ERROR: Final = 2
 #: The units name their EnvironmentFile= in this variable.
@@ -75,7 +73,6 @@ def _weft(
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the command line and return the exit code."""
-    tolerate_encoding()
     if in_container():
         os.environ["HOST_ROOT"] = HOST_ROOT
     words = sys.argv[1:] if arguments is None else arguments
@@ -96,6 +93,10 @@ def _is_policy_query(words: list[str]) -> bool:
 
 def _run(words: list[str], failure: int) -> int:
     """Run a command; an error without an exit code of its own ends in ``failure``."""
+    return reporting_errors(partial(_invoke, words, failure), failure)
+
+
+def _invoke(words: list[str], failure: int) -> int:
     command = typer.main.get_command(app)
     try:
         role = None
@@ -107,48 +108,14 @@ def _run(words: list[str], failure: int) -> int:
 
             words, role = correct_service(words, Path(path), os.environ), AS_SERVICE
         result = command.main(words, prog_name="weft", standalone_mode=False, obj=role)
-        if sys.stdout is not None:
-            sys.stdout.flush()  # report a full disk here, before Python does so at exit
     except typer.TyperException as err:
         if message := _usage_error(err, words):
             print(f"weft: {in_local_terms(message)}", file=sys.stderr)
-    except WeftError as err:
-        return max(print_error(err), failure)
-    except (KeyboardInterrupt, typer.Abort):
+    except typer.Abort:
         return 128 + signal.SIGINT
-    except PermissionError as err:
-        subject = f" for {err.filename}" if err.filename else ""
-        remedy = "; run as root" if os.geteuid() != 0 else ""
-        print_error(AccessDeniedError(f"permission denied{subject}{remedy}"))
-    except BrokenPipeError:
-        _discard_output()
-    except OSError as err:
-        if err.errno != errno.ENOSPC or err.filename is not None:
-            raise
-        _discard_output()
-        print(f"weft: cannot write to standard output: {err.strerror}", file=sys.stderr)
     else:
         return result if isinstance(result, int) else 0
     return failure
-
-
-def print_error(err: WeftError) -> int:
-    """Print an error in one line, with the command to repeat if sudo was missing.
-
-    Returns the exit code.
-    """
-    line = in_local_terms(" ".join(str(err).split()))
-    if (err.denied or isinstance(err.__cause__, PermissionError)) and os.geteuid() != 0:
-        line += f" ({command_line('sudo', 'weft', *sys.argv[1:]) or 'repeat it with sudo'})"
-    print(f"weft: {line}", file=sys.stderr)
-    return int(getattr(err, "exit_code", EXIT_USER_ERROR))
-
-
-def _discard_output() -> None:
-    """Discard the rest of standard output, so that Python prints no error at exit."""
-    nowhere = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(nowhere, sys.stdout.fileno())
-    os.close(nowhere)
 
 
 def _usage_error(err: typer.TyperException, words: list[str]) -> str:

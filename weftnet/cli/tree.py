@@ -53,7 +53,7 @@ COMMANDS: Final = {
     "policy": ("policy", _DIAGNOSIS),
     "demo": ("demo", _DIAGNOSIS),
     **dict.fromkeys(("version", "help"), ("about", _DIAGNOSIS)),
-    **dict.fromkeys(("control", "router"), ("launch", _SERVICES)),
+    **dict.fromkeys(("control", "router"), ("daemons", _SERVICES)),
     **dict.fromkeys(("docker-node", "docker-uninstall"), ("container", _SERVICES)),
     **dict.fromkeys(("kube-init", "kube-node", "kube-spare"), ("kube", _SERVICES)),
     "kube-uninstall": ("kube", _SERVICES),

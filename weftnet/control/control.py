@@ -11,9 +11,8 @@ import contextlib
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from weftnet.api.app import Services
 from weftnet.api.node_view import Membership, NodeView, Remedies
 from weftnet.base.signals import Signal
 from weftnet.base.version import VERSION
@@ -21,6 +20,9 @@ from weftnet.contract.ipc import RouterReport, Snapshot
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.options.node import ControlOptions
+
+if TYPE_CHECKING:
+    from weftnet.api.app import Services
 
 
 class Part(NamedTuple):
@@ -57,7 +59,7 @@ class Control(abc.ABC):
 
     @abc.abstractmethod
     def services(self) -> Services:
-        """Return the services that the API offers besides the status."""
+        """Return the services that the API offers besides the status; import them only now."""
 
     @abc.abstractmethod
     def membership(self, report: RouterReport | None) -> Membership:

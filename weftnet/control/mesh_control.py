@@ -15,17 +15,14 @@ import os
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
-from weftnet.api.app import Services
-from weftnet.api.attach import ContainerHost
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.networks import NetworkHost
 from weftnet.api.node_view import Membership, NodeView
-from weftnet.api.views.networks import NetworksView
 from weftnet.base.names import PeerName
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
@@ -45,22 +42,16 @@ from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService, MeshSignals
 from weftnet.control.membership.opening import MemberSource, open_members, open_mesh, shared_options
-from weftnet.control.names import make_names, runtime_dns
 from weftnet.control.path_keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
-from weftnet.control.ping.service import PingService
 from weftnet.control.router_link.link import RouterUnavailableError
-from weftnet.docker.driver import DockerDriver
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.service import make_host, numbers_on_bridge
 from weftnet.ipam.node_addresses import IpamAddresses, container_at, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
-from weftnet.members.commands import MemberCommands
 from weftnet.members.service import MemberService
-from weftnet.migration.leftovers import clean_up
-from weftnet.nameserver.scopes import Scopes
 from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
@@ -68,6 +59,15 @@ from weftnet.networks.subnets import cidr_of
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
+
+if TYPE_CHECKING:
+    from weftnet.api.app import Services
+    from weftnet.api.networks import NetworkHost
+    from weftnet.api.ping import Emit, PingRequest
+    from weftnet.api.views.networks import NetworksView
+    from weftnet.docker.driver import DockerDriver
+    from weftnet.nameserver.scopes import Scopes
+    from weftnet.nameserver.service import NameService
 
 log = logging.getLogger(__name__)
 
@@ -117,12 +117,8 @@ class MeshControl(Control):
             self._router_answers,
             networks=self.networks,
         )
-        scopes = Scopes(
-            self.networks, plan, lambda: containers.attachments.registry.records, runtime_dns
-        )
-        self.names = make_names(
-            options, plan, mesh, store, containers, scopes, filters=filters(options)
-        )
+        self.names: NameService | None
+        scopes, self.names = (None, None) if options.kubernetes else self._make_names()
         self._path_keeper = PathKeeper(
             node, node.admits, self._ring_owners, self.link.send_verdicts
         )
@@ -132,12 +128,30 @@ class MeshControl(Control):
         self._mac_history = None if ipam is None else HistoryKeeper(containers, ipam, node, store)
         self._ping_queries = PeerQueries(node, self.link)
         self._docker: DockerDriver | None = None
-        if ipam is not None and self.networks is not None and host.settings.docker_driver:
+        if (
+            scopes is not None
+            and ipam is not None
+            and self.networks is not None
+            and host.settings.docker_driver
+        ):
+            from weftnet.docker.driver import DockerDriver
+
             self._docker = DockerDriver(
                 containers, ipam, plan, self.names, store, self.networks, host, adopts=options.adopt
             )
             scopes.network_name = self._docker.network_name
         self._connect(mesh.signals)
+
+    def _make_names(self) -> tuple[Scopes, NameService | None]:
+        from weftnet.control.names import make_names, runtime_dns
+        from weftnet.nameserver.scopes import Scopes
+
+        options, plan, containers = self.options, self.plan, self.containers
+        registry = containers.attachments.registry
+        scopes = Scopes(self.networks, plan, lambda: registry.records, runtime_dns)
+        return scopes, make_names(
+            options, plan, self.mesh, self._store, containers, scopes, filters=filters(options)
+        )
 
     def _open_members(
         self, options: ControlOptions, mesh: MeshService, _store: StateStore
@@ -230,6 +244,10 @@ class MeshControl(Control):
 
     def services(self) -> Services:
         """Return the services of this node."""
+        from weftnet.api.app import Services
+        from weftnet.api.attach import ContainerHost
+        from weftnet.members.commands import MemberCommands
+
         owned = None if self.ipam is None else partial(owned_by, self.ipam)
         members = None
         if isinstance(self._members, MemberService):
@@ -241,15 +259,20 @@ class MeshControl(Control):
             self.containers.persistent,
             self.containers.networks,
         )
+
+        async def ping(request: PingRequest, emit: Emit) -> None:
+            from weftnet.control.ping.service import PingService
+
+            node, queries = self.mesh.node, self._ping_queries
+            await PingService(self.observe, node, queries, containers.running).ping(request, emit)
+
         return Services(
             commands=self.mesh,
             ipam=self.ipam,
             plan=self.plan,
             tracker="no-masq-local" if self.options.no_masq_local else "",
             containers=containers,
-            ping=PingService(
-                self.observe, self.mesh.node, self._ping_queries, containers.running
-            ).ping,
+            ping=ping,
             host=self.host,
             names=self.names,
             remove_networks=None if self._docker is None else self._docker.remove_networks,
@@ -258,6 +281,8 @@ class MeshControl(Control):
         )
 
     def _network_host(self) -> NetworkHost | None:
+        from weftnet.api.networks import NetworkHost
+
         if (known := self.networks) is None or (attached := self.containers.networks) is None:
             return None
 
@@ -267,6 +292,8 @@ class MeshControl(Control):
                 await self._docker.remove_network(name)
 
         def view(node: NodeView) -> NetworksView:
+            from weftnet.api.views.networks import NetworksView
+
             return NetworksView(node, known.networks(), known.endpoints(), known.old_peers())
 
         return NetworkHost(view, remove, known.forget)
@@ -336,6 +363,8 @@ class MeshControl(Control):
 
     async def _replace_weave_net(self, *replacements: Callable[[], Awaitable[None]]) -> None:
         """Remove what Weave Net has left, once our rules and ``replacements`` are applied."""
+        from weftnet.migration.leftovers import clean_up
+
         options = self.options
         ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
         await clean_up(options.bridge, self.containers.bridge_ready, ours, filters=filters(options))

@@ -137,16 +137,14 @@ def make_names(
     *,
     filters: bool,
 ) -> NameService | None:
-    """Make the DNS service; None if DNS is disabled, as it is in Kubernetes.
+    """Make the DNS service; None if DNS is disabled.
 
-    Outside of Kubernetes, the host's endpoints are announced also without DNS.
+    The host's endpoints are announced also without DNS.
 
     Raises:
         ConfigError: an option is wrong, or the stored names cannot be read.
     """
     settings = parse_names(options, options.bridge, options.docker_bridge)
-    if options.kubernetes:
-        return None
     registry, files = containers.attachments.registry, containers.attachments.host.files
     host = Containers(scopes, options.bridge, sockets_of(files))
     RewriteTables(dns_table_name(options.bridge)).delete()  # of a killed run, or a saved ruleset

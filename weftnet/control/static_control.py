@@ -10,9 +10,8 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from weftnet.api.app import Services
 from weftnet.api.node_view import ConnectionView, LinkView, Membership, PeerView
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
@@ -27,9 +26,11 @@ from weftnet.control.membership.peers_file import (
     snapshot_of,
 )
 from weftnet.control.password import check_password, take_password
-from weftnet.control.ping.service import PingService
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
+
+if TYPE_CHECKING:
+    from weftnet.api.app import Services
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +69,9 @@ class StaticControl(Control):
 
     def services(self) -> Services:
         """Return the only service, ``weft ping``."""
+        from weftnet.api.app import Services
+        from weftnet.control.ping.service import PingService
+
         return Services(ping=PingService(self.observe).ping)
 
     def membership(self, report: RouterReport | None) -> Membership:

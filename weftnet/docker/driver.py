@@ -8,20 +8,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
-import msgspec
 from anyio.abc import TaskGroup, TaskStatus
-from starlette.applications import Starlette
-from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
-from starlette.routing import Route
 
-from weftnet.api.server import ApiServer
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.log import kv
@@ -37,21 +31,13 @@ from weftnet.docker.duties import Duties
 from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
 from weftnet.docker.host_routes import HostRoutes
-from weftnet.docker.joins import Joins
 from weftnet.docker.layouts import Layouts
 from weftnet.docker.messages import (
     DRIVERS,
-    AddressRequest,
-    EndpointRequest,
-    NetworkRequest,
-    PoolRequest,
-    Reply,
 )
 from weftnet.docker.networks import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
-from weftnet.docker.subnets import SPACES
-from weftnet.docker.sync import EngineSync
 from weftnet.host.service import HostService
 from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
@@ -60,31 +46,16 @@ from weftnet.nameserver.service import NameService
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 
+if TYPE_CHECKING:
+    from weftnet.api.server import ApiServer
+    from weftnet.docker.sync import EngineSync
+
 log = logging.getLogger(__name__)
 
 
 #: Where Docker searches for the sockets of drivers.
 PLUGINS: Final = "/run/docker/plugins"
 _STOP_S: Final = 3
-_EMPTY: Final = (
-    "invalid request: it is empty, as when an old Docker repeats a call that began while the node "
-    "was down; run the command again"
-)
-#: The calls whose response is always the same. Docker takes "not found" for "not needed" only for
-#: those about external connectivity, which are left out.
-_CONSTANT: Final[dict[str, Reply]] = {
-    "Plugin.Activate": {"Implements": ["NetworkDriver", "IpamDriver"]},
-    "NetworkDriver.GetCapabilities": {"Scope": "local", "ConnectivityScope": "global"},
-    "NetworkDriver.DiscoverNew": {},
-    "NetworkDriver.DiscoverDelete": {},
-    "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
-    "IpamDriver.GetDefaultAddressSpaces": {
-        "LocalDefaultAddressSpace": SPACES[0],
-        "GlobalDefaultAddressSpace": SPACES[1],
-    },
-    "IpamDriver.ReleasePool": {},
-    "IpamDriver.ReleaseAddress": {},
-}
 
 
 class DockerDriver:
@@ -212,6 +183,11 @@ class DockerDriver:
         return listener.socket
 
     async def _start(self, tasks: TaskGroup) -> ApiServer:
+        from weftnet.api.server import ApiServer
+        from weftnet.docker.app import build_app
+        from weftnet.docker.joins import Joins
+        from weftnet.docker.sync import EngineSync
+
         containers, names, pools = self._containers, self._names, self._pools
         attachments, liveness = containers.attachments, containers.liveness
         registry = attachments.registry
@@ -236,39 +212,3 @@ class DockerDriver:
         liveness.events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
         return ApiServer(build_app(pools, self._networks, endpoints, joins))
-
-
-def build_app(pools: Pools, networks: Networks, endpoints: Endpoints, joins: Joins) -> Starlette:
-    """Build the HTTP application; each call is a POST with a JSON body."""
-    calls: dict[str, tuple[type, Callable[[Any], Awaitable[Reply]]]] = {
-        "IpamDriver.RequestPool": (PoolRequest, pools.request_pool),
-        "IpamDriver.RequestAddress": (AddressRequest, pools.request_address),
-        "NetworkDriver.CreateNetwork": (NetworkRequest, networks.create),
-        "NetworkDriver.DeleteNetwork": (NetworkRequest, networks.delete),
-        "NetworkDriver.CreateEndpoint": (EndpointRequest, joins.create),
-        "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
-        "NetworkDriver.Join": (EndpointRequest, joins.join),
-        "NetworkDriver.EndpointOperInfo": (EndpointRequest, joins.settle),
-        "NetworkDriver.Leave": (EndpointRequest, joins.leave),
-    }
-
-    async def serve(request: Request) -> Response:
-        call = request.path_params["call"]
-        if call in _CONSTANT:
-            return JSONResponse(_CONSTANT[call])
-        if call not in calls:
-            return JSONResponse({"Err": "the driver does not have this call"}, 404)
-        kind, handler = calls[call]
-        if not (body := await request.body()):
-            return JSONResponse({"Err": _EMPTY}, 400)
-        try:
-            message: object = msgspec.json.decode(body, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:
-            return JSONResponse({"Err": f"invalid request: {err}"}, 400)
-        try:
-            return JSONResponse(await handler(message))
-        except WeftError as err:
-            log.warning("request of Docker failed", extra=kv(call=call, err=err))
-            return JSONResponse({"Err": str(err)}, 500)
-
-    return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])

@@ -9,11 +9,11 @@ import contextlib
 import os
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.app import Services
 from weftnet.api.node_view import NodeView
 from weftnet.base.errors import CniError
 from weftnet.base.sdnotify import Notifier
@@ -37,6 +37,9 @@ from weftnet.options.node import ControlOptions
 from weftnet.policy.knowledge import old_nodes
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.store import StateStore
+
+if TYPE_CHECKING:
+    from weftnet.api.app import Services
 
 
 class KubeControl(MeshControl):
@@ -114,11 +117,13 @@ class KubeControl(MeshControl):
         """Return the services of this node, with network policy."""
         if self._policy is None:
             return super().services()
+        from weftnet.api.policy import DenialAccess
+
         part = self._policy
         return replace(
             super().services(),
             policy=part.service,
-            denials=part.denials,
+            denials=DenialAccess(part.service.denials, part.cluster_denials),
             policy_queries=part.queries,
         )
 

@@ -11,7 +11,6 @@ import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
-from weftnet.api.policy import DenialAccess
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer
@@ -96,9 +95,7 @@ class PolicyPart:
             self._own_host,
         )
         own = self.service.denials
-        self.denials = DenialAccess(
-            own, ClusterWatch(mesh.node, kube.api, kube.node_cache, own.recent)
-        )
+        self.cluster_denials = ClusterWatch(mesh.node, kube.api, kube.node_cache, own.recent)
         self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
         self._range = IPv4Network(pod_range, strict=False)
         mesh.signals.directory_changed.connect(self._on_peers)
@@ -116,7 +113,7 @@ class PolicyPart:
             tasks.start_soon(self._follow_nodes)
             await tasks.start(self.service.run)
             self._attachments.registry.watch(lambda _: self._update_pods())
-            tasks.start_soon(self.denials.cluster.run)
+            tasks.start_soon(self.cluster_denials.run)
             if self._ends_connections:
                 tasks.start_soon(self._end_connections)
             task_status.started()

@@ -48,7 +48,9 @@ def weft_environment(code: Path | None = None) -> dict[str, str]:
     """Return this process's environment, with ``code`` or else its own code in PYTHONPATH."""
     root = code_directory() if code is None else str(code)
     inherited = os.environ.get("PYTHONPATH")
-    return {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
+    environ = {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
+    # releases up to 0.4.0 would take their check of the fast path from the working directory
+    return environ if code is None else environ | {"PYTHONSAFEPATH": "1"}
 
 
 def find_pids(netns: str, role: Role) -> list[int]:

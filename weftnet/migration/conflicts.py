@@ -16,7 +16,6 @@ from weftnet.base.errors import ConfigError
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
 from weftnet.linux.listeners import is_port_taken
-from weftnet.migration.weave_file import at_default_paths
 
 
 def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
@@ -25,6 +24,8 @@ def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
         check_devices(None, net=net)
     except ConfigError:
         return True
+    from weftnet.migration.weave_file import at_default_paths
+
     return bool(at_default_paths(files))
 
 

@@ -10,7 +10,7 @@ Source of truth: docs/reference/commands.md#weft-launch.
 """
 
 import socket
-from dataclasses import dataclass, field
+from dataclasses import field
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -21,6 +21,7 @@ from weftnet.base.log import FORMATS, LEVELS
 from weftnet.options import common
 from weftnet.options.common import DEFAULT_DOMAIN, DEFAULT_PORT, DEFAULT_RANGE, PROC
 from weftnet.options.declaration import POSITIONAL, Chart, Option, Panel
+from weftnet.options.groups import group
 
 #: The value of ``--loops`` with which the anyio pipeline forwards every frame.
 NO_THREADS: Final = "none"
@@ -66,7 +67,7 @@ _data_path = partial(_declare, Panel.DATA_PATH)
 _service = partial(_declare, Panel.SERVICE)
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class NodeOptions:
     """The options that control and router share."""
 
@@ -109,7 +110,7 @@ class NodeOptions:
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class RouterOptions(NodeOptions):
     """The router's options. Its other settings come from control."""
 
@@ -197,7 +198,7 @@ class RouterOptions(NodeOptions):
         return mtu
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class PeerOptions:
     """The node's names, and the peers that it connects to."""
 
@@ -256,7 +257,7 @@ class PeerOptions:
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class MeshSettings:
     """The options that the mesh's core reads, as part of its ``MeshOptions``."""
 
@@ -279,7 +280,7 @@ class MeshSettings:
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     """The options with which a node joins a mesh."""
 
@@ -376,7 +377,7 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class IpamOptions:
     """The options of address allocation."""
 
@@ -450,7 +451,7 @@ class IpamOptions:
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class NameOptions:
     """The DNS options. They have no effect with a peers file or on Kubernetes."""
 
@@ -493,7 +494,7 @@ class NameOptions:
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     """The options of control; with ``static``, a peers file, most of them do not apply."""
 
@@ -643,7 +644,7 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     )
 
 
-@dataclass(frozen=True, kw_only=True)
+@group
 class LaunchOptions(RouterOptions, ControlOptions):
     """The options of both processes, and those of ``weft launch`` itself.
 

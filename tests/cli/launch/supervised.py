@@ -29,6 +29,8 @@ while True: time.sleep(60)
 #: A router that notes its start and end.
 ROUTER = """
 import pathlib, signal, sys, time
+from weftnet.base.standby import wait_for_activation
+wait_for_activation()
 notes = pathlib.Path(sys.argv[1])
 def note(text):
     with notes.open("a") as out: out.write(text + "\\n")

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from tests.api.served import Served
 from tests.policy.watch.samples import Shop
 from weftnet.api.app import Services
-from weftnet.api.policy import metrics
+from weftnet.api.views.metrics import policy_metrics
 from weftnet.cli.commands.policy_activity import commands
 from weftnet.policy.status import PolicyCount, PolicyView
 
@@ -51,6 +51,8 @@ def test_list_has_a_column_once_something_was_audited(
 
 
 def test_audited_packets_have_a_metric_of_their_own() -> None:
-    values = {one.name: one.value for each in metrics(Counted(45).found) for one in each.samples}
+    values = {
+        one.name: one.value for each in policy_metrics(Counted(45).found) for one in each.samples
+    }
     assert values["weft_policy_audited_packets_total"] == 45
     assert values["weft_policy_denied_packets_total"] == 3

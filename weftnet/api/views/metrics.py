@@ -23,7 +23,6 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
-from weftnet.api import host, names, policy
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.connections import Route, count_routes, of_path, own_connections, peer_paths
 from weftnet.api.views.printable import printable
@@ -33,9 +32,10 @@ from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import WarningCode
+from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamView
-
-CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+from weftnet.nameserver.status import NamesView
+from weftnet.policy.status import DomainCounts, PolicyView
 
 #: A line with a whole number, up to the ``.0`` that the number does not need.
 _WHOLE: Final = re.compile(rb"^([^#\n][^\n]* -?[0-9]+)\.0$", re.MULTILINE)
@@ -62,16 +62,16 @@ class _Node(Collector):
         if self._view.ipam is not None:
             yield from _ipam(self._view.ipam)
         if self._view.names is not None:
-            yield from names.metrics(self._view.names)
+            yield from names_metrics(self._view.names)
         if self._view.containers is not None:
             yield from _containers(self._view.containers)
         yield from _node(self._view)
         if self._view.members is not None:
             yield from _members(self._view.members)
         if self._view.host is not None:
-            yield from host.metrics(self._view.host)
+            yield from host_metrics(self._view.host)
         if self._view.policy is not None:
-            yield from policy.metrics(self._view.policy)
+            yield from policy_metrics(self._view.policy)
         if self._view.report is not None:
             yield from _connections(self._view)
             yield from _routes(self._view)
@@ -347,3 +347,85 @@ def _gauge(name: str, documentation: str, value: float) -> GaugeMetricFamily:
 
 def _counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
     return CounterMetricFamily(name, documentation, value=value)
+
+
+def names_metrics(view: NamesView) -> Iterator[Metric]:
+    """Yield the metrics of names: Weave Net's one, then ours."""
+    yield GaugeMetricFamily("weave_dns_entries", "Number of DNS entries.", value=view.own)
+    yield GaugeMetricFamily("weft_dns_names", "Names known in the network.", value=view.living)
+    for name, documentation in (
+        ("queries", "DNS queries."),
+        ("forwarded", "DNS queries forwarded to the host's resolvers."),
+        ("unanswered", "DNS queries to which no resolver responded."),
+        ("damaged", "Messages of other routers about names that could not be read."),
+    ):
+        yield CounterMetricFamily(f"weft_dns_{name}", documentation, value=view.counters[name])
+
+
+def host_metrics(view: HostView) -> Iterator[Metric]:
+    """Yield the metrics of the host's side."""
+    for name, documentation in (
+        ("reconciles", "Checks of the packet filter."),
+        ("restored", "Times the packet filter was put back."),
+        ("failures", "Transactions and listings that failed."),
+        ("bridge_changes", "Settings of the bridge that were set."),
+        ("loops", "Times a joined bridge was kept from making a loop."),
+    ):
+        yield CounterMetricFamily(f"weft_host_{name}", documentation, value=view.counters[name])
+    yield GaugeMetricFamily(
+        "weft_exposed_addresses", "Addresses of the bridge.", value=len(view.exposed)
+    )
+
+
+def policy_metrics(view: PolicyView) -> Iterator[Metric]:
+    """Yield the metrics of network policy."""
+    yield GaugeMetricFamily("weft_policies", "Network policies.", value=len(view.policies))
+    yield GaugeMetricFamily(
+        "weft_policy_pods", "Pods of this host that policies are about.", value=view.pods
+    )
+    yield CounterMetricFamily(
+        "weft_policy_restored", "Times the rules were put back.", value=view.repairs
+    )
+    accepted = CounterMetricFamily(
+        "weft_policy_accepted_connections",
+        "New connections that a policy's rules allowed here.",
+        labels=("policy",),
+    )
+    denied = CounterMetricFamily(
+        "weft_policy_denied_packets", "Packets that a policy stopped here.", labels=("policy",)
+    )
+    audited = CounterMetricFamily(
+        "weft_policy_audited_packets",
+        "Packets that a policy would have stopped here, but for audit mode.",
+        labels=("policy",),
+    )
+    for each in view.policies:
+        audited.add_metric((str(each.policy),), each.audited)
+        accepted.add_metric((str(each.policy),), each.accepted)
+        denied.add_metric((str(each.policy),), each.denied)
+    yield accepted
+    yield denied
+    yield audited
+    yield from _domain_metrics(view.domains)
+
+
+def _domain_metrics(counts: DomainCounts) -> Iterator[Metric]:
+    yield GaugeMetricFamily(
+        "weft_policy_domain_addresses",
+        "Pairs of domain name and address that pods of this host have learned.",
+        value=counts.entries,
+    )
+    yield CounterMetricFamily(
+        "weft_policy_domain_evictions",
+        "Learned addresses that were forgotten early, because their pod was at its limit.",
+        value=counts.evicted,
+    )
+    packets = CounterMetricFamily(
+        "weft_policy_dns_packets",
+        "Packets of DNS responses to pods under rules with domain names: read, dropped "
+        "beyond a pod's limit (over_limit), or dropped because the node took too long (late).",
+        labels=("result",),
+    )
+    for result in ("read", "over_limit", "late"):
+        packets.add_metric((result,), getattr(counts, result))
+    yield packets

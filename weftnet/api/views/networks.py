@@ -9,7 +9,7 @@ import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Interface, IPv4Network
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.printable import printable
@@ -17,7 +17,9 @@ from weftnet.base.names import PeerName
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork
 from weftnet.ui.formatting import natural, short_id
 from weftnet.ui.overview import EndpointRow, NetworkList, NetworkRow
-from weftnet.ui.page import Query
+
+if TYPE_CHECKING:
+    from weftnet.ui.page import Query
 
 #: Most rows in a table of the web UI, which is rendered every two seconds.
 ROWS_MAX: Final = 200

@@ -1,4 +1,4 @@
-"""Commands that run a node or one of its processes: launch, control, router.
+"""``weft launch``, which runs a node.
 
 Source of truth: docs/reference/commands.md#weft-launch, docs/protocol/node.md#start-and-stop.
 """
@@ -8,25 +8,26 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
+from typing import Any
 
 import anyio
 import typer
+from typer.core import TyperCommand
 
 from weftnet.base import log
 from weftnet.base.errors import ConfigError, OptionError
-from weftnet.base.importing import importing
-from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.cli.commands.about import print_version
-from weftnet.cli.legacy import LegacyCommand, variable_warnings
+from weftnet.cli.launch.control import check_static
+from weftnet.cli.legacy import strip_legacy, variable_warnings
 from weftnet.cli.options import takes
-from weftnet.cli.processes import control_argv, replace_process, router_argv
+from weftnet.cli.processes import control_argv, router_argv
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
-from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
+from weftnet.options.node import ControlOptions, LaunchOptions
 
 logger = logging.getLogger(__name__)
 
@@ -64,27 +65,22 @@ Examples:
   weft launch --resume --standby
 """
 
-_CONTROL = """
-Run only the control process: mesh, IPAM, DNS and HTTP API. weft launch starts it for you, and takes
-the same options.
 
-Examples:
+class LegacyCommand(TyperCommand):
+    """A command whose arguments go through :func:`strip_legacy` first."""
 
-  weft control 192.0.2.10 --password-file /etc/weft/password
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments that are left, as the base class does."""
+        flags = {name for each in self.params if _is_flag(each) for name in each.opts}
+        valued = {name for each in self.params for name in each.opts if name.startswith("-")}
+        kept, warnings = strip_legacy(args, flags, valued - flags)
+        for warning in warnings:
+            print(f"weft: {warning}", file=sys.stderr)
+        return super().parse_args(ctx, kept)
 
-  weft control --static peers.toml --nickname host1 --http-addr 127.0.0.1:6784
-"""
 
-_ROUTER = """
-Run only the router process, which forwards frames. It gets its configuration from the control
-process. weft launch starts it for you, and takes the same options.
-
-Examples:
-
-  weft router
-
-  weft router --weave-bridge weave --mtu auto --capture tap --loops auto
-"""
+def _is_flag(param: Any) -> bool:
+    return bool(getattr(param, "is_flag", False))
 
 
 @app.command(help=_LAUNCH, cls=LegacyCommand)
@@ -92,7 +88,7 @@ Examples:
 def launch(options: LaunchOptions, context: typer.Context) -> None:
     """Start and supervise control and router."""
     log.setup(options.log_level, options.log_format)
-    if _print_only(options):
+    if print_only(options):
         return
     if options.join is None and options.join_file is None:
         _launch(options, context, lambda _: contextlib.nullcontext())
@@ -138,7 +134,7 @@ def _launch(
         for line in find_dependents(options):  # the node logs them, where nobody looks now
             typer.echo(f"weft: {line}", err=True)
         return
-    _check_static(options)
+    check_static(options)
     if not options.adopt:
         check_devices(options.capture, options.bridge)
     replaces = (options.host, options.port) if options.adopt else None
@@ -154,68 +150,6 @@ def _launch(
             serves_pods=options.kubernetes,
         )
         raise typer.Exit(anyio.run(supervisor.run))
-
-
-@app.command(help=_CONTROL, cls=LegacyCommand)
-@takes(ControlOptions)
-def control(options: ControlOptions) -> None:
-    """Run the control process."""
-    with importing():
-        from weftnet.base.address_plan import parse_plan
-        from weftnet.cli.commands.ranges import resolve_range
-        from weftnet.control.daemon import run
-        from weftnet.control.mesh_control import MeshControl
-
-        kind = MeshControl
-        if options.kubernetes:  # import early, while the process is on standby
-            from weftnet.kube.control import KubeControl
-
-            kind = KubeControl
-        elif options.members_kubeconfig is not None:
-            from weftnet.kube.outside import OutsideControl
-
-            kind = OutsideControl
-
-    log.setup(options.log_level, options.log_format)
-    if _print_only(options):
-        return
-    for line in variable_warnings(os.environ, in_pod=options.kubernetes):
-        logger.warning("%s", line)
-    _check_static(options)
-    with contextlib.ExitStack() as held:
-        if options.kubernetes:
-            from weftnet.kube.failures import reporting_failures
-
-            held.enter_context(reporting_failures())
-        if options.kubernetes and is_standby():
-            from weftnet.kube.preflight import Preflight
-            from weftnet.policy.domains.predecessor import following_predecessor
-
-            with following_predecessor(Path(options.db_prefix).parent):
-                wait_for_activation(Preflight(options).wait_reason)
-        else:
-            if is_standby():
-                _check_standby(options)
-            wait_for_activation()
-        if options.static is None:
-            given, allowed = options.ipalloc_range, options.allow_overlap or ()
-            resolved = resolve_range(
-                given,
-                options.bridge,
-                allowed,
-                options.db_prefix,
-                in_pod=options.kubernetes,
-                plan=parse_plan(options.ipalloc_range6, options.ip_families),
-            )
-            options = replace(options, ipalloc_range=resolved)
-        anyio.run(run, options, kind, backend_options={"use_uvloop": True})
-
-
-@app.command(help=_ROUTER)
-@takes(RouterOptions)
-def router(options: RouterOptions) -> None:
-    """Replace this process with the router."""
-    replace_process(router_argv(options))
 
 
 def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOptions:
@@ -237,19 +171,7 @@ def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOption
     return replace(found, password=password)
 
 
-def _check_standby(options: ControlOptions) -> None:
-    """Refuse a forgotten password while the other node still runs; it may have left no record."""
-    from weftnet.control.password import check_password, find_password
-    from weftnet.kube.running_node import read_report
-
-    password = find_password(options.password_file, os.environ)
-    running = None if password.value else anyio.run(read_report, options.http_addr)
-    check_password(
-        options, password, was_encrypted=running is not None and running.router.encryption
-    )
-
-
-def _print_only(options: ControlOptions) -> bool:
+def print_only(options: ControlOptions) -> bool:
     """Handle --version and --print-peer-name; return whether one of them was given."""
     if options.version:
         print_version()
@@ -258,21 +180,6 @@ def _print_only(options: ControlOptions) -> bool:
 
         typer.echo(peer_name(options))
     return options.version or options.print_peer_name
-
-
-def _check_static(options: ControlOptions) -> None:
-    if options.static is not None and options.peers:
-        raise ConfigError(
-            "--static: the peers file lists all peers; give no others on the command line"
-        )
-    if options.static is not None and options.members_kubeconfig is not None:
-        raise ConfigError(
-            "--static: a node with a peers file has no members; omit --members-kubeconfig"
-        )
-    if options.static is not None and options.kubernetes:
-        raise ConfigError(
-            "--static: Kubernetes nodes always use the mesh; omit --static or --kubernetes"
-        )
 
 
 def _check_mtu(options: LaunchOptions) -> None:

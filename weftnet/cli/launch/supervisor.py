@@ -1,9 +1,9 @@
 """The supervisor of ``weft launch``, which runs control and router as child processes.
 
-Start: control comes first, and the router only when control is ready. So a wrong option or peers
-file ends everything before the host is changed. The service manager gets READY when control reports
-that the router forwards. A node that the spare runs starts both at once: its options have worked
-before.
+Start: both children import their modules at the same time, but the router then waits until control
+is ready. So a wrong option or peers file ends everything before the host is changed. The service
+manager gets READY when control reports that the router forwards. The router of a node that the
+spare runs does not wait: its options have worked before.
 
 Crashes: if a child exits with 1 or 78 before the node was ever ready, it has printed the reason.
 The supervisor then exits with the same code. After any other exit the child is restarted with
@@ -47,12 +47,13 @@ from weftnet.base.errors import StartRefusedError
 from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
-from weftnet.base.standby import PREPARED, STANDBY, UNREADY
+from weftnet.base.standby import EARLY, PREPARED, STANDBY, SUCCESSOR, UNREADY
+from weftnet.cli.entry import SUPERVISED
+from weftnet.cli.errors import EXIT_USER_ERROR
 from weftnet.kube import spare
 from weftnet.kube.spare_link import keep_link
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
-EXIT_USER_ERROR: Final = 1
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
 STOP_GRACE_S: Final = 5.0
 #: Maximum time between the exit of control and of the router when another node takes over. In that
@@ -92,9 +93,7 @@ class Child:
         self._pidfd = pidfd_open(process.pid)
 
     @classmethod
-    def start(
-        cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: bool = False
-    ) -> Child:
+    def start(cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: str = "") -> Child:
         """Start ``argv``. Call from the main thread: the kernel ties the child to the thread.
 
         With ``standby`` the child prepares itself and waits for :meth:`begin`
@@ -114,7 +113,7 @@ class Child:
         process = subprocess.Popen(
             argv,
             stdin=subprocess.PIPE if standby else subprocess.DEVNULL,
-            env={**environ, STANDBY: "1"} if standby else dict(environ),
+            env={**environ, STANDBY: standby} if standby else dict(environ),
             process_group=0,
             preexec_fn=tie_to_parent,  # noqa: PLW1509
         )
@@ -336,9 +335,10 @@ class Supervisor:
     async def _run_children(self, environ: Mapping[str, str]) -> None:
         # the router gets session keys from control and does not need the password
         public = {key: value for key, value in environ.items() if key not in _CONTROL_ONLY}
+        environ = {**environ, SUPERVISED: "1"}
         if self._lock is not None and self._lock.is_taken():
-            self._control.prepared = Child.start(self._control.argv, environ, standby=True)
-            self._router.prepared = Child.start(self._router.argv, public, standby=True)
+            self._control.prepared = Child.start(self._control.argv, environ, standby=SUCCESSOR)
+            self._router.prepared = Child.start(self._router.argv, public, standby=SUCCESSOR)
         if self._lock is not None:
             async with anyio.create_task_group() as waiting:
                 for slot in (self._control, self._router):
@@ -350,6 +350,10 @@ class Supervisor:
             tasks.start_soon(self._ready.take_over)
             tasks.start_soon(self._supervise, self._control, environ)
             if spare.STANDS_IN not in environ or self._router.prepared is not None:
+                if self._router.prepared is None:
+                    with suppress(OSError):  # _supervise tries again, and reports it
+                        early = Child.start(self._router.argv, public, standby=EARLY)
+                        self._router.prepared = early
                 await self._control_ready.wait()
             await self._supervise(self._router, public)
 

@@ -34,6 +34,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
+from weftnet.capture.fast_path_check import refusals
 from weftnet.contract.ipc import (
     OpenPath,
     OverlayMessage,
@@ -43,7 +44,7 @@ from weftnet.contract.ipc import (
     Snapshot,
 )
 from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
-from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP
+from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP, VXLAN_PORT_STEP
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.control.direct_paths import DirectPathService
@@ -62,7 +63,6 @@ from weftnet.control.membership.mesh_warnings import (
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
 from weftnet.control.password import Password
-from weftnet.control.router_link.fast_path import FastPathCheck
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.control.streams.service import StreamService
 from weftnet.crypto.ciphers import FEATURE
@@ -215,7 +215,9 @@ class MeshService:
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
         self._not_fast = "--no-fastdp" if settings.no_fastdp else ""
         sealed = bool(password.value) or keys
-        self._fast_check = None if self._not_fast else FastPathCheck(settings.port, sealed=sealed)
+        self._fast_refusals = (
+            None if self._not_fast else refusals(settings.port + VXLAN_PORT_STEP, sealed=sealed)
+        )
         #: None if the node opens no direct paths.
         self.paths: DirectPathService | None = None
         if to_router is not None and options.discovery and not settings.no_direct_paths:
@@ -280,8 +282,8 @@ class MeshService:
             log.warning(warning.line)
         peers, neighbours = await self._choose_peers(), self._store.neighbours()
         peers = await self._with_inviter(peers)
-        if self._fast_check is not None:
-            await self._offer_fast_path(self._fast_check)
+        if self._fast_refusals is not None:
+            self._offer_fast_path(*self._fast_refusals)
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.node.run)
             await self._own_addresses.update()
@@ -301,9 +303,8 @@ class MeshService:
             tasks.start_soon(self._store_neighbours)
             task_status.started()
 
-    async def _offer_fast_path(self, check: FastPathCheck) -> None:
+    def _offer_fast_path(self, refused: str, unsealed: str) -> None:
         """Offer Weave Net's fast datapath to neighbours if the kernel can forward frames."""
-        refused, unsealed = await check.refusals()
         if refused:
             log.info("the kernel's fast path is not used", extra=kv(reason=refused))
             return

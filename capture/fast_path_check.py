@@ -1,28 +1,29 @@
 """A check that this host's kernel can forward frames over VXLAN.
 
-    python -m weftnet.router.fast_path.check PORT [ipsec]
-
 Control runs this check before the router starts, and then announces to neighbours whether this node
 speaks Weave's fast datapath. The check creates all that the router will need and removes it again.
-A device that exists already stays. With ``ipsec`` a second line gives the reason if the kernel
-cannot encrypt. A line is empty if nothing was refused.
+A device that exists already stays. It blocks.
 """
 
 from __future__ import annotations
 
-import sys
+from weftnet.base.errors import PlatformError
+from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
+from weftnet.linux.devices import VXLAN, index_of
+from weftnet.linux.links import find_link
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.tc import Hook, Side
+from weftnet.linux.xfrm import Ipsec
+from weftnet.native.fast import FastMaps
 
-from weftnet.base.importing import importing
 
-with importing():
-    from weftnet.base.errors import PlatformError
-    from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
-    from weftnet.linux.devices import VXLAN
-    from weftnet.linux.links import find_link
-    from weftnet.linux.rtnetlink import RouteSocket
-    from weftnet.linux.tc import Hook, Side
-    from weftnet.linux.xfrm import Ipsec
-    from weftnet.native.fast import FastMaps
+def refusals(udp_port: int, *, sealed: bool) -> tuple[str, str]:
+    """Return why the kernel has no fast path, and why it does not encrypt; "" if it does."""
+    if sealed:
+        return refusal(udp_port), no_ipsec()
+    # a router has used the fast path here, and its neighbours are waiting
+    is_restart = index_of(VXLAN.format(udp_port))
+    return "" if is_restart else refusal(udp_port), "there is no password"
 
 
 def refusal(udp_port: int) -> str:
@@ -54,9 +55,3 @@ def no_ipsec() -> str:
     except PlatformError as err:
         return str(err)
     return ""
-
-
-if __name__ == "__main__":
-    sys.stdout.write(refusal(int(sys.argv[1])))
-    if "ipsec" in sys.argv[2:]:
-        sys.stdout.write(f"\n{no_ipsec()}")

@@ -1,0 +1,52 @@
+"""``weft control`` and ``weft router``, which run one of a node's processes."""
+
+from __future__ import annotations
+
+import typer
+
+from weftnet.base import log
+from weftnet.cli.commands.launch import LegacyCommand, print_only
+from weftnet.cli.launch.control import run_control
+from weftnet.cli.options import takes
+from weftnet.cli.processes import replace_process, router_argv
+from weftnet.options.node import ControlOptions, RouterOptions
+
+app = typer.Typer()
+
+_CONTROL = """
+Run only the control process: mesh, IPAM, DNS and HTTP API. weft launch starts it for you, and takes
+the same options.
+
+Examples:
+
+  weft control 192.0.2.10 --password-file /etc/weft/password
+
+  weft control --static peers.toml --nickname host1 --http-addr 127.0.0.1:6784
+"""
+
+_ROUTER = """
+Run only the router process, which forwards frames. It gets its configuration from the control
+process. weft launch starts it for you, and takes the same options.
+
+Examples:
+
+  weft router
+
+  weft router --weave-bridge weave --mtu auto --capture tap --loops auto
+"""
+
+
+@app.command(help=_CONTROL, cls=LegacyCommand)
+@takes(ControlOptions)
+def control(options: ControlOptions) -> None:
+    """Run the control process."""
+    log.setup(options.log_level, options.log_format)
+    if not print_only(options):
+        run_control(options)
+
+
+@app.command(help=_ROUTER)
+@takes(RouterOptions)
+def router(options: RouterOptions) -> None:
+    """Replace this process with the router."""
+    replace_process(router_argv(options))

@@ -1,0 +1,120 @@
+"""The start of the control process, which imports only the code for its kind of node."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import anyio
+
+from weftnet.base import log
+from weftnet.base.errors import ConfigError
+from weftnet.base.importing import importing
+from weftnet.base.standby import is_standby, wait_for_activation
+from weftnet.cli.legacy import variable_warnings
+from weftnet.options.node import ControlOptions
+
+if TYPE_CHECKING:
+    from weftnet.control.daemon import MakeControl
+
+logger = logging.getLogger(__name__)
+
+
+def run_supervised(arguments: Sequence[str]) -> None:
+    """Run control with the supervisor's arguments. Raises as :func:`run_control`."""
+    from weftnet.options.parsing import parse_options
+
+    options = parse_options(ControlOptions, "weft control", arguments)
+    log.setup(options.log_level, options.log_format)
+    run_control(options)
+
+
+def run_control(options: ControlOptions) -> None:
+    """Run control until it is stopped. Raises WeftError if it cannot start."""
+    with importing():  # early, while the process may be on standby
+        from weftnet.base.address_plan import parse_plan
+        from weftnet.cli.commands.ranges import resolve_range
+        from weftnet.control.daemon import run
+
+        kind = _import_kind(options)
+    for line in variable_warnings(os.environ, in_pod=options.kubernetes):
+        logger.warning("%s", line)
+    check_static(options)
+    with contextlib.ExitStack() as held:
+        if options.kubernetes:
+            from weftnet.kube.failures import reporting_failures
+
+            held.enter_context(reporting_failures())
+        if options.kubernetes and is_standby():
+            from weftnet.kube.preflight import Preflight
+            from weftnet.policy.domains.predecessor import following_predecessor
+
+            with following_predecessor(Path(options.db_prefix).parent):
+                wait_for_activation(Preflight(options).wait_reason)
+        else:
+            if is_standby():
+                _check_standby(options)
+            wait_for_activation()
+        if options.static is None:
+            given, allowed = options.ipalloc_range, options.allow_overlap or ()
+            resolved = resolve_range(
+                given,
+                options.bridge,
+                allowed,
+                options.db_prefix,
+                in_pod=options.kubernetes,
+                plan=parse_plan(options.ipalloc_range6, options.ip_families),
+            )
+            options = replace(options, ipalloc_range=resolved)
+        anyio.run(run, options, kind, backend_options={"use_uvloop": True})
+
+
+def _import_kind(options: ControlOptions) -> MakeControl:
+    if (peers_file := options.static) is not None:
+        from weftnet.control.static_control import StaticControl
+
+        return lambda given, _: StaticControl(given, peers_file)
+    if options.kubernetes:
+        from weftnet.kube.control import KubeControl
+
+        return KubeControl
+    if options.members_kubeconfig is not None:
+        from weftnet.kube.outside import OutsideControl
+
+        return OutsideControl
+    from weftnet.control.mesh_control import MeshControl
+
+    return MeshControl
+
+
+def _check_standby(options: ControlOptions) -> None:
+    """Refuse a forgotten password while the other node still runs; it may have left no record."""
+    from weftnet.control.password import check_password, find_password
+    from weftnet.kube.running_node import read_report
+
+    password = find_password(options.password_file, os.environ)
+    running = None if password.value else anyio.run(read_report, options.http_addr)
+    check_password(
+        options, password, was_encrypted=running is not None and running.router.encryption
+    )
+
+
+def check_static(options: ControlOptions) -> None:
+    """Raise ConfigError for the options that a node with a peers file cannot have."""
+    if options.static is not None and options.peers:
+        raise ConfigError(
+            "--static: the peers file lists all peers; give no others on the command line"
+        )
+    if options.static is not None and options.members_kubeconfig is not None:
+        raise ConfigError(
+            "--static: a node with a peers file has no members; omit --members-kubeconfig"
+        )
+    if options.static is not None and options.kubernetes:
+        raise ConfigError(
+            "--static: Kubernetes nodes always use the mesh; omit --static or --kubernetes"
+        )

@@ -1,0 +1,29 @@
+"""The decorator for the groups of options."""
+
+from dataclasses import MISSING, dataclass, fields
+from typing import Any, TypeVar, dataclass_transform
+
+T = TypeVar("T")
+
+
+@dataclass_transform(kw_only_default=True, frozen_default=True)
+def group(cls: type[T]) -> type[T]:
+    """Make a frozen dataclass whose fields all have defaults, and whose repr shows no password.
+
+    The groups share their methods: generating these would take a tenth of a router's start.
+    """
+    for name, method in (("__init__", _init), ("__eq__", _equals), ("__hash__", None)):
+        setattr(cls, name, method)
+    return dataclass(frozen=True, kw_only=True, init=False, repr=False, eq=False)(cls)
+
+
+def _init(self: Any, **given: object) -> None:
+    for each in fields(self):
+        default = each.default if each.default_factory is MISSING else each.default_factory()
+        vars(self)[each.name] = given.pop(each.name, default)
+    if given:
+        raise TypeError(f"{type(self).__name__} has no option {', '.join(given)}")
+
+
+def _equals(self: object, other: object) -> bool:
+    return type(other) is type(self) and vars(other) == vars(self)

@@ -1,0 +1,51 @@
+"""The parser of the command lines that the supervisor gives to control and router.
+
+``weft launch`` has applied variables and legacy options already, so these processes need no typer,
+which is slow to import.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import NoReturn, TypeVar, get_args
+
+from weftnet.base.errors import ConfigError, OptionError
+from weftnet.options.declaration import POSITIONAL, declared
+
+T = TypeVar("T")
+
+
+class _Parser(argparse.ArgumentParser):
+    """A parser that raises ConfigError instead of printing the usage and exiting."""
+
+    def error(self, message: str) -> NoReturn:
+        raise ConfigError(f"{message}; see `{self.prog} --help`")
+
+
+def parse_options(group: type[T], command: str, argv: Sequence[str]) -> T:
+    """Parse the arguments of ``command`` into a class of :mod:`weftnet.options.node`.
+
+    Raises:
+        ConfigError: an option is unknown or has an invalid value.
+    """
+    parser = _Parser(prog=command)
+    options = declared(group)
+    for name, option in options.items():
+        kind, *_ = get_args(option.kind) or [option.kind]  # without "| None"
+        if option.name == POSITIONAL:
+            parser.add_argument(name, nargs="*")
+        elif kind is bool:
+            parser.add_argument(option.name, dest=name, action="store_true")
+        elif kind == list[str]:
+            parser.add_argument(option.name, dest=name, action="append")
+        else:
+            parser.add_argument(option.name, dest=name, type=kind)
+    given = {}
+    for name, value in vars(parser.parse_args(argv)).items():
+        try:
+            if value not in (None, []):
+                given[name] = options[name].validate(value)
+        except ConfigError as err:
+            raise OptionError(options[name].name, str(err)) from err
+    return group(**given)
