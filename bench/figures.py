@@ -22,6 +22,7 @@ from bench.ipam.run import IpamResult
 from bench.kubernetes.run import KubernetesResult
 from bench.mesh import join
 from bench.mesh.result import MeshResult
+from bench.node_start.run import REFERENCE, NodeStartResult
 from bench.policy.export import ExportResult
 from bench.policy.run import PolicyResult
 from bench.policy.size import SizeResult
@@ -353,6 +354,15 @@ def add_commands(figures: Figures, result: CommandResult) -> None:
         _ratio(figures, f"weft_{name}_over_python", times, result.python_s)
     slowest = max(result.commands_s.values(), key=statistics.median)
     _ratio(figures, "commands_over_python", slowest, result.python_s)
+
+
+def add_node_start(figures: Figures, result: NodeStartResult) -> None:
+    """Add the costs of a node, and their ratios to those of the earlier release."""
+    for key in result.ours[0].__struct_fields__:
+        ours = [getattr(each, key) for each in result.ours]
+        figures.put(key, statistics.median(ours), ours)
+        if theirs := [getattr(each, key) for each in result.reference]:
+            _ratio(figures, f"{key.rpartition('_')[0]}_over_{REFERENCE}", ours, theirs)
 
 
 def _pooled(rounds: list[list[float]]) -> float:

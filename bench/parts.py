@@ -42,6 +42,7 @@ from bench.figures import (
     add_kubernetes,
     add_mesh,
     add_networks,
+    add_node_start,
     add_policy,
     add_policy_size,
     add_stages,
@@ -55,6 +56,8 @@ from bench.kubernetes.run import KubernetesResult
 from bench.kubernetes.run import run as run_kubernetes
 from bench.mesh import direct_path, failover, join, node_cost, scale
 from bench.mesh.result import MeshResult
+from bench.node_start.run import NodeStartResult
+from bench.node_start.run import run as run_node_start
 from bench.policy.export import ExportResult
 from bench.policy.export import run as run_export
 from bench.policy.run import PolicyResult
@@ -239,6 +242,13 @@ PARTS: Final = {
             CommandResult,
             run_commands,
             add_commands,
+        ),
+        Part(
+            "node-start",
+            "a node's start, restarts and idle memory, next to release 0.4.0",
+            NodeStartResult,
+            lambda: anyio.run(run_node_start),
+            add_node_start,
         ),
         Part(
             "dns",
