@@ -6,7 +6,7 @@ name: weft
 
 services:
   weft:
-    image: localhost/weftnet:0.4.0.dev0
+    image: localhost/weftnet:0.5.0.dev0
     container_name: weft
     # WEFT_ARGS has peers and options, as weft launch takes them.
     command: docker-node --password-file /etc/weft/password ${WEFT_ARGS:-}

@@ -93,7 +93,7 @@ def test_version_maintainer_and_documents(hosts: tuple[Machine, Machine]) -> Non
     fields = host.run("dpkg-query", "--show", "--showformat=${Version} ${Maintainer}", "weftnet")
     version, _, maintainer = fields.partition(" ")
     release = re.findall(r"^\d+\.\d+\.\d+", VERSION)[0]
-    for relation in (("gt", "0.3.0"), ("eq" if release == VERSION else "lt", release)):
+    for relation in (("gt", "0.4.0"), ("eq" if release == VERSION else "lt", release)):
         host.run("dpkg", "--compare-versions", version, *relation)
     builder = ["bash", "-c", "source tools/common.sh; maintainer"]
     assert f"{maintainer}\n" == subprocess.check_output(builder, cwd=ROOT, text=True)
