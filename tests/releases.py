@@ -21,10 +21,17 @@ import pytest
 from tests.cache import cached
 from tests.tree import GIT, IS_CLONE, ROOT
 
-#: Release 0.2.0, the last one without IPv6.
-OLD_ROUTER: Final = "3a27b9a"
+#: The commit of each release, oldest first.
+RELEASES: Final[dict[str, str]] = {
+    "0.1.0": "52cd2fa",
+    "0.2.0": "3a27b9a",
+    "0.3.0": "133686b",
+    "0.4.0": "f00b6b06",
+}
+#: The last release without IPv6.
+OLD_ROUTER: Final = RELEASES["0.2.0"]
 #: The last release that renews no keys. It has direct paths.
-WITHOUT_RENEWAL: Final = "133686b"
+WITHOUT_RENEWAL: Final = RELEASES["0.3.0"]
 
 
 async def built(commit: str, *, optimised: bool = False) -> Path:
@@ -69,3 +76,16 @@ def _build(commit: str, flags: dict[str, str], tree: Path) -> None:
     _unpack(commit, tree)
     environment = {**os.environ, **flags, "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
     subprocess.run([sys.executable, "native/build.py"], cwd=tree, env=environment, check=True)
+    if not (tree / "weftnet").exists():
+        _install_first_release(tree)
+
+
+def _install_first_release(tree: Path) -> None:
+    """Give 0.1.0 today's entry point and its own metadata, or ``weft`` would run today's code."""
+    (cli := tree / "weftnet/cli").mkdir(parents=True)
+    for package in (cli.parent, cli):
+        (package / "__init__.py").touch()
+    (cli / "entry.py").write_text("from control.cli.entry import main\n")
+    (cli / "__main__.py").write_text("import control.cli.__main__\n")
+    (info := tree / "weftnet-0.1.0.dist-info").mkdir()
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: weftnet\nVersion: 0.1.0\n")
