@@ -1,4 +1,4 @@
-"""``helm upgrade`` from the last release, with its own image and chart, under traffic.
+"""``helm upgrade`` from release 0.3.0, with its own image and chart, under traffic.
 
 WEFT_ROLL_BACK=1 adds ``helm rollback``. By its name, this runs before the shared cluster starts.
 """
