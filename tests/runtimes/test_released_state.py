@@ -1,4 +1,4 @@
-"""Today's node on the state of release 133686b: after a reboot, and under running containers.
+"""Today's node on the state of 0.3.0 and 0.4.0: after a reboot, and under running containers.
 
 tests/state/record.py has the commands that made this state.
 """
@@ -46,6 +46,15 @@ UNTIL_REBOOT = {
     "10.32.6.1/24",
     "10.60.1.2/24",  # from host-local; a node claims all attached addresses when it starts
 }
+#: Since 0.4.0, the host has an address in each of its isolated networks.
+ON_NETWORKS = {
+    "weave 10.32.3.36/24",
+    "weave fd00:32::a20:324/120",
+    "weave 10.45.156.36/22",
+    "weave fd00:32::a2d:9c24/118",
+}
+#: These addresses, and those of the persistent attachments.
+KEPT_BY_0_4 = {"10.32.3.36/24", "10.45.156.36/22", "10.32.0.3/12", "10.60.1.77/24", "10.62.0.1/24"}
 
 
 async def on_bridges(host: Host) -> set[str]:
@@ -80,17 +89,25 @@ async def expect(host: Host, read: Callable[[Host], Awaitable[set[str]]], wanted
         assert found == wanted
 
 
-async def test_a_host_after_a_reboot() -> None:
+@pytest.mark.parametrize(
+    ("commit", "bridges", "addresses"),
+    [
+        ("133686b", ON_BRIDGES, OF_BRIDGES | PERSISTENT),
+        ("f00b6b06", ON_BRIDGES | ON_NETWORKS, OF_BRIDGES | KEPT_BY_0_4),
+    ],
+    ids=["133686b", "f00b6b06"],
+)
+async def test_a_host_after_a_reboot(commit: str, bridges: set[str], addresses: set[str]) -> None:
     """Docker has not started yet, so the fate of its persistent attachments is unknown."""
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         await prepare_host(host)
-        restore("133686b/host", host.run_path)
+        restore(f"{commit}/host", host.run_path)
         for bridge in ("br1", "br2"):
             host.ip(f"link add {bridge} up type bridge")
         await host.start_weft("--ipalloc-range6", PREFIX, peers=[], password=PASSWORD)
-        await expect(host, on_bridges, ON_BRIDGES)
-        await expect(host, allocated, OF_BRIDGES | PERSISTENT)
+        await expect(host, on_bridges, bridges)
+        await expect(host, allocated, addresses)
         await expect(host, names, {"gate", "printer"})
 
 
@@ -124,13 +141,18 @@ async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
         assert "default via 10.32.3.254" in shown
 
 
-async def test_a_pod_after_a_reboot_without_the_api_server(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("commit", "keys"), [("133686b", {}), ("f00b6b06", {"WEFT_HOST_KEYS": "1"})]
+)
+async def test_a_pod_after_a_reboot_without_the_api_server(
+    commit: str, keys: dict[str, str], tmp_path: Path
+) -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
-        restore("133686b/pod", host.run_path)
+        restore(f"{commit}/pod", host.run_path)
         with Cluster(lab, tmp_path) as cluster:
             pass
-        cluster.start(host, IPALLOC_RANGE6=PREFIX)
+        cluster.start(host, IPALLOC_RANGE6=PREFIX, **keys)
         await expect(host, on_bridges, {"weave 10.32.0.1/12", "weave fd00:32::a20:1/108"})
         await expect(host, allocated, {"10.32.0.1/12"})
         # each test's API server has a new CA, which differs from the stored one

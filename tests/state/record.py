@@ -1,10 +1,13 @@
 """Run a release's nodes, and copy their state directories into ``stored/COMMIT/``. Needs root.
 
-    .venv/bin/python -m tests.state.record 133686b
+    PATH=$PATH:$PWD/build/bin .venv/bin/python -m tests.state.record f00b6b06
 
-``host/`` is of a node with Docker, CNI networks and a peer, ``pod/`` of one in Kubernetes. Both are
-dual-stack. The state file becomes an SQL dump and the machine's boot id becomes ``BOOT``; nothing
-else is changed. Ids and times differ in each run, so a release is recorded once.
+``host/`` is of a node with Docker, CNI networks and a peer, ``pod/`` of one in Kubernetes.
+``admin/``, ``member/`` and ``revoked/`` are of one network with host keys and networks by name, and
+``tokens.json`` has that admin's tokens. All nodes are dual-stack.
+
+The state file becomes an SQL dump, the machine's boot id becomes ``BOOT``, and private keys are
+left out; nothing else is changed. Ids and times differ in each run, so a release is recorded once.
 """
 
 from __future__ import annotations
@@ -23,12 +26,13 @@ import dns.message
 
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Pod
+from tests.netns.addresses import until_one_ring
 from tests.netns.kube import Cluster
 from tests.policy.domains.packets import response
 from tests.releases import built
 from tests.runtimes.docker import Docker, start_dockers
 from tests.runtimes.docker_driver import SERVER, until_network
-from tests.state.support import BOOT, PASSWORD, PREFIX, STORED
+from tests.state.support import BOOT, PASSWORD, PREFIX, ROLES, STORED, write_host_key
 from tests.waiting import until
 from weftnet.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
 from weftnet.lab.host import Host
@@ -79,6 +83,16 @@ CLUSTER_POLICY = {
         ],
     },
 }
+#: It denies pods that the node does not watch, so policy.state gets format 2.
+DENY_PODS = {
+    "metadata": {"name": "closed"},
+    "spec": {
+        "tier": "Admin",
+        "priority": 8,
+        "subject": {"namespaces": {"matchLabels": {"team": "audit"}}},
+        "ingress": [{"action": "Deny", "from": [{"namespaces": {}}]}],
+    },
+}
 
 
 async def record_host(code: Path, scratch: Path, target: Path) -> None:
@@ -112,15 +126,7 @@ async def run_release(lab: Lab, code: Path, scratch: Path) -> Docker:
             await host.run("ip", "netns", "add", name)
         config = {"cniVersion": "1.0.0", "name": f"net-{name}", "type": plugin}
         config |= {"routerSocket": "/run/cni.sock", "pendingDir": "/run/pending-del", **keys}
-        environment = {
-            "CNI_COMMAND": command,
-            "CNI_CONTAINERID": name,
-            "CNI_NETNS": f"/run/netns/{name}",
-            "CNI_IFNAME": "eth0",
-            "CNI_PATH": "/opt/cni/bin",
-            "PATH": "/usr/bin",
-        }
-        await host.run(str(scratch / plugin), stdin=json.dumps(config).encode(), env=environment)
+        await call_plugin(host, scratch / plugin, command, name, f"/run/netns/{name}", config)
 
     await weft("expose -h gate")
     await weft("expose --without-masquerade 10.32.3.254/24")
@@ -171,6 +177,21 @@ async def run_release(lab: Lab, code: Path, scratch: Path) -> Docker:
     return docker
 
 
+async def call_plugin(
+    host: Host, plugin: Path, command: str, name: str, netns: str, config: dict[str, Any]
+) -> None:
+    """Run a CNI plugin for the container ``name``."""
+    environment = {
+        "CNI_COMMAND": command,
+        "CNI_CONTAINERID": name,
+        "CNI_NETNS": netns,
+        "CNI_IFNAME": "eth0",
+        "CNI_PATH": "/opt/cni/bin",
+        "PATH": "/usr/bin",
+    }
+    await host.run(str(plugin), stdin=json.dumps(config).encode(), env=environment)
+
+
 async def record_pod(code: Path, scratch: Path, target: Path) -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
@@ -181,8 +202,11 @@ async def record_pod(code: Path, scratch: Path, target: Path) -> None:
             api[NAMESPACES].put({"metadata": {"name": "shop", **shop}})
             api[POLICIES].put(POLICY)
             api[CLUSTER_POLICIES].put(CLUSTER_POLICY)
+            api[CLUSTER_POLICIES].put(DENY_PODS)
             cluster.join(host)
-            cluster.start(host, IPALLOC_RANGE6=PREFIX, POLICY_RESOLVERS=RESOLVER)
+            cluster.start(
+                host, IPALLOC_RANGE6=PREFIX, POLICY_RESOLVERS=RESOLVER, WEFT_HOST_KEYS="1"
+            )
             await cluster.serving(host)
             for name, labels, fixed in (
                 ("db-0", {STATEFUL_LABEL: "db-0"}, {IPS: "10.32.7.20-10.32.7.21"}),
@@ -211,6 +235,44 @@ async def record_pod(code: Path, scratch: Path, target: Path) -> None:
             await until(saved, "the caches are saved")
             await cluster.kill(host)
             copy(host, target)
+
+
+async def record_members(code: Path, scratch: Path, target: Path) -> None:
+    """Record three hosts. The last is down while it is revoked, so its own list still has it."""
+    async with Lab(3, containers=0) as lab:
+        admin, member, revoked = lab.hosts
+        options = ("--ipalloc-range6", PREFIX)
+        for host, role in zip(lab.hosts, ROLES, strict=True):
+            host.code = code
+            write_host_key(role, host.run_path)
+        await admin.start_weft(*options, peers=[])
+        await admin.expose()  # which seeds the ring
+        tokens = {"cancelled": await admin.invite()}
+        await admin.ask_weft("invite", "--cancel")
+        for host in (revoked, member):
+            tokens["used"] = await admin.invite()
+            await host.start_weft(*options, "--join", tokens["used"], peers=[])
+        await revoked.wait_established(2)
+        await revoked.stop_weft()
+        await admin.ask_weft("revoke", revoked.name)
+        tokens["unused"] = await admin.invite()
+
+        # by CNI, since a network of `weft attach` ends with its containers, as at a reboot
+        plugin = scratch / "weave-net"
+        await admin.run(sys.executable, str(code / "cni/stub/build.py"), str(plugin))
+        for host, name, network in (
+            (admin, "web", {"name": "shop"}),
+            (member, "db", {"name": "shop"}),
+            (member, "job", {"name": "batch", "ipam": {"subnet": "10.33.0.0/24"}}),
+        ):
+            config = {"cniVersion": "1.0.0", "type": plugin.name, **network}
+            config |= {"routerSocket": f"/run/{host.name}/cni.sock", "pendingDir": "/run/pending"}
+            await call_plugin(host, plugin, "ADD", name, lab.new_guest(host, name).netns, config)
+        await until_one_ring([admin, member])
+        for host, role in zip(lab.hosts, ROLES, strict=True):
+            await host.stop_weft()
+            copy(host, target / role)
+    (target / "tokens.json").write_text(json.dumps(tokens, indent=1) + "\n")
 
 
 def resolve(host: Host, pod: Pod) -> None:
@@ -243,7 +305,7 @@ def copy(host: Host, target: Path) -> None:
                 for name in ("application_id", "user_version")
             ]
             files = {"weft-data.sql": "\n".join([*header, *file.iterdump(), ""]).encode()}
-    for pattern in ("weft-encrypted", "*.state", "cni/*", "pending-del/*"):
+    for pattern in ("weft-encrypted", "weft-members", "*.state", "cni/*", "pending-del/*"):
         files |= {str(each.relative_to(source)): each.read_bytes() for each in source.glob(pattern)}
     for name, content in files.items():
         (target / name).parent.mkdir(parents=True, exist_ok=True)
@@ -256,6 +318,9 @@ async def main(commit: str) -> None:
         if not (STORED / commit / name).exists():
             with TemporaryDirectory() as scratch:
                 await record(code, Path(scratch), STORED / commit / name)
+    if not (STORED / commit / "tokens.json").exists():
+        with TemporaryDirectory() as scratch:
+            await record_members(code, Path(scratch), STORED / commit)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 import sqlite3
 from contextlib import closing
@@ -9,6 +10,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from weftnet.state.strict_tables import supports_strict
 
@@ -16,6 +19,15 @@ STORED = Path(__file__).parent / "stored"
 BOOT = "00000000-0000-4000-8000-000000000000"
 PREFIX = "fd00:32::/56"
 PASSWORD = "only for the nodes of this lab"
+#: The directories of one network with host keys, in the order of a lab's hosts.
+ROLES = ("admin", "member", "revoked")
+
+
+def write_host_key(role: str, directory: Path) -> None:
+    """Write the test key of one of :data:`ROLES`. It is derived, so that no key is stored."""
+    key = Ed25519PrivateKey.from_private_bytes(hashlib.sha256(role.encode()).digest())
+    (file := directory / "weft-host.key").touch(mode=0o600)
+    file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
 
 
 def restore_dump(dump: Path, directory: Path) -> None:
@@ -33,3 +45,5 @@ def restore(name: str, directory: Path) -> None:
     dumps = shutil.ignore_patterns("*.sql")
     shutil.copytree(STORED / name, directory, ignore=dumps, dirs_exist_ok=True)
     restore_dump(STORED / name / "weft-data.sql", directory)
+    if (role := Path(name).name) in ROLES:
+        write_host_key(role, directory)

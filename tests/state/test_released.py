@@ -2,7 +2,7 @@
 
 ``stored/`` has a dump of each released format, and whole state directories (see ``record.py``).
 Beside each directory, a JSON file has the values that today's loaders must return.
-tests/runtimes/test_released_state.py starts nodes on these directories.
+The files test_released_state.py in tests/runtimes and tests/netns/encryption start nodes on them.
 """
 
 from __future__ import annotations
@@ -18,33 +18,42 @@ import anyio
 import msgspec
 import pytest
 
-from tests.state.support import BOOT, STORED, restore, restore_dump
+from tests.state.support import BOOT, ROLES, STORED, restore, restore_dump
 from weftnet.base.ip import Interface
 from weftnet.base.names import PeerName
+from weftnet.cluster.peer_list import Member
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.records import AddressRecords
 from weftnet.cni.releases import PendingReleases
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
 from weftnet.control import mac_history
+from weftnet.control.membership import mesh_service
 from weftnet.docker.networks import Networks
 from weftnet.docker.settings import Network
 from weftnet.host.addresses.core import AddressCore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
-from weftnet.kube import node_gate, state_guard
+from weftnet.kube import host_keys, node_gate, state_guard
 from weftnet.kube.addressing import cache
+from weftnet.kube.service import _MEMBERS
 from weftnet.linux.boot import boot_id
+from weftnet.members import storage
+from weftnet.members.tokens import Token
 from weftnet.nameserver.store import NameStore
+from weftnet.networks.store import NetworkStore
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
+from weftnet.state.key_files import KeyFiles
 from weftnet.state.own_bridge import last_bridge
+from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import SCHEMA_VERSION, StateStore
 
 US, THEM = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 DIRECTORIES = ["133686b/host", "133686b/pod"]
+DIRECTORIES += [f"f00b6b06/{each}" for each in ("host", "pod", *ROLES)]
 #: Settings that only a running node reads, so the tests of whole nodes cover them.
-READ_BY_NODES = {"boot", "container_mtu", "gateways", "gateways6"}
+READ_BY_NODES = {"boot", "container_mtu", "gateways", "gateways6", "cni-inherited-networks"}
 
 
 def test_format_3(tmp_path: Path) -> None:
@@ -74,9 +83,10 @@ def test_every_format_that_a_release_wrote_has_its_file() -> None:
     assert found == set(range(3, SCHEMA_VERSION + 1))
 
 
-def _released(network: Network) -> dict[str, object]:
-    """Return the settings that releases without named networks have stored."""
-    assert network.inherited
+def _released(network: Network) -> Network | dict[str, object]:
+    """Return the stored settings, of which releases without named networks have only five."""
+    if not network.inherited:
+        return network
     keys = ("multicast", "mtu", "gateways", "gateways6", "ipv6")
     return {key: getattr(network, key) for key in keys}
 
@@ -123,11 +133,37 @@ def load_state_file(state: StateStore) -> dict[str, Any]:
     }
 
 
+def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
+    """Return the kinds of state that 0.4.0 has added, as far as a directory has them."""
+    networks, ipam = NetworkStore(state).load(), IpamStore(state).load()
+    found = {
+        "encrypted": PasswordRecord(prefix).exists(),
+        "inviter": state.setting(mesh_service._INVITER),
+        "fixed": [ip_address(each) for each in ipam.fixed or ()],
+        "networks": [(one.claim, sorted(one.users)) for one in networks.holdings],
+        "records of networks": [
+            (str(one.origin), one.key, one.version, one.value) for one in networks.records
+        ],
+        "Docker networks unlisted": Networks(state, *[cast("Any", None)] * 3)._is_unlisted,
+        "keys of Nodes": host_keys._load(state),
+        "Nodes": msgspec.json.decode(state.setting(_MEMBERS) or "[]", type=list[Member]),
+    }
+    if stored := storage.load(KeyFiles(prefix)):
+        found |= {
+            "key": stored.key.public,
+            "admins": stored.members.admins,
+            "members": sorted(stored.members.members.values(), key=str),
+            "revoked": list(stored.members.revocations.values()),
+            "tokens": stored.invitations.all,
+        }
+    return {key: value for key, value in found.items() if value}
+
+
 def load(directory: Path) -> dict[str, Any]:
     """Return as JSON what the product's loaders find in a state directory."""
     prefix = f"{directory}/weft-"
     with StateStore.open(prefix) as state:
-        found = load_state_file(state)
+        found = load_state_file(state) | load_since_0_4(state, prefix)
     records = AddressRecords(directory)
     pending = anyio.run(PendingReleases(directory / "pending-del").entries)
     if (learned := directory / "policy-domains.state").exists():  # valid for one boot only
@@ -174,6 +210,26 @@ def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
             execute(f"DELETE FROM {table} WHERE ({columns}) = (?, ?)", *row)
             assert row[0] in READ_BY_NODES or load(tmp_path) != whole, (table, row)
             database.write_bytes(content)
+
+
+@pytest.mark.parametrize(
+    ("kind", "late_s", "refusal"),
+    [
+        ("unused", -1, ""),
+        ("unused", 5, "the token has expired, 5 s ago by the inviter's clock"),
+        ("used", -600, "the token is used"),
+        ("cancelled", -600, "the token was cancelled"),
+    ],
+)
+def test_tokens_keep_their_state(kind: str, late_s: int, refusal: str, tmp_path: Path) -> None:
+    restore("f00b6b06/admin", tmp_path)
+    stored = storage.load(KeyFiles(f"{tmp_path}/weft-"))
+    assert stored is not None
+    token = Token.parse(json.loads((STORED / "f00b6b06/tokens.json").read_text())[kind])
+    assert token.inviter == stored.key.public
+    (admin,) = stored.members.admins.admins
+    now, revoked = stored.invitations.all[-1].expires_at + late_s, stored.members.revocations
+    assert stored.invitations.refusal(token.secret, now, admin.since, revoked) == refusal
 
 
 def _exposed(state: StateStore) -> dict[Interface, bool]:

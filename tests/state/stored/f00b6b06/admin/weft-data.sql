@@ -1,0 +1,42 @@
+PRAGMA application_id = 1464157780;
+PRAGMA user_version = 3;
+BEGIN TRANSACTION;
+CREATE TABLE attachment (container TEXT NOT NULL, ifname TEXT NOT NULL, ident TEXT NOT NULL, network TEXT NOT NULL, bridge TEXT NOT NULL, host_ifname TEXT NOT NULL, mac TEXT NOT NULL, mtu INTEGER NOT NULL, hairpin INTEGER NOT NULL, multicast_route INTEGER NOT NULL, addresses TEXT NOT NULL, routes TEXT NOT NULL, netns TEXT NOT NULL, netns_device INTEGER NOT NULL, netns_inode INTEGER NOT NULL, label TEXT NOT NULL, memo TEXT NOT NULL, made_at_s REAL NOT NULL, under_way TEXT, PRIMARY KEY (container, ifname)) STRICT, WITHOUT ROWID;
+INSERT INTO "attachment" VALUES('web','eth0','web','shop','weave','vethweplc314426','12:24:57:98:57:52',1414,1,0,'10.32.128.37/22 fd00:32::a20:8025/118','0.0.0.0/0@10.32.128.36 ::/0@fd00:32::a20:8024','/proc/107/ns/net',7,4026532510,'','{"ipam_type":"","sandbox":"/proc/107/ns/net","gateway":"10.32.128.36","gateway6":"fd00:32::a20:8024","gateways":{},"dns":{"nameservers":["10.32.128.36","fd00:32::a20:8024"],"search":["weave.local."]},"pod":{},"names":[],"folder":"","ports":[],"ports6":[],"routed_here":false}',1.79878341885754680631e+09,NULL);
+CREATE TABLE ipam_owned (address INTEGER PRIMARY KEY, prefix_len INTEGER NOT NULL, ident TEXT NOT NULL, is_container INTEGER NOT NULL, position INTEGER NOT NULL) STRICT;
+INSERT INTO "ipam_owned" VALUES(169869313,12,'weave:expose',0,0);
+INSERT INTO "ipam_owned" VALUES(169902116,22,'weave:network',0,1);
+INSERT INTO "ipam_owned" VALUES(169902117,22,'web',0,2);
+CREATE TABLE ipam_ring (token INTEGER PRIMARY KEY, peer INTEGER NOT NULL, version INTEGER NOT NULL, free INTEGER NOT NULL) STRICT;
+INSERT INTO "ipam_ring" VALUES(169869312,226503690289153,5,33533);
+INSERT INTO "ipam_ring" VALUES(169902848,226507985256450,0,256);
+INSERT INTO "ipam_ring" VALUES(169903104,226503690289153,2,31744);
+INSERT INTO "ipam_ring" VALUES(169934848,226507985256450,0,128);
+INSERT INTO "ipam_ring" VALUES(169934976,226507985256450,0,128);
+INSERT INTO "ipam_ring" VALUES(169935104,226503690289153,0,982784);
+CREATE TABLE ipam_seed (position INTEGER PRIMARY KEY, peer INTEGER NOT NULL) STRICT;
+INSERT INTO "ipam_seed" VALUES(0,226503690289153);
+CREATE TABLE peer (position INTEGER PRIMARY KEY, text TEXT NOT NULL UNIQUE) STRICT;
+CREATE TABLE setting (key TEXT PRIMARY KEY, value TEXT NOT NULL) STRICT;
+INSERT INTO "setting" VALUES('name','ce:01:00:00:00:01');
+INSERT INTO "setting" VALUES('bridge','weave');
+INSERT INTO "setting" VALUES('docker-networks:unlisted','1');
+INSERT INTO "setting" VALUES('ipam_name','ce:01:00:00:00:01');
+INSERT INTO "setting" VALUES('ipam_range','10.32.0.0/12');
+INSERT INTO "setting" VALUES('boot','00000000-0000-4000-8000-000000000000');
+INSERT INTO "setting" VALUES('cni-inherited-networks','');
+INSERT INTO "setting" VALUES('container_mtu','1414');
+INSERT INTO "setting" VALUES('neighbours','ce:02:00:00:00:02 10.99.0.2:6783');
+INSERT INTO "setting" VALUES('networks:own:10.32.128.0/22 shop','{"claim":{"settings":{"name":"shop","subnet":[169902080,22]},"created":1798783418300,"nick":"h1"},"users":["cni"]}');
+INSERT INTO "setting" VALUES('networks:record:ce01000000010131302e33322e3132382e302f32322073686f70','lcQGzgEAAAABAbMxMC4zMi4xMjguMC8yMiBzaG9wzwAAAaLP2L+/xDyDqHNldHRpbmdzgqRuYW1lpHNob3Cmc3VibmV0ks4KIIAAFqdjcmVhdGVkzwAAAaLP2L+8pG5pY2uiaDE=');
+INSERT INTO "setting" VALUES('networks:record:ce01000000010231302e33322e3132382e302f3232','lcQGzgEAAAABAq4xMC4zMi4xMjguMC8yMs8AAAGiz9jCy8Qug6ZzdWJuZXSSzgoggAAWpm1lbWJlcqRzaG9wpnJhbmdlc5GSzgoggADOCiCC/w==');
+INSERT INTO "setting" VALUES('names:web','attached
+web.weave.local. 10.32.128.37
+web.weave.local. fd00:32::a20:8025
+primary web.weave.local.');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020131302e33322e3132382e302f32322073686f70','lcQGzgIAAAACAbMxMC4zMi4xMjguMC8yMiBzaG9wzwAAAaLP2MLAxDyDqHNldHRpbmdzgqRuYW1lpHNob3Cmc3VibmV0ks4KIIAAFqdjcmVhdGVkzwAAAaLP2L+8pG5pY2uiaDI=');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020231302e33322e3132382e302f3232','lcQGzgIAAAACAq4xMC4zMi4xMjguMC8yMs8AAAGiz9jC1sQug6ZzdWJuZXSSzgoggAAWpm1lbWJlcqRzaG9wpnJhbmdlc5GSzgoggwDOCiCD/w==');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020131302e33332e302e302f3234206261746368','lcQGzgIAAAACAbIxMC4zMy4wLjAvMjQgYmF0Y2jPAAABos/YxFjEPYOoc2V0dGluZ3OCpG5hbWWlYmF0Y2imc3VibmV0ks4KIQAAGKdjcmVhdGVkzwAAAaLP2MRQpG5pY2uiaDI=');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020231302e33332e302e302f3234','lcQGzgIAAAACAqwxMC4zMy4wLjAvMjTPAAABos/YxJnEL4Omc3VibmV0ks4KIQAAGKZtZW1iZXKlYmF0Y2imcmFuZ2VzkZLOCiEAAM4KIQD/');
+INSERT INTO "setting" VALUES('mac-history','{"ring":"3f2439da235526a91dff0ee2f2937e2db0a9b554a11b1de5e13b50ad02f2fd7d","history":{"unused":[[169869312,169869313],[169869314,169902116],[169902118,169902848],[169903104,169934848],[169935104,170917888]],"derived":[]}}');
+COMMIT;
