@@ -126,11 +126,11 @@ class DomainService:
                 if wanted.pods and self._interception is None:
                     self._interception = await anyio.to_thread.run_sync(Interception)
                     self._opened.set()
-                if self._interception is None:
+                if (interception := self._interception) is None:  # a stop clears the attribute
                     await anyio.to_thread.run_sync(delete_tables)
                 else:
-                    await anyio.to_thread.run_sync(self._interception.divert, wanted)
-                    await self._repair(self._interception)
+                    await anyio.to_thread.run_sync(interception.divert, wanted)
+                    await self._repair(interception)
             except OSError as err:
                 if (problem := err.strerror or str(err)) != self._problem:
                     log.error("cannot divert DNS responses", extra=kv(err=problem))
