@@ -20,7 +20,7 @@ jobs:
       image: buildpack-deps:bookworm
       options: --privileged --init --volume /tmp --volume /var/tmp --volume /lib/modules:/lib/modules:ro
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           fetch-depth: 0  # tests run nodes of earlier releases
@@ -36,7 +36,7 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           REGISTRY_USER: ${{ vars.REGISTRY_USER }}
           REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: test-reports

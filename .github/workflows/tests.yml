@@ -21,14 +21,14 @@ jobs:
       image: buildpack-deps:bookworm
       options: --privileged --init --volume /tmp --volume /var/tmp --volume /lib/modules:/lib/modules:ro
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           fetch-depth: 0  # tests run nodes of earlier releases
       - run: .ci/run
         env:
           WEFT_REPORTS: build/tests
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: test-reports
