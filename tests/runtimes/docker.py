@@ -98,8 +98,7 @@ def box_archive() -> bytes:
 async def prepare_host(host: Host) -> None:
     """Give a host its own /run, /etc, /var/lib and the control groups, by docker.sh; once."""
     if not (host.run_path / "disk").exists():
-        script = Path(__file__).with_suffix(".sh")
-        await host.run("bash", str(script), host.name, timeout_s=TIMEOUT_S)
+        await host.prepare_for_runtime(Path(__file__).with_suffix(".sh"), TIMEOUT_S)
 
 
 class Docker:
@@ -131,7 +130,7 @@ class Docker:
             "--containerd=/run/containerd/docker.sock",
             "--storage-driver=vfs",
             "--exec-opt=native.cgroupdriver=cgroupfs",
-            f"--cgroup-parent=/{host.namespaces.control_group}/{host.name}",
+            f"--cgroup-parent=/{host.control_group}",  # with v1, the root is the machine's
             "--default-ulimit=nofile=1024:1024",
             *self._init_option(),
             *self.options,

@@ -1,14 +1,15 @@
 # Gives a lab host what a container runtime needs of a machine. bash runs it once in the host's mount
-# namespace, with the host's name as its argument.
+# namespace. Arguments: the host's name, and the name of its control group.
 #
 # /run becomes the host's directory in the lab's /run, and /run/NAME still leads there. Changes of /etc
 # and /var/lib go to a tmpfs that ends with the lab.
 # shellcheck shell=bash
 set -euo pipefail
-name=$1
+name=$1 group=$2
 disk=/run/$name/disk
 mkdir "$disk"
 mount -t tmpfs tmpfs "$disk"
+env -C "$(dirname "$0")/../.." python3 -B -m weftnet.lab.cgroups "$group" "$disk"
 
 for each in etc var/lib; do
     mkdir -p "$disk/changes/$each" "$disk/work/$each"
@@ -21,13 +22,6 @@ for each in etc/docker var/lib/docker var/lib/containerd var/lib/containers; do
 done
 rm -f /etc/resolv.conf
 echo nameserver 192.0.2.53 >/etc/resolv.conf # RFC 5737: nobody answers there
-
-# The lab's /sys covers this machine's, which has the control groups.
-mkdir "$disk/cgroup"
-umount /sys
-mount --rbind /sys/fs/cgroup "$disk/cgroup"
-mount -t sysfs sysfs /sys
-mount --rbind "$disk/cgroup" /sys/fs/cgroup
 
 # dockerd would raise the limits of keys for the whole machine.
 mount --bind /proc/sys/kernel /proc/sys/kernel

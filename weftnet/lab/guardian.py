@@ -17,7 +17,7 @@ Messages: the lab first gets ``pid N``, this process's id as the lab sees it. Ea
 has one reply: ``ok`` with two descriptors, for the network and the mount namespace, or ``error
 TEXT``.
 
-The guardian uses only the standard library and weftnet/lab/syscalls.py.
+The guardian uses only the standard library, cgroups.py and syscalls.py.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).absolute().parents[2]))
 
-from weftnet.lab import syscalls
+from weftnet.lab import cgroups, syscalls
 
 
 def _new_namespace(link: socket.socket) -> None:
@@ -85,15 +85,6 @@ def _serve(link: socket.socket) -> None:
                 _new_namespace(link)
 
 
-def _remove_groups(name: str) -> None:
-    """Remove a control group and those below it in every hierarchy, once all are empty."""
-    root = Path("/sys/fs/cgroup")
-    for top in (root / name, *root.glob(f"*/{name}")):
-        for directory, _, _ in os.walk(top, topdown=False):
-            with suppress(OSError):
-                Path(directory).rmdir()
-
-
 def main() -> None:
     """Start the inner half in a new PID namespace, wait for its end, and remove control groups."""
     link = socket.socket(fileno=int(sys.argv[1]))
@@ -110,7 +101,7 @@ def main() -> None:
     link.send(f"pid {inner}".encode())
     link.close()
     os.waitpid(inner, 0)
-    _remove_groups(f"weft-lab-{inner}")
+    cgroups.remove(f"weft-lab-{inner}")
 
 
 if __name__ == "__main__":

@@ -19,7 +19,7 @@ import msgspec
 
 from weftnet.base.importing import code_directory
 from weftnet.base.ip import Family
-from weftnet.lab import plan
+from weftnet.lab import cgroups, plan
 from weftnet.lab.container import Container
 from weftnet.lab.machine import Machine
 from weftnet.lab.namespaces import Namespace, Namespaces
@@ -104,6 +104,25 @@ class Host(Machine):
     def peers_path(self) -> str:
         """Path of the peers file, valid inside the lab; edit it at ``run_path / "peers.toml"``."""
         return str(self._inside / "peers.toml")
+
+    @property
+    def control_group(self) -> str:
+        """Name of the cgroup for this host's containers, which ends with the lab."""
+        return f"{self.namespaces.control_group}/{self.name}"
+
+    async def prepare_for_runtime(self, script: Path, timeout_s: float) -> None:
+        """Give this host its own files and cgroups, in which all later programs run.
+
+        The bash script gets the names of the host and of its cgroup. It runs :func:`cgroups.mount`
+        with the directory that is /run/disk afterwards.
+
+        Raises:
+            CommandError: the script fails.
+            OSError: this machine's cgroups cannot be changed.
+        """
+        cgroups.delegate()
+        await self.run("bash", str(script), self.name, self.control_group, timeout_s=timeout_s)
+        self.namespaces.set_prefix(self.namespace, cgroups.entering(Path("/run/disk")))
 
     def write_peers(self, text: str) -> None:
         """Replace this host's peers file atomically, as an editor would."""

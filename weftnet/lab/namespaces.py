@@ -59,6 +59,7 @@ class Namespaces:
     def __init__(self) -> None:
         self._fds: list[int] = []
         self._children: list[subprocess.Popen[bytes]] = []
+        self._prefixes: dict[Namespace, Sequence[str]] = {}
         self._closed = False
         self._link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._link.settimeout(_GUARDIAN_TIMEOUT_S)
@@ -128,6 +129,7 @@ class Namespaces:
 
     def drop(self, namespace: Namespace) -> None:
         """Close the descriptors of a namespace, which then ends with its last process."""
+        self._prefixes.pop(namespace, None)
         for fd in (namespace.net_fd, namespace.mount_fd):
             self._fds.remove(fd)
             os.close(fd)
@@ -151,6 +153,10 @@ class Namespaces:
                 syscalls.setns(self._own_mount, syscalls.CLONE_NEWNS)
             syscalls.setns(self._own_net, syscalls.CLONE_NEWNET)
 
+    def set_prefix(self, namespace: Namespace, prefix: Sequence[str]) -> None:
+        """Let :meth:`popen` start programs there by ``prefix``, a command that executes another."""
+        self._prefixes[namespace] = prefix
+
     def popen(
         self,
         namespace: Namespace,
@@ -170,7 +176,7 @@ class Namespaces:
 
         def start() -> subprocess.Popen[bytes]:
             return subprocess.Popen(
-                list(argv),
+                [*self._prefixes.get(namespace, ()), *argv],
                 stdin=stdin,
                 stdout=stdout,
                 stderr=stderr,

@@ -11,10 +11,12 @@ import os
 
 CLONE_FS = 0x00000200
 CLONE_NEWNS = 0x00020000
+CLONE_NEWCGROUP = 0x02000000
 CLONE_NEWPID = 0x20000000
 CLONE_NEWNET = 0x40000000
 MS_NOSUID = 0x2
 MS_NODEV = 0x4
+MS_BIND = 0x1000
 MS_REC = 0x4000
 MS_PRIVATE = 0x40000
 PR_SET_PDEATHSIG = 1
@@ -51,6 +53,11 @@ def mount(source: str, target: str, fstype: str, flags: int = 0, data: str = "")
         _libc.mount(source.encode(), target.encode(), fstype.encode(), flags, data.encode()),
         f"mount {target}",
     )
+
+
+def unmount(target: str) -> None:
+    """Unmount the topmost file system at ``target``."""
+    _checked(_libc.umount(target.encode()), f"umount {target}")
 
 
 def die_with_parent(signal_number: int) -> None:

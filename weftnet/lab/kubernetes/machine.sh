@@ -10,6 +10,7 @@ name=$1 group=$2
 disk=/run/$name/disk
 mkdir "$disk"
 mount -t tmpfs tmpfs "$disk"
+env -C "$(dirname "$0")/../../.." python3 -B -m weftnet.lab.cgroups "$group" "$disk"
 
 for each in etc opt usr/lib var; do
     mkdir -p "$disk/changes/$each" "$disk/work/$each"
@@ -24,15 +25,10 @@ done
 mkdir -p /etc/cni/net.d /opt/cni/bin
 md5sum <<<"$group" | cut -c1-32 >/etc/machine-id
 
-# The lab's /sys covers this machine's, which has the control groups.
-mkdir "$disk/cgroup"
-umount /sys
-mount --rbind /sys/fs/cgroup "$disk/cgroup"
-mount -t sysfs sysfs /sys
-mount --rbind "$disk/cgroup" /sys/fs/cgroup
-# containerd puts pods into groups below k8s.io. Mount the host's own group there, which ends with the
-# lab. A new group of cgroup v1 may use no processor until its cpuset is filled in.
-for hierarchy in /sys/fs/cgroup /sys/fs/cgroup/*/; do
+# containerd puts pods into groups below k8s.io. With cgroup v1, mount the host's own group there, which
+# ends with the lab. A new group may use no processor until its cpuset is filled in.
+for hierarchy in /sys/fs/cgroup/*/; do
+    [[ ! -e /sys/fs/cgroup/cgroup.controllers ]] || break # with v2, that group is the root already
     hierarchy=${hierarchy%/}
     if [[ -L $hierarchy || ! -e $hierarchy/cgroup.procs ]]; then
         continue
@@ -45,7 +41,6 @@ for hierarchy in /sys/fs/cgroup /sys/fs/cgroup/*/; do
         done
     fi
     mount --bind "$hierarchy/$group" "$hierarchy/k8s.io"
-    [[ $hierarchy != /sys/fs/cgroup ]] || break # cgroup v2 is one hierarchy
 done
 
 # kubelet requires these settings, which apply to the whole machine: show it copies, and change nothing.

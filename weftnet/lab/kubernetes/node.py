@@ -31,7 +31,6 @@ class KubeNode:
         self.host = host
         self.name = host.name
         self.logs: dict[str, Process] = {}
-        self._group = f"{host.namespaces.control_group}/{host.name}"
 
     async def prepare(self) -> None:
         """Give the host its own files and control groups, by machine.sh.
@@ -39,8 +38,7 @@ class KubeNode:
         Raises:
             CommandError: the kernel refuses something.
         """
-        argv = ("bash", str(_MACHINE), self.name, self._group)
-        await self.host.run(*argv, timeout_s=START_TIMEOUT_S)
+        await self.host.prepare_for_runtime(_MACHINE, START_TIMEOUT_S)
         # traffic to Services needs a route
         self.host.ip(*(f"route add {each.everywhere} dev eth0" for each in self.host.underlay))
         self.host.sysctl({"net/ipv4/ip_forward": 1})
