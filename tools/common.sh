@@ -37,7 +37,12 @@ maintainer() { # print who builds, as for Debian's own tools, else by git's sett
     echo "${name:-The Weftnet authors}${address:+ <$address>}"
 }
 
+delegate_cgroups() { # let runc use the controllers of cgroup v2, also inside a container
+    python3 -B -m weftnet.lab.cgroups
+}
+
 podman_in() { # run podman with its files in the directory $1, apart from the machine's other images
+    case " ${*:2} " in *" build "* | *" run "*) delegate_cgroups || return ;; esac
     command podman --root "$1/storage" --runroot "$1/run" --tmpdir "$1/tmp" \
         --cgroup-manager cgroupfs --events-backend none --runtime runc "${@:2}"
 }

@@ -15,6 +15,7 @@ source tools/cache.sh
 if [[ -z ${WEFT_IMAGE_MOUNTS:-} ]]; then
     [[ $(id -u) -eq 0 ]] || die "needs root: run it with sudo"
     export WEFT_IMAGE_MOUNTS=private
+    delegate_cgroups # before the PID namespace of tools/emulate.sh hides the processes to move
     [[ -z $cross ]] || exec tools/emulate.sh "$0" "$@"
     exec unshare --mount --propagation private "$0" "$@"
 fi

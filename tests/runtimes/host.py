@@ -1,7 +1,7 @@
 """A lab host as a container runtime sees it: its network, our plugins, a root file system.
 
 The runtime itself runs in the machine's own mount and process namespaces, only its network is the
-lab host's: cgroups and overlay mounts are the machine's business.
+lab host's: its mounts are the machine's. podman gets the host's cgroup, which ends with the lab.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tests.cni.calls.runtime import REFERENCE, inside
 from tests.docs.pages import Page
 from tests.tiers.skips import why_no_nodes
 from tests.waiting import until_sync
+from weftnet.lab import cgroups
 from weftnet.lab.host import Host, weft_argv, weft_environment
 
 SOURCE = Path(__file__).with_name("server.c")
@@ -37,6 +38,7 @@ class Node:
         self.configs = directory / "net.d"
         self.data = directory / "networks"
         directory.mkdir()
+        cgroups.delegate()
 
     def run(
         self, *argv: str | Path, check: bool = True, **environment: str
@@ -170,9 +172,10 @@ class Podman:
     def run(self, name: str, root: Path, *options: str) -> str:
         """Start a container from the root file system; its id."""
         limits = ["--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000"]
+        parent = f"--cgroup-parent=/{self._node.host.control_group}"
         self._containers.add(name)
         return self(
-            "run", "-d", "--name", name, *limits, *options, "--rootfs", str(root), "/server"
+            "run", "-d", "--name", name, parent, *limits, *options, "--rootfs", str(root), "/server"
         )
 
     def remove(self, name: str) -> None:

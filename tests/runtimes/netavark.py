@@ -6,7 +6,6 @@ import json
 import os
 import shlex
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -50,10 +49,13 @@ lock_type = "file"
 runtime = "runc"
 """
 #: The node of a lab host has its socket in another place, which each network has to name.
+#: containers.conf has no key for the parent cgroup.
 _WRAPPER = """\
 #!/bin/sh
-case "$*" in "network create "*weave*)
-    set -- "$@" -o routerSocket={socket} -o pendingDir={pending}
+case "$*" in
+"network create "*weave*) set -- "$@" -o routerSocket={socket} -o pendingDir={pending} ;;
+"run "* | "create "*) verb=$1; shift; set -- "$verb" --cgroup-parent=/{group} "$@" ;;
+"pod create "*) shift 2; set -- pod create --cgroup-parent=/{group} "$@" ;;
 esac
 CONTAINERS_CONF={directory}/containers.conf exec {conda}/bin/podman --root={directory}/storage \\
     --runroot={directory}/runroot --tmpdir={directory}/tmp --storage-driver=vfs "$@"
@@ -71,7 +73,7 @@ class Podman5:
         self.plugin = directory / "netavark" / "weave"
         if with_driver:
             node.setup_cni(f"--podman-plugin-dir={self.plugin.parent}")
-        places = {"directory": directory, "conda": CONDA}
+        places = {"directory": directory, "conda": CONDA, "group": self.host.control_group}
         (directory / "containers.conf").write_text(_CONFIGURATION.format(image=IMAGE, **places))
         self.program.write_text(
             _WRAPPER.format(socket=run / "cni.sock", pending=run / "pending-del", **places)
@@ -114,12 +116,7 @@ class Podman5:
 
     def clear(self) -> None:
         """Remove all pods, containers and networks."""
-        pods = self("pod rm -af -t 0").split()
-        self.shell("podman rm -af -t 0; podman network prune -f")
-        for pod in pods:  # with cgroups v1, podman leaves these in some hierarchies
-            for group in Path("/sys/fs/cgroup").glob(f"*/libpod_parent/{pod}"):
-                with suppress(OSError):
-                    group.rmdir()
+        self.shell("podman pod rm -af -t 0; podman rm -af -t 0; podman network prune -f")
 
     def fetch(self, address: str, port: int) -> str:
         """Return the first line that a TCP server sends to the host, "" if there is none."""

@@ -19,6 +19,7 @@ from typing import Self
 import pytest
 
 from tests.waiting import until_sync
+from weftnet.lab import cgroups
 
 NEEDS_MACHINES = [
     pytest.mark.netns,
@@ -89,7 +90,7 @@ class Machine:
             (self._directory / part).mkdir(parents=True)
         groups = [group for group in _GROUPS if Path(group, "cgroup.procs").exists()]
         unique = f"{name[-2:]}-{os.getpid()}"  # other test processes have hosts of the same name
-        self._groups = [Path(group, unique) for group in groups]
+        self._group = unique
         self._environ = {
             "PATH": os.environ["PATH"],  # systemd-nspawn may be in build/bin
             "GROUPS": " ".join(groups),
@@ -131,6 +132,7 @@ class Machine:
 
     def boot(self) -> None:
         """Switch the host on, and wait until systemd has started everything."""
+        cgroups.delegate()
         argv = [*self._switch.enter, "unshare", "--mount", "--propagation", "private"]
         argv += ["sh", "-c", _BOOT]
         with (self._directory / "console").open("ab") as console:
@@ -155,8 +157,10 @@ class Machine:
 
     def ask(self, *words: str, timeout_s: float = 300) -> subprocess.CompletedProcess[str]:
         """Run a command on the host, whatever its exit code."""
+        # With the mount option nsdelegate, a host cannot move processes from outside its own group.
+        join = cgroups.joining(f"{self._group}/payload/init.scope")
         return subprocess.run(
-            ["nsenter", "--target", str(self._leader), "--all", "--", *words],
+            [*join, "nsenter", "--target", str(self._leader), "--all", "--", *words],
             env={"PATH": _PATH, "HOME": "/root", "TERM": "dumb", "LANG": "C.UTF-8"},
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -196,10 +200,7 @@ class Machine:
                 os.kill(self._leader or self._nspawn.pid, signal.SIGKILL)
             self._nspawn.wait()
         self._nspawn, self._leader = None, 0
-        for group in self._groups:
-            for directory, _, _ in os.walk(group, topdown=False):
-                with contextlib.suppress(OSError):
-                    Path(directory).rmdir()
+        cgroups.remove(self._group)
 
     def reboot(self) -> None:
         """Shut the host down and boot it again."""
