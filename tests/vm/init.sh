@@ -23,7 +23,9 @@ mount -t overlay -o lowerdir=/outside,upperdir=/memory/changes,workdir=/memory/w
 for each in proc:proc sysfs:sys devtmpfs:dev tmpfs:run; do
     mount -t "${each%:*}" none "/new/${each#*:}"
 done
-mkdir -p /new/run/results /new/lib/modules /new/dev/shm
+mkdir -p /new/run/results /new/lib/modules /new/dev/shm /new/dev/pts
+mount -t devpts none /new/dev/pts
+mount -t cgroup2 -o nsdelegate none /new/sys/fs/cgroup # as systemd does
 mount -t 9p -o trans=virtio results /new/run/results
 mount -o bind "/outside$modules" /new/lib/modules
 ln -s /proc/self/fd /new/dev/fd

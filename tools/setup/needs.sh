@@ -120,7 +120,8 @@ add_needs() {
         ;;
     test-vm)
         add_needs test
-        optional+=(qemu-system-x86:qemu-system-x86_64 xz-utils:xz ipvsadm:ipvsadm)
+        optional+=(qemu-system-x86:qemu-system-x86_64 xz-utils:xz ipvsadm:ipvsadm debootstrap:debootstrap)
+        unpacked+=(systemd-container:systemd-nspawn)
         ;;
     test-package)
         add_needs package
