@@ -11,6 +11,7 @@ from pathlib import Path
 from tests.runtimes.cri import Cri
 from tests.waiting import until_sync
 from weftnet.containers.runtimes.cri.client import CriError
+from weftnet.lab import cgroups
 
 IMAGE = "localhost/weft-pause:1"
 CONFIG = """\
@@ -40,6 +41,7 @@ class Containerd:
     def __init__(
         self, directory: Path, plugins: Path, configs: Path, *, prefix: Sequence[str] = ()
     ) -> None:
+        cgroups.delegate()
         self._directory = directory
         self.socket = directory / "containerd.sock"
         configuration = directory / "config.toml"
