@@ -11,6 +11,7 @@ import logging
 import os
 import select
 from collections.abc import Callable
+from pathlib import Path
 from typing import Final
 
 from weftnet.base.log import kv
@@ -35,6 +36,12 @@ def is_standby() -> bool:
     return os.environ.get(STANDBY) == SUCCESSOR
 
 
+def is_held_back(process: Path) -> bool:
+    """Return whether the process with this directory in /proc waits for its node's control."""
+    is_early = f"{STANDBY}={EARLY}".encode() in (process / "environ").read_bytes().split(b"\0")
+    return is_early and (process / "fd/0").is_fifo()
+
+
 def report_unready(notifier: Notifier, reason: str) -> bool:
     """Send the parent why the pod is not ready; return False if that has to be retried."""
     line = " ".join(reason.split())[:_REASON_LEN_MAX]
@@ -49,6 +56,9 @@ def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
     """
     if (role := os.environ.pop(STANDBY, "")) == EARLY:
         os.read(0, 1)
+        nothing = os.open(os.devnull, os.O_RDONLY)
+        os.dup2(nothing, 0)
+        os.close(nothing)
     if role != SUCCESSOR:
         return False
     logged = ""

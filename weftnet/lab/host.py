@@ -19,6 +19,7 @@ import msgspec
 
 from weftnet.base.importing import code_directory
 from weftnet.base.ip import Family
+from weftnet.base.standby import is_held_back
 from weftnet.lab import cgroups, plan
 from weftnet.lab.container import Container
 from weftnet.lab.machine import Machine
@@ -54,7 +55,10 @@ def weft_environment(code: Path | None = None) -> dict[str, str]:
 
 
 def find_pids(netns: str, role: Role) -> list[int]:
-    """Return the ids of the weft processes in ``role`` in the network namespace at a path."""
+    """Return the ids of the weft processes in ``role`` in the network namespace at a path.
+
+    A starting node's router counts only once its control is ready.
+    """
     here = Path(netns).stat().st_ino
     # as in `weft control` and `python -m weftnet.router`
     modules = {role.encode(), f"weftnet.{role}".encode()}
@@ -64,7 +68,8 @@ def find_pids(netns: str, role: Role) -> list[int]:
             continue
         with suppress(OSError):
             words = (entry / "cmdline").read_bytes().split(b"\0")
-            if modules & set(words[1:5]) and (entry / "ns/net").stat().st_ino == here:
+            is_here = modules & set(words[1:5]) and (entry / "ns/net").stat().st_ino == here
+            if is_here and not is_held_back(entry):
                 found.append(int(entry.name))
     return sorted(found)
 

@@ -29,18 +29,19 @@ def parse_options(group: type[T], command: str, argv: Sequence[str]) -> T:
     Raises:
         ConfigError: an option is unknown or has an invalid value.
     """
-    parser = _Parser(prog=command)
+    parser = _Parser(prog=command, add_help=False)
+    add = parser.add_argument_group().add_argument  # the parser's own formats each option's help
     options = declared(group)
     for name, option in options.items():
         kind, *_ = get_args(option.kind) or [option.kind]  # without "| None"
         if option.name == POSITIONAL:
-            parser.add_argument(name, nargs="*")
+            add(name, nargs="*")
         elif kind is bool:
-            parser.add_argument(option.name, dest=name, action="store_true")
+            add(option.name, dest=name, action="store_true")
         elif kind == list[str]:
-            parser.add_argument(option.name, dest=name, action="append")
+            add(option.name, dest=name, action="append")
         else:
-            parser.add_argument(option.name, dest=name, type=kind)
+            add(option.name, dest=name, type=kind)
     given = {}
     for name, value in vars(parser.parse_args(argv)).items():
         try:
