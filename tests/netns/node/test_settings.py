@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import resource
+import signal
 
 from tests.netns.support import PASSWORD, netns
+from tests.waiting import until
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
@@ -48,3 +50,19 @@ async def test_options_and_password_last() -> None:
         assert "(kept)" in status
         await weft("reset --yes")
         assert (await host.run("find", "/var/lib/weave", "-type", "f")).stdout == ""
+
+
+async def test_a_refused_or_terminated_launch_leaves_no_node() -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        for directory in ("/var/log", "/var/lib"):
+            await host.run("mount", "-t", "tmpfs", "tmpfs", directory)
+        launch, environ = (*weft_argv(), "launch"), weft_environment()
+        refused = await host.run(*launch, "--mtu=5", env=environ, check=False)
+        assert (refused.returncode, refused.stderr.count("\n")) == (1, 1)
+        assert (await host.run("sh", "-c", "nft list tables; ls /var/lib")).stdout == ""
+
+        detaching = host.spawn(*launch, "--detach", env=environ)
+        await until(lambda: host.pids("control"), "control starts", poll_s=0.01)
+        assert await detaching.stop() == 128 + signal.SIGTERM
+        await until(lambda: not host.pids("launch"), "the node ends")

@@ -183,13 +183,12 @@ def print_only(options: ControlOptions) -> bool:
 
 
 def _check_mtu(options: LaunchOptions) -> None:
-    """Refuse an MTU at which the kernel would remove IPv6 from the bridge and its containers."""
+    """Refuse a wrong MTU before the host is changed; also one at which it would lose IPv6."""
     from weftnet.base.address_plan import parse_plan
     from weftnet.base.ip import IPV6_MTU_MIN, Family
 
-    mtu = options.mtu or ""
-    if not (mtu.isdecimal() and len(mtu) < 10 and 0 < int(mtu) < IPV6_MTU_MIN):
-        return  # 0 means auto, and the router refuses other wrong values
+    if not 0 < (mtu := options.parse_mtu()) < IPV6_MTU_MIN:  # 0 means auto
+        return
     if Family.IPV6 in parse_plan(options.ipalloc_range6, options.ip_families).families:
         raise OptionError("--mtu", f"{mtu} is too small for IPv6; give {IPV6_MTU_MIN} or more")
 

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import Final
@@ -122,8 +123,19 @@ def _start_stored(
         notify(f"{service.WARNING}{err}; give the options again at the next launch")
 
 
+@contextmanager
+def _unwinding_on_signals() -> Iterator[None]:
+    """Treat SIGTERM and SIGHUP as Ctrl-C, or the node would run on with options never stored."""
+    with ExitStack() as handlers:
+        for each in (signal.SIGTERM, signal.SIGHUP):
+            if signal.getsignal(each) == signal.SIG_DFL:  # nohup ignores SIGHUP
+                signal.signal(each, lambda number, _: sys.exit(128 + number))
+                handlers.callback(signal.signal, each, signal.SIG_DFL)
+        yield
+
+
 def _start(words: Sequence[str], environ: Mapping[str, str]) -> None:
-    with NotifyReceiver() as manager, LOG.open("a+b") as log:
+    with _unwinding_on_signals(), NotifyReceiver() as manager, LOG.open("a+b") as log:
         begin = log.tell()
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "weftnet.cli", "launch", *words],
