@@ -27,9 +27,9 @@ Build; ARCH=arm64 for that CPU family
 Test: docs/internals/testing.md
   lint             ruff, mypy, shellcheck and clang-format; make format rewrites Python and C
   check            lint, and every test that needs no root
-  test             lint, the quick tests, and real nodes for every feature (root runs all of it)
-  test-ci          what .ci/run adds: slow and system tests, sanitizers, package, Kubernetes (root)
-  test-daily       the endurance tests and further variants that .ci/run leaves out (root)
+  test             the quick tests, and as root real nodes for each feature that needs no container runtime
+  test-ci          what .ci/run adds: lint, slow and system tests, sanitizers, package, Kubernetes (root)
+  test-daily       the endurance tests and further variants that .ci/run leaves out; SUBJECT=mesh for one subject (root)
   test-all         every suite but the last two, with coverage (root)
   test-system      whole nodes and container runtimes (root)
   test-kubernetes  the image under its manifest, on a real Kubernetes (root)
@@ -62,18 +62,19 @@ check:
 	@$(TIERS) check
 
 test:
-	@tools/setup.sh test
 ifdef PYTEST_ARGS
+	@tools/setup.sh test
 	@tools/lint.sh
 	@$(PYTHON) -m pytest $(PYTEST_ARGS)
 else
+	@tools/setup.sh test-quick
 	@$(TIERS) test
 endif
 
 test-all test-rest: COVERAGE := 1
 test-all test-rest test-ci test-daily test-system:
 	@tools/setup.sh test
-	@$(TIERS) $(@:test-%=%)
+	@$(TIERS) $(@:test-%=%) $(if $(filter test-daily,$@),$(SUBJECT))
 
 # A real Kubernetes is built from source at first, which takes 10 to 20 minutes.
 demo-kubernetes:

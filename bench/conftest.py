@@ -23,3 +23,8 @@ def port_pair() -> Iterator[PortPair]:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         yield PortPair(ours, theirs)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave the untimed run of each benchmark to make test-ci."""
+    item.add_marker(pytest.mark.slow)

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-from tests.tiers.suites import SYSTEM_DIRECTORIES
+from tests.tiers.suites import SLOW_DIRECTORIES, SYSTEM_DIRECTORIES
 from tests.tree import ROOT
 
 # Failed assertions show their values in support modules too. Imported ones cannot be rewritten.
@@ -75,7 +75,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Load our plugins, and refuse a sanitizer run that would test the ordinary build."""
-    for plugin in ("tests.tiers.node_logs", "tests.tiers.skips"):
+    for plugin in ("tests.fake_clock", "tests.tiers.node_logs", "tests.tiers.skips"):
         config.pluginmanager.import_plugin(plugin)
     if os.environ.get("WEFT_SANITIZED"):
         from weftnet.native import _datapath
@@ -89,6 +89,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Add the markers that follow from others, and from the test's directory."""
     if item.get_closest_marker("sim"):  # tracing would make these three times slower
         item.add_marker(pytest.mark.no_cover)
+    if item.nodeid.startswith(SLOW_DIRECTORIES):
+        item.add_marker(pytest.mark.slow)
     if item.get_closest_marker("netns"):
         item.add_marker(pytest.mark.root)
     if not item.get_closest_marker("root"):

@@ -18,7 +18,7 @@ from tests.tree import GIT, ROOT
 from weftnet.cli.commands.kube import launch_arguments
 from weftnet.cni.install import parse_plugins
 
-pytestmark = needs_helm
+pytestmark = [needs_helm, pytest.mark.slow]
 
 RESERVE = {"update": {"reserve": True}}
 

@@ -185,6 +185,7 @@ def wrong_arrows(package: str, files: list[Path]) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("package", sorted(ARROWS))
 def test_import_arrows(package: str) -> None:
     assert wrong_arrows(package, python_files(package)) == []
@@ -194,12 +195,12 @@ def test_the_arrow_test_sees_arrows(tmp_path: Path) -> None:
     source = tmp_path / "sneaky.py"
     source.write_text(
         "def late():\n    import weftnet.router.pipeline\n    from weftnet.lab import plan\n"
-        "    import importlib\n    importlib.import_module('weftnet.capture.tap')\n"
+        "    import importlib\n    importlib.import_module('weftnet.kube.spare')\n"
     )
     assert [line.partition(": ")[2] for line in wrong_arrows("control", [source])] == [
         "control → router",
         "control → lab",
-        "control → capture",
+        "control → kube",
     ]
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests.tree import GIT, IS_CLONE, ROOT, sources
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.slow]
 
 #: What debhelper writes for a package with a service.
 _POSTINST = """#!/bin/sh -e

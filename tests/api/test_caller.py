@@ -90,6 +90,7 @@ class _Refusing(BaseHTTPRequestHandler):
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_who_may_not_open_the_socket_gets_the_reason(served: Served) -> None:
     with HTTPServer(("127.0.0.1", 0), _Refusing) as tcp, ThreadPoolExecutor(1) as pool:

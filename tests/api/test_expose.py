@@ -14,6 +14,7 @@ from typing import Any
 import anyio
 import anyio.to_thread
 import httpx
+import pytest
 from msgspec.structs import replace
 
 from tests.api.views import node, sample
@@ -103,6 +104,7 @@ async def test_skip_nat() -> None:
             assert answer.status_code == code, text
 
 
+@pytest.mark.slow
 @in_netns
 async def test_specs() -> None:
     async with served() as it:
@@ -192,6 +194,7 @@ async def test_a_client_that_disconnects_withdraws_its_request() -> None:
         assert on_bridge() == set()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_commands() -> None:
     async with served() as it:
@@ -212,6 +215,7 @@ async def test_commands() -> None:
         assert on_bridge() == {"10.3.0.1/16"}
 
 
+@pytest.mark.slow
 @in_netns
 async def test_commands_that_fail() -> None:
     async with served() as it:
@@ -225,6 +229,7 @@ async def test_commands_that_fail() -> None:
         assert (done.returncode, done.stderr) == (1, "weft: 10.32.0.1/12 is in use by somebody\n")
 
 
+@pytest.mark.slow
 def test_commands_without_a_node(tmp_path: Path) -> None:
     for command in ("expose", "hide"):
         done = weft(command, "--http-addr", str(tmp_path / "none.sock"))

@@ -324,6 +324,7 @@ def test_any_form(body: bytes) -> None:
     assert all(peer and peer.isprintable() for peer in form.peers)
 
 
+@pytest.mark.slow
 def test_any_request(served: Served) -> None:
     """No bytes make a traceback or end the server."""
 

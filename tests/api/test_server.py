@@ -14,6 +14,7 @@ from weftnet.api import server as api_server
 from weftnet.api.server import ApiServer
 
 
+@pytest.mark.fake_clock
 @pytest.mark.anyio
 async def test_a_request_that_the_shutdown_cancels_gets_503() -> None:
     async def endless(_scope: Scope, _receive: Receive, _send: Send) -> None:

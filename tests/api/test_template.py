@@ -112,6 +112,7 @@ def test_does_not_fit(template: str) -> None:
         Template(template).render(DATA)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "template",
     [
@@ -201,6 +202,7 @@ _VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(_PIECES | _BLANKS | st.text(max_size=3)).map("".join), _VALUES)
 @example("{{range .Peers}}{{.Nick}}{{end}}", DATA)
 @example('{{"\\ud800"}}', None)

@@ -70,6 +70,7 @@ def test_other_sites_get_nothing(served: Served) -> None:
             assert client.post(path).status_code in (403, 405)
 
 
+@pytest.mark.slow
 def test_picture(served: Served) -> None:
     with served.client() as client:
         answer = client.get("/ui/picture.svg")

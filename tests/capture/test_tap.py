@@ -92,6 +92,7 @@ def test_the_device_is_persistent_and_single_queue() -> None:
         assert again.fileno() >= 0
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_second_opener_learns_that_a_router_runs() -> None:
     with tap():

@@ -30,6 +30,8 @@ from tests.waiting import until_sync
 from weftnet.cli.main import main
 from weftnet.containers.runtimes import names
 
+pytestmark = pytest.mark.slow
+
 
 @in_new_netns
 @pytest.mark.timeout(180)

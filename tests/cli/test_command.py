@@ -18,6 +18,7 @@ from weftnet.options.node import RouterOptions
 from weftnet.router.settings import parse
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -59,6 +60,7 @@ def test_user_errors_are_one_line_and_exit_one(arguments: list[str], message: st
     assert done.stderr.count("\n") == 1, done.stderr
 
 
+@pytest.mark.slow
 def test_all_forms_of_version() -> None:
     for words in (["version"], ["--version"], ["launch", "--version"], ["control", "--version"]):
         done = weft(*words)
@@ -97,6 +99,7 @@ def test_a_running_node_without_its_socket(tmp_path: Path) -> None:
     assert f"the node (process {os.getpid()}) does not respond at {tmp_path}" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["launch", "control", "router", "status", "report"])
 def test_help_has_examples(command: str) -> None:
     done = weft(command, "--help")
@@ -104,6 +107,7 @@ def test_help_has_examples(command: str) -> None:
     assert f"weft {command}" in done.stdout.split("Examples:")[1]
 
 
+@pytest.mark.slow
 def test_bare_command_is_usage_on_stderr() -> None:
     done = weft()
     assert done.returncode == 1
@@ -119,6 +123,7 @@ def test_version() -> None:
         assert done.stdout.startswith("weft ")
 
 
+@pytest.mark.slow
 def test_a_bad_peers_file_ends_launch_before_the_router(tmp_path: Path) -> None:
     peers = tmp_path / "peers.toml"
     peers.write_text(PEERS.replace("10.0.0.2", "fe80::2"))

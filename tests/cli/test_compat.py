@@ -13,6 +13,7 @@ from weftnet.cli import main
 from weftnet.cli.commands.compat import REMOVED
 
 
+@pytest.mark.slow
 def test_help_is_a_command() -> None:
     done = weft("help")
     assert (done.returncode, done.stdout) == (0, "")
@@ -34,6 +35,7 @@ def test_removed_commands_end_with_a_hint(command: str, capsys: pytest.CaptureFi
         assert said.err == f"weft: {command}: {REMOVED[command]}\n"
 
 
+@pytest.mark.slow
 def test_removed_commands_are_not_advertised() -> None:
     commands = [line.split()[1] for line in weft("--help").stdout.splitlines() if "│ " in line]
     assert "help" in commands

@@ -16,6 +16,7 @@ from tests.control.processes import ROOT
 from tests.native.namespace import in_new_netns
 
 
+@pytest.mark.slow
 @in_new_netns
 @pytest.mark.timeout(180)
 def test_hints(tmp_path: Path) -> None:

@@ -69,6 +69,7 @@ def test_a_variable_that_cannot_be_read_is_named(environ: dict[str, str]) -> Non
         launch_arguments(environ)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variable", "value"),
     [
@@ -96,6 +97,7 @@ def test_control_names_a_variable_that_it_cannot_read(
     )
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_init_prepares_a_host(tmp_path: Path) -> None:
     plugins, lacking, host = (tmp_path / name for name in ("bin", "lib", "host"))

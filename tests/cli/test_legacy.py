@@ -61,6 +61,7 @@ def test_launch_takes_plugin_false() -> None:
     assert weft("launch", "--plugin=false", "--version").returncode == 0
 
 
+@pytest.mark.slow
 def test_flags_accept_true_and_false() -> None:
     given = ["--no-discovery=false", "--resume=true", "--name=false", "host1", "--", "--resume=0"]
     kept = ["--resume", "--name=false", "host1", "--", "--resume=0"]
@@ -98,6 +99,7 @@ def test_other_arguments_are_kept(arguments: list[str]) -> None:
     ]
 
 
+@pytest.mark.slow
 def test_on_the_command_line(tmp_path: object) -> None:
     done = weft("launch", "--no-dns", "--proxy")
     assert done.returncode == 1

@@ -14,6 +14,8 @@ from tests.containers.wires import make_bridge, new_netns
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
 
+pytestmark = pytest.mark.slow
+
 WEB = "10.32.1.1"
 
 

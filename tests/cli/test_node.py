@@ -36,6 +36,7 @@ def _at(served: Served) -> tuple[str, str]:
     return ("--http-addr", str(served.unix))
 
 
+@pytest.mark.slow
 def test_status(served: Served) -> None:
     done = weft("status", *_at(served))
     assert (done.returncode, done.stderr) == (0, "")
@@ -46,6 +47,7 @@ def test_status(served: Served) -> None:
         assert isinstance(json.loads(weft("status", part, "--json", *_at(served)).stdout), list)
 
 
+@pytest.mark.slow
 def test_status_before_it_is_ready(served: Served) -> None:
     served.view = node(up=False)
     for more in ((), ("--json",), ("connections",)):
@@ -69,6 +71,7 @@ def test_commands_find_the_nodes_bridge(served: Served, tmp_path: Path) -> None:
     assert own_bridge(None, nowhere, prefix) == "wb9"
 
 
+@pytest.mark.slow
 def test_the_first_reachable_address_is_used(served: Served, tmp_path: Path) -> None:
     done = weft("status", "targets", "--http-addr", f"{tmp_path}/none.sock,{served.tcp}")
     assert done.stdout == "10.95.0.2\n"
@@ -82,6 +85,7 @@ def test_address_from_the_environment(served: Served, monkeypatch: pytest.Monkey
     assert weft("status", "targets").stdout == "10.95.0.2\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("addresses", "code", "words"),
     [
@@ -122,6 +126,7 @@ def test_no_address_is_reachable(
     assert done.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_connect_and_forget(served: Served) -> None:
     assert weft("connect", "a:1", "b", *_at(served)).returncode == 0
     assert weft("connect", "--replace", "c", *_at(served)).returncode == 0
@@ -222,6 +227,7 @@ def test_report_on_a_terminal(served: Served) -> None:
     assert "sent_frames" not in text, "counters at zero are left out"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["status", "report", "connect", "forget", "stop"])
 def test_help_has_examples(command: str) -> None:
     done = weft(command, "--help")

@@ -85,6 +85,7 @@ def test_the_shape_of_a_command_line() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_help_shows_the_panels_in_order() -> None:
     text = weft("launch", "--help").stdout
     places = [text.index(f"─ {panel} ─") for panel in Panel]

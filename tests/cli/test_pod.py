@@ -15,7 +15,7 @@ from tests.control.processes import ROOT, weft
 from weftnet.cni.install import CONFLIST
 from weftnet.kube import spare
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 _HOLD = """
 import sys

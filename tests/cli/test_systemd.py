@@ -58,6 +58,7 @@ def test_boot(path: Path) -> None:
     assert int(settings["RestartSec"][0]) >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(which("systemd-analyze") is None, reason="systemd is not installed")
 def test_systemd_verifies_the_units_without_warnings(tmp_path: Path) -> None:
     for path in SERVICES:

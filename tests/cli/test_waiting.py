@@ -13,6 +13,7 @@ from tests.native.namespace import in_new_netns
 CAUSE = "the ring to be initialised; a node that is not an observer has to start the election"
 
 
+@pytest.mark.slow
 @in_new_netns
 @pytest.mark.timeout(180)
 def test_commands_that_wait_say_what_for(tmp_path: Path) -> None:

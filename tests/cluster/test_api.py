@@ -75,6 +75,7 @@ def test_not_in_a_pod(environ: dict[str, str], message: str) -> None:
         Server.of(environ)
 
 
+@pytest.mark.fake_clock
 async def test_cache_tracks_changes_and_survives_an_outage(server: ApiServer) -> None:
     for number in range(1, 251):
         server.add_node(f"n{number}", f"192.0.2.{number}")
@@ -103,6 +104,7 @@ async def test_cache_tracks_changes_and_survives_an_outage(server: ApiServer) ->
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.fake_clock
 async def test_a_token_that_expired(server: ApiServer) -> None:
     server.add_node("n1")
     copy = node_cache(server)
@@ -115,6 +117,7 @@ async def test_a_token_that_expired(server: ApiServer) -> None:
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.fake_clock
 async def test_a_server_restored_from_a_backup(server: ApiServer) -> None:
     server.add_node("n1")
     backup, revision = dict(server.nodes), server.revision
@@ -155,6 +158,7 @@ async def test_pages_and_watch_share_a_connection(server: ApiServer) -> None:
     assert (len(server.queries), len(server.ports)) == (4, 1)
 
 
+@pytest.mark.fake_clock
 async def test_tasks_share_the_idle_connections(server: ApiServer) -> None:
     api = Api(Server.of(server.environ))
     async with api.session():
@@ -167,6 +171,7 @@ async def test_tasks_share_the_idle_connections(server: ApiServer) -> None:
     assert (len(server.requests), len(server.ports)) == (15, 2)
 
 
+@pytest.mark.fake_clock
 async def test_an_outage_leaves_the_access_intact_but_lost_rights_do_not(server: ApiServer) -> None:
     server.add_node("n1")
     copy = node_cache(server)
@@ -187,6 +192,7 @@ async def test_an_outage_leaves_the_access_intact_but_lost_rights_do_not(server:
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.fake_clock
 async def test_a_session_outlives_a_cancelled_request(server: ApiServer) -> None:
     async with Api(Server.of(server.environ)).session() as api:
         server.is_silent = True
@@ -208,6 +214,7 @@ async def test_a_list_is_not_read_whole(server: ApiServer, monkeypatch: pytest.M
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.fake_clock
 @pytest.mark.parametrize("versions", [["v1beta1"], [], None])
 async def test_objects_stay_while_their_definition_does(
     server: ApiServer, versions: list[str] | None, monkeypatch: pytest.MonkeyPatch
@@ -248,6 +255,7 @@ async def test_stores_of_one_source_share_a_watch(server: ApiServer) -> None:
     assert (list(first.items), api.watches) == (["a", "b"], {})
 
 
+@pytest.mark.fake_clock
 async def test_changes_arrive_among_frequent_reports(server: ApiServer) -> None:
     server.add_node("n1")
     copy = node_cache(server)

@@ -15,6 +15,7 @@ from weftnet.cluster.leases import Lease, Leases
 pytestmark = pytest.mark.anyio
 
 
+@pytest.mark.fake_clock
 async def test_only_the_current_version_is_changed(tmp_path: Path) -> None:
     with ApiServer(tmp_path, listen()) as server:
         leases = Leases(Api(Server.of(server.environ)))

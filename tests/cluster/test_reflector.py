@@ -202,6 +202,7 @@ def test_addresses_of_peers() -> None:
     assert peers_of([nodes[0], nodes[4]], "n5") == ["10.0.0.1"], "no Node has both families"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 65, 66, 1000])
 def test_large_cluster_stays_connected(count: int) -> None:
     """With every second node down, the others stay connected through their targets."""

@@ -63,6 +63,7 @@ def update(server: ApiServer) -> Update:
     return Update(server)
 
 
+@pytest.mark.fake_clock
 async def test_one_goes_first_and_then_all(update: Update) -> None:
     reasons = {}
 
@@ -78,6 +79,8 @@ async def test_one_goes_first_and_then_all(update: Update) -> None:
     assert [await update.reason(node) for node in "abc"] == ["", "", ""]
 
 
+@pytest.mark.slow
+@pytest.mark.fake_clock
 @pytest.mark.parametrize(
     ("pods", "shown", "at_first", "later"),
     [
@@ -102,6 +105,7 @@ async def test_the_others_wait_for_the_first(
     assert [await update.reason("b", now) for now in (0, PATIENCE_S)] == [at_first, later]
 
 
+@pytest.mark.slow
 async def test_a_first_node_that_is_down_is_replaced_once(update: Update) -> None:
     assert await update.reason("a") == ""
     for first, then, expected in (
@@ -119,6 +123,7 @@ async def test_a_first_node_that_is_down_is_replaced_once(update: Update) -> Non
     assert await update.reason("c", 2 * PATIENCE_S) == ""
 
 
+@pytest.mark.fake_clock
 async def test_the_cure_does_not_wait(update: Update) -> None:
     assert await update.reason("a") == ""
     update.set_pods("a", pod("a", 2, **FAILS))

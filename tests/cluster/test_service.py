@@ -157,6 +157,7 @@ async def test_peers_condition_and_ring(server: ApiServer) -> None:
     assert len(server.ports) <= 4 < len(server.requests), "connections are reused"
 
 
+@pytest.mark.fake_clock
 async def test_annotations_are_written_and_repaired(server: ApiServer) -> None:
     node = FakeNode()
     node.is_seeded, node.was_ready = True, False
@@ -183,6 +184,7 @@ async def test_annotations_are_written_and_repaired(server: ApiServer) -> None:
     assert server.nodes["n1"]["metadata"]["resourceVersion"] == version
 
 
+@pytest.mark.fake_clock
 async def test_only_one_of_two_nodes_seeds(server: ApiServer) -> None:
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, one), part(server, other, "n2"):
@@ -191,6 +193,7 @@ async def test_only_one_of_two_nodes_seeds(server: ApiServer) -> None:
     assert one.is_seeded != other.is_seeded
 
 
+@pytest.mark.fake_clock
 async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
     server: ApiServer,
 ) -> None:
@@ -217,6 +220,7 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
     assert event["involvedObject"]["uid"] == "uid-of-n1"
 
 
+@pytest.mark.fake_clock
 async def test_reachable_removed_node_keeps_its_addresses(server: ApiServer) -> None:
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, other, "n2"):
@@ -245,6 +249,7 @@ async def test_configured_peers_stay(server: ApiServer) -> None:
     assert node.peers is None
 
 
+@pytest.mark.fake_clock
 async def test_warnings_are_events_once(server: ApiServer) -> None:
     node = FakeNode()
     node.said = ["net.ipv4.ip_forward is 0"]
@@ -257,6 +262,7 @@ async def test_warnings_are_events_once(server: ApiServer) -> None:
     assert server.events[0]["message"] == "net.ipv4.ip_forward is 0 [forwarding-disabled]"
 
 
+@pytest.mark.fake_clock
 async def test_the_lease_of_a_node_that_is_down_expires(server: ApiServer) -> None:
     await Leases(Api(Server.of(server.environ))).write(Lease("weft-ring", OTHER, renewed=4e9))
     node, began = FakeNode(), anyio.current_time()
@@ -266,6 +272,7 @@ async def test_the_lease_of_a_node_that_is_down_expires(server: ApiServer) -> No
         await until(lambda: not server.collections[LEASES].objects, "the Lease is deleted")
 
 
+@pytest.mark.fake_clock
 async def test_the_chosen_seed_of_a_large_mesh_does_not_wait_for_a_turn(server: ApiServer) -> None:
     first, node = FakeNode(), FakeNode()
     async with part(server, first):
@@ -278,6 +285,7 @@ async def test_the_chosen_seed_of_a_large_mesh_does_not_wait_for_a_turn(server: 
         await until(lambda: node.is_seeded, "a ring")
 
 
+@pytest.mark.fake_clock
 async def test_a_large_cluster_needs_no_list_and_makes_no_requests(server: ApiServer) -> None:
     for number in range(planner.LISTED_MAX):
         server.add_node(f"windows{number}")

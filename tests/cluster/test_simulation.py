@@ -100,6 +100,7 @@ class Life:
                 self.gossip()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(LIVES))
 def test_one_ring_and_no_stale_peer(seed: int) -> None:
     life = Life(seed)

@@ -161,6 +161,7 @@ def test_links_to_the_hosts_reference_plugins_stay(tmp_path: Path, plugins: Path
     assert (plugins / "loopback").read_text() == "of the image"
 
 
+@pytest.mark.slow
 @needs_reference
 @pytest.mark.skipif(
     platform.freedesktop_os_release().get("VERSION_CODENAME") != "bookworm",
@@ -189,6 +190,7 @@ def test_our_reference_plugins_are_upgraded_and_others_stay(tmp_path: Path, plug
     assert {path.name for path in plugins.iterdir()} & set(OTHERS) == {"loopback"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "newest"), [("weave-ipam", "1.1.0"), ("bandwidth", "1.0.0"), ("missing", "1.0.0")]
 )
@@ -232,6 +234,7 @@ def test_conflist_without_portmap_and_with_more() -> None:
     assert shape["cniVersions"][-1] == "1.1.0"
 
 
+@pytest.mark.slow
 @needs_reference
 def test_portmap_versions_are_queried() -> None:
     assert portmap_versions(Path("/usr/lib/cni")) == ["0.3.1", "0.4.0", "1.0.0"]
@@ -373,6 +376,7 @@ def setup(tmp_path: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_node_that_is_not_ready(tmp_path: Path) -> None:
     done = setup(tmp_path)
     assert done.returncode == 1
@@ -382,6 +386,7 @@ def test_node_that_is_not_ready(tmp_path: Path) -> None:
     assert not (tmp_path / "net.d").exists()
 
 
+@pytest.mark.slow
 def test_install_and_uninstall(tmp_path: Path) -> None:
     extra = '[{"type": "bandwidth"}]'
     done = setup(tmp_path, "--now", "--no-hairpin", f"--extra-plugins={extra}")

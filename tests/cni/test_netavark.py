@@ -160,6 +160,7 @@ def test_refused_networks(change: dict[str, Any], message: str) -> None:
         created(NETWORK | change)
 
 
+@pytest.mark.slow
 def test_any_input_is_parsed_or_refused() -> None:
     chance = random.Random(5)
     values = [None, True, -1, 0, 65535, 2**70, 1.5, "", "x", "²", "::", "0.0.0.0/0", [], {}, [{}]]

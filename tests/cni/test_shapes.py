@@ -303,6 +303,7 @@ def test_any_bytes_as_configuration(text: bytes) -> None:
         allowed(err, 1, 6, 7)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(KEYS, JSON))
 def test_any_values_as_configuration(keys: dict[str, Any]) -> None:
     try:
@@ -313,6 +314,7 @@ def test_any_values_as_configuration(keys: dict[str, Any]) -> None:
         allowed(err, 1, 2, 6, 7)
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.sampled_from(["interfaces", "ips", "routes", "dns", "ip4", "cniVersion"]), JSON

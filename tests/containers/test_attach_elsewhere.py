@@ -14,6 +14,8 @@ from tests.containers.wires import addresses_in, make_bridge, new_netns
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
 
+pytestmark = pytest.mark.slow
+
 
 @in_new_netns
 @pytest.mark.timeout(120)

@@ -14,6 +14,7 @@ from tests.native.namespace import in_new_netns
 from weftnet.containers.runtimes import names as containers
 
 
+@pytest.mark.slow
 @in_new_netns
 @pytest.mark.timeout(120)
 def test_names_of_what_is_attached(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -353,6 +353,7 @@ async def test_an_address_in_use(tmp_path: Path) -> None:
             await node.clean()
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_concurrent_attaches(tmp_path: Path) -> None:
     async with running(tmp_path) as node:

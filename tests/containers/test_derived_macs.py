@@ -97,6 +97,7 @@ def test_a_restored_history_yields_to_the_records() -> None:
         assert is_silent(macs) is expected
 
 
+@pytest.mark.slow
 def test_false_claims_cannot_make_the_history_grow() -> None:
     macs = node()
     macs.forget(range(SPACE.start, SPACE.start + 2 * RANGES_MAX + 10, 2))

@@ -36,6 +36,7 @@ async def is_left_with(node: Node, *containers: str) -> None:
     await node.clean()
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_every_address_of_a_container_is_released(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -57,6 +58,7 @@ async def test_every_address_of_a_container_is_released(
         await is_left_with(node)
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
     clock = FakeClock()
@@ -84,6 +86,7 @@ async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
         await node.clean()
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_a_release_that_meets_a_change_of_its_container_is_retried(tmp_path, monkeypatch):
     monkeypatch.setattr(sources, "ENDED_S", 0.0)

@@ -43,6 +43,7 @@ def master_of(link: str) -> str:
     return str(found.get("master", ""))
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_a_removed_gateway_is_restored(tmp_path: Path) -> None:
     make_bridge("storage")

@@ -162,6 +162,7 @@ async def test_a_reboot_frees_host_local_addresses_of_other_plugins(
     assert [one.container for one in AddressRecords(tmp_path).lent.of_network("local")] == ["c4"]
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_a_configured_data_directory(tmp_path: Path, boot: Callable[[str], object]) -> None:
     directory = tmp_path / "elsewhere" / "local"

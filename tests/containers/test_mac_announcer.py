@@ -42,6 +42,7 @@ async def test_only_the_router_is_notified_while_it_answers_senders() -> None:
             tasks.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_announced_on_join_and_periodically() -> None:
     no_ip6()

@@ -279,6 +279,7 @@ async def test_killed_anywhere_in_an_attach(tmp_path: Path, crash: Crash) -> Non
     assert step == 6
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_killed_anywhere_while_adding(tmp_path: Path, crash: Crash) -> None:
     for step in range(1, 20):
@@ -304,6 +305,7 @@ async def test_killed_anywhere_while_adding(tmp_path: Path, crash: Crash) -> Non
     assert step == 5
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_killed_anywhere_in_a_detach(tmp_path: Path, crash: Crash) -> None:
     for specs in ((), ("net:default",)):

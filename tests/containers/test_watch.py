@@ -147,6 +147,7 @@ async def test_notifications_name_the_port_and_its_state(tmp_path: Path) -> None
             assert listed[second.host_ifname] == whole
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_a_bridge_made_again_has_all_its_ports_back(tmp_path: Path) -> None:
     async with running(tmp_path) as node:

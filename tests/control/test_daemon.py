@@ -25,6 +25,8 @@ from weftnet.contract.ipc import (
     UnicastRoute,
 )
 
+pytestmark = pytest.mark.slow
+
 HOST1, HOST2, HOST3 = (bytes.fromhex(f"ce0{n}0000000{n}") for n in (1, 2, 3))
 
 

@@ -161,6 +161,7 @@ def test_a_multicast_name_is_accepted_only_if_stored(tmp_path: Path) -> None:
         assert assign_name(store, ODD, "none") == ODD
 
 
+@pytest.mark.slow
 def test_on_the_command_line(tmp_path: Path) -> None:
     _host(tmp_path / "host", (MACHINE_IDS[0], MACHINE_ID.encode()))
     where = ("--host-root", f"{tmp_path}/host/", "--db-prefix", f"{tmp_path}/x-")

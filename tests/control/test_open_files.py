@@ -8,6 +8,8 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import pytest
+
 from tests.control.processes import Running
 from tests.native.namespace import in_new_netns
 from tests.waiting import until_sync
@@ -51,6 +53,7 @@ def warned(api: Path) -> set[tuple[str, str]]:
     return {(each["Code"], each["Subject"]) for each in report["WarningDetails"]}
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_greedy_clients_harm_nobody_else(tmp_path: Path) -> None:
     api = tmp_path / "api.sock"

@@ -134,6 +134,7 @@ async def test_causes(text, faults, code, words):
     assert words in result.cause.text + result.cause.remedy
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [set(), {HUB}], ids=["healthy", "dead relay"])
 async def test_all_is_bounded_among_a_thousand_peers(silent):
     star = Star(1000, silent=silent)
@@ -152,6 +153,7 @@ async def test_old_peers_do_not_fail_all_and_few_get_arp():
     assert (tested, len(star.solicited), star.flags) == (1 + OLD_DISTANT_MAX, tested, [])
 
 
+@pytest.mark.fake_clock
 async def test_an_old_peer_without_any_response_is_not_called_ok():
     (result,) = await Star(old=True, silent={HUB}).run("h2")
     assert result.verdict == "untested"

@@ -118,6 +118,7 @@ def test_stop_gives_up(sock: Path) -> None:
         )
 
 
+@pytest.mark.slow
 def test_launch_and_stop(tmp_path: Path, sock: Path) -> None:
     """The real thing, as far as it gets without a router: control starts and waits."""
     peers = tmp_path / "peers.toml"

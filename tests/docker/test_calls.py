@@ -79,6 +79,7 @@ BODIES = st.binary(max_size=40) | st.fixed_dictionaries(
 CALLS = ["IpamDriver.RequestPool", "IpamDriver.RequestAddress", "NetworkDriver.CreateNetwork"]
 
 
+@pytest.mark.slow
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.sampled_from(CALLS), BODIES)
 async def test_any_body_gets_a_result_or_an_error(driver, name, body):

@@ -46,6 +46,7 @@ def test_ipv6_gets_only_the_ports_that_were_asked_for(asked, listed, expected):
     assert [(str(each.host_ip), each.host_port) for each in found] == expected
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.integers(1, 9), st.integers(1, 9)))
 def test_ranges_hold_the_same_ports(targets):
     bindings = [PortBinding(17, port, "::", outer, outer) for outer, port in targets.items()]

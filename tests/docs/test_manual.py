@@ -21,6 +21,7 @@ NOT_REPLAYED = {
 }
 
 
+@pytest.mark.slow
 def test_generated_pages_and_chart_files_are_current(tmp_path: Path) -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "reference.py", tmp_path / "docs"], check=True)
     generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.*")}

@@ -61,6 +61,7 @@ def found(*allowed: str) -> dict[str, str]:
     return {check.name: check.state for check in checks if check.state != OK}
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_healthy_host() -> None:
     sh(WELL)
@@ -99,6 +100,7 @@ def third_party(family: str, hook: str, rule: str) -> str:
     return NFT_RULE % (family, family, hook, family, rule)
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_host_with_only_ipv6() -> None:
     def problems(*allowed: str) -> list[Check]:
@@ -234,6 +236,7 @@ BROKEN = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("damage", "name", "state"), BROKEN)
 @in_new_netns
 def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
@@ -243,6 +246,7 @@ def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
     assert found() == {name: state}
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_the_nat_chain_is_needed_only_for_masquerade() -> None:
     sh(WELL)
@@ -254,6 +258,7 @@ def test_the_nat_chain_is_needed_only_for_masquerade() -> None:
     assert found() == {"packet filter": "fail"}
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_joined_bridges() -> None:
     sh(WELL)
@@ -299,6 +304,7 @@ def test_bridge_netfilter() -> None:
     assert found() == {}
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_on_the_command_line() -> None:
     sh("ip link add va type veth peer name weave")
@@ -321,6 +327,7 @@ def test_an_overlap_that_is_allowed() -> None:
     assert found("10.40.0.0/16") == {}
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_gateway_of_the_nodes_own_is_no_overlap() -> None:
     sh(WELL + "; ip link add storage type bridge; ip link set storage up")
@@ -345,6 +352,7 @@ def test_options() -> None:
 # ---- clean-up ----
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_clean_leaves_nothing_of_ours_and_all_of_the_others() -> None:
     sh(

@@ -115,6 +115,7 @@ def test_a_policy_controller_that_still_runs() -> None:
     assert "--cascade=orphan" in found.remedy
 
 
+@pytest.mark.slow
 def test_a_pod_that_does_not_start_tells_why(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +130,7 @@ def test_a_pod_that_does_not_start_tells_why(
     assert event["involvedObject"]["name"] == "n1"
 
 
+@pytest.mark.slow
 def test_an_option_is_named_by_its_variable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,6 +150,7 @@ def test_an_option_is_named_by_its_variable(
     assert event["message"].endswith("; it is set in the ConfigMap weave-net-settings")
 
 
+@pytest.mark.slow
 def test_nobody_to_tell(tmp_path: Path) -> None:
     assert "KUBERNETES_SERVICE_HOST" not in os.environ
     (tmp_path / "file").touch()

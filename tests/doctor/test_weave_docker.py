@@ -71,6 +71,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @seed(1)
 @given(
     st.sampled_from(["/containers/json?all=1", "/plugins", "/networks"]),

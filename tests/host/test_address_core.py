@@ -315,6 +315,7 @@ EVENTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", [0, 100])
 def test_no_address_is_duplicated_leaked_or_released_on_unknown(first_seed: int) -> None:
     seen = Counter[str]()

@@ -92,6 +92,7 @@ def test_options_are_checked(tmp_path: Path) -> None:
             HostFiles.of("", proc)
 
 
+@pytest.mark.slow
 def test_wrong_options_end_the_start(tmp_path: Path) -> None:
     for option in ("--host-root", "--proc-path"):
         done = weft(

@@ -86,6 +86,7 @@ async def test_an_add_after_a_hide_does_not_choose_the_cached_gateway(
         assert node.owned().get(EXPOSE_IDENT) == [f"{record.routes[0].gateway}/24"]
 
 
+@pytest.mark.slow
 @on_a_host
 async def test_a_failed_attach_frees_the_number_on_a_busy_node(tmp_path: Path) -> None:
     async with exposed(tmp_path) as (node, _):

@@ -53,6 +53,7 @@ async def has(host: HostService, *addresses: str) -> None:
     await until(lambda: on_bridge() == set(exposed(host)) == set(addresses), f"{addresses}")
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_number_and_its_mapped_address_come_and_go_together() -> None:
     sh(BRIDGE)
@@ -69,6 +70,7 @@ async def test_a_number_and_its_mapped_address_come_and_go_together() -> None:
             assert (on_bridge(), ruleset(), addresses.held[EXPOSE_IDENT]) == (set(), clean, [])
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_exposed_host_follows_the_prefix() -> None:
     sh(f"{BRIDGE}; echo 0 > /proc/sys/net/bridge/bridge-nf-call-ip6tables")
@@ -94,6 +96,7 @@ async def test_an_exposed_host_follows_the_prefix() -> None:
     assert "fd00" not in ruleset()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_ipv6_only() -> None:
     sh(f"{BRIDGE}; sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0")
@@ -142,6 +145,7 @@ async def test_a_number_is_kept_if_containers_are_known_before_the_bridge_is_che
     assert (on_bridge(), addresses.held[EXPOSE_IDENT]) == ({MAPPED}, [number])
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_reboot_keeps_addresses_outside_the_range_and_the_choice_of_masquerade() -> None:
     sh(BRIDGE)
@@ -209,6 +213,7 @@ async def test_nested_subnets_share_the_mapped_address() -> None:
         assert on_bridge() == {"10.32.7.1/24", "fd00:32::a20:701/120"}
 
 
+@pytest.mark.slow
 @in_netns
 async def test_addresses_outside_the_range_have_no_mapped_address() -> None:
     sh(BRIDGE)
@@ -239,6 +244,7 @@ async def test_a_bridge_without_ipv6_keeps_ipv4_and_says_why() -> None:
         await has(host, NUMBER, MAPPED)
 
 
+@pytest.mark.slow
 @in_netns
 async def test_owned_ranges_have_mapped_ranges() -> None:
     sh(BRIDGE)
@@ -253,6 +259,7 @@ async def test_owned_ranges_have_mapped_ranges() -> None:
         assert ruleset() == before
 
 
+@pytest.mark.slow
 @in_netns
 async def test_gateways_of_another_bridge_and_reset() -> None:
     sh(f"{BRIDGE}; ip link add br7 type bridge; ip addr add fd99::1/64 dev br7")

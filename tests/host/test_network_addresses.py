@@ -8,6 +8,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from unittest import TestCase
 
 import anyio
+import pytest
 
 from tests.host.exposing import BRIDGE, DEFAULT
 from tests.host.netns_host import in_netns, sh
@@ -56,6 +57,7 @@ def source_for(destination: str) -> str:
     return sh(f"ip route get {destination}").partition(" src ")[2].split()[0]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_addresses_last_as_long_as_the_network() -> None:
     sh(BRIDGE)
@@ -81,6 +83,7 @@ async def test_addresses_last_as_long_as_the_network() -> None:
         assert "6783" not in sh("ip addrlabel")
 
 
+@pytest.mark.slow
 @in_netns
 async def test_exposed_addresses_come_and_go_next_to_them() -> None:
     sh(BRIDGE)

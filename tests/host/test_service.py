@@ -68,6 +68,7 @@ async def test_expose_and_hide() -> None:
         assert await host.addresses.hide(DEFAULT) == []
 
 
+@pytest.mark.slow
 @in_netns
 async def test_nested_subnets_share_an_address() -> None:
     """As long as it is exposed in one of them, it is nobody else's."""
@@ -111,6 +112,7 @@ async def test_hidden_while_it_is_being_exposed() -> None:
         assert on_bridge() == ["10.32.0.1/12"]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_address_that_a_peer_has_reallocated_is_replaced() -> None:
     sh(BRIDGE)
@@ -135,6 +137,7 @@ async def test_expose_never_returns_a_reallocated_address() -> None:
         assert on_bridge() == ["10.32.0.2/12"]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_address_of_a_former_range_goes_with_the_last_container() -> None:
     sh(f"{BRIDGE}; ip addr add 10.3.0.1/16 dev weave")
@@ -180,6 +183,7 @@ def _outdated(host: HostService) -> list[str]:
     return [each for each in map(str, host.view().warnings) if "had before" in each]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_several_subnets() -> None:
     sh(BRIDGE)
@@ -203,6 +207,7 @@ async def test_several_subnets() -> None:
         assert nat() == [each.replace("/12", "/16") for each in SUBNET_RULES]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_without_masquerade_survives_a_restart() -> None:
     sh(BRIDGE)
@@ -221,6 +226,7 @@ async def test_without_masquerade_survives_a_restart() -> None:
         assert nat() == SUBNET_RULES
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_restart_keeps_every_rule_all_the_time() -> None:
     sh(BRIDGE)
@@ -260,6 +266,7 @@ async def test_an_address_of_somebody_else_leaves_the_bridge() -> None:
         assert host.exposed == []
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_bridge_that_comes_late_or_again() -> None:
     addresses = FakeAddresses()
@@ -275,6 +282,7 @@ async def test_a_bridge_that_comes_late_or_again() -> None:
             sh("ip link delete weave")
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_address_that_somebody_flushed_is_put_back() -> None:
     sh(BRIDGE)
@@ -406,6 +414,7 @@ def test_ports_of_the_api() -> None:
     assert loopback_ports("") == ()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_two_bridges_of_one_lan_are_not_both_joined() -> None:
     """Without another host, too, that would be a loop."""

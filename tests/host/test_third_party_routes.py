@@ -62,6 +62,7 @@ def test_third_party_addresses_of_a_bridge_count(tmp_path: Path) -> None:
         resolve_range(None, "weave", [], str(tmp_path / "weft-"))
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_gateway_that_an_earlier_release_gave(tmp_path: Path) -> None:
     """It had no mark; the state file knows of it. The first start marks it."""
@@ -98,6 +99,7 @@ def test_a_marked_address_is_an_ordinary_one() -> None:
     assert GATEWAY.network == IPv4Network("10.41.0.0/16")
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_the_nodes_bridge_under_another_name(tmp_path: Path) -> None:
     """Another range, which others' routes call for, would begin a new ring."""

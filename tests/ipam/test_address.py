@@ -104,6 +104,7 @@ def test_block_properties(where: Range) -> None:
         assert block.size * 4 > where.size
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(ranges)
 def test_cover_properties(where: Range) -> None:
@@ -132,6 +133,7 @@ def test_helpers() -> None:
     assert Range(0, 0).as_cidr_text() == "0.0.0.0/32"  # as in a ring without a range
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.sets(st.integers(0, 40)), st.sets(st.integers(0, 40)))
 def test_subtract(one: set[int], two: set[int]) -> None:

@@ -113,6 +113,7 @@ def test_a_refusal_in_ipv6(ips: str, subnet: str, cause: str) -> None:
         choose_mapped(ips, subnet)
 
 
+@pytest.mark.slow
 def test_any_text_is_refused_or_stays_in_the_namespace() -> None:
     rng = random.Random(1)
     words = ["10.40.1.", "10.40.2.", "0", "7", "255", "-", ",", "/", "28", " ", "²", "\0", "::"]

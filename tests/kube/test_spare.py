@@ -13,6 +13,8 @@ from tests.control.processes import Running, weft
 from tests.waiting import until_sync
 from weftnet.cli.main import main
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def spare(tmp_path: Path) -> Iterator[Running]:

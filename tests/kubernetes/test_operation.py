@@ -9,6 +9,7 @@ import json
 import os
 
 import anyio
+import pytest
 
 from tests.docs.pages import Page
 from tests.kubernetes.checks import all_answer, owners
@@ -81,6 +82,7 @@ async def test_the_spare_stands_in_for_a_killed_container(
     await all_answer(cluster, servers)
 
 
+@pytest.mark.daily
 async def test_a_wrong_image_leaves_the_old_pods_running(
     cluster: Cluster, servers: web.Web
 ) -> None:
@@ -96,6 +98,7 @@ async def test_a_wrong_image_leaves_the_old_pods_running(
     assert silence.lost == 0
 
 
+@pytest.mark.daily
 async def test_a_wrong_setting_reaches_no_node(cluster: Cluster, servers: web.Web) -> None:
     async def is_reported() -> bool:
         states = [pod["status"] for pod in await cluster.network_pods()]
@@ -111,6 +114,7 @@ async def test_a_wrong_setting_reaches_no_node(cluster: Cluster, servers: web.We
     await all_answer(cluster, servers)
 
 
+@pytest.mark.daily
 async def test_the_api_server_is_away(cluster: Cluster, servers: web.Web) -> None:
     """Meanwhile a pod's sandbox is killed, so that its kubelet has to make another."""
     node = cluster.nodes[2]
@@ -143,6 +147,7 @@ async def test_the_api_server_is_away(cluster: Cluster, servers: web.Web) -> Non
     await all_answer(cluster, servers)
 
 
+@pytest.mark.daily
 async def test_nodes_are_replaced_two_at_a_time(cluster: Cluster, servers: web.Web) -> None:
     """One new node has the name of the old one, the other has a new name."""
     _, second, third = cluster.nodes

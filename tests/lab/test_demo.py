@@ -114,7 +114,6 @@ def test_a_machine_that_cannot_run_nodes(prefix: list[str], reason: str) -> None
 
 
 @pytest.mark.netns
-@pytest.mark.smoke
 def test_one_screen() -> None:
     done = run_demo("--nodes", "2")
     lines = (done.stderr + done.stdout).splitlines()
@@ -207,6 +206,7 @@ def test_ctrl_c_leaves_nothing(step: str) -> None:
         assert f"… {step}\n" in process.stderr
 
 
+@pytest.mark.smoke
 @pytest.mark.netns
 @pytest.mark.anyio
 async def test_names_come_from_the_node() -> None:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable
 from functools import partial
 
+import pytest
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTSocket
 
 from tests.host.netns_host import sh
@@ -106,6 +107,7 @@ def _cheaply(call: Callable[[], object]) -> object:
     return result
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_large_table_is_not_read_in_python() -> None:
     _fill_table()

@@ -24,6 +24,7 @@ def test_the_frame() -> None:
     )
 
 
+@pytest.mark.slow
 def test_an_announcement_is_made_three_times() -> None:
     announcer = ArpAnnouncer()
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -50,6 +50,7 @@ def test_the_hosts_end_is_called_by_container_and_interface() -> None:
     assert host_ifname("a", "b", legacy=True) == "vethwepla"
 
 
+@pytest.mark.slow
 @given(IDS, IFNAMES, st.booleans())
 def test_the_name_fits(container: str, ifname: str, legacy: bool) -> None:
     name = host_ifname(container, ifname, legacy=legacy)
@@ -57,6 +58,7 @@ def test_the_name_fits(container: str, ifname: str, legacy: bool) -> None:
     assert 8 < len(name) <= 15
 
 
+@pytest.mark.slow
 @given(IDS, IFNAMES, st.text(max_size=300))
 def test_an_alias_round_trips(container: str, ifname: str, label: str) -> None:
     text = str(Alias(container, ifname, label))

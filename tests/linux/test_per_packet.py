@@ -279,6 +279,7 @@ def test_each_kind_of_change_is_noticed() -> None:
             assert bool(scanner.find()) == counts, change
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_chains_behind_nat_are_never_decoded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -38,6 +38,7 @@ def test_a_memory_file_keeps_what_is_written() -> None:
         assert not os.get_inheritable(file.fileno())
 
 
+@pytest.mark.slow
 def test_no_code_takes_these_calls_from_python() -> None:
     call = re.compile(rb"\b(?:os|signal)(?:\.| import .*)(?:pidfd_|memfd_|MFD_|P_PIDFD)")
     assert [path for path in tracked("*.py") if call.search(path.read_bytes())] == []

@@ -61,6 +61,7 @@ def test_members_connect_with_keys_and_get_the_whole_list():
     assert all(one.encrypted and one.renews_keys and len(one.key) == 32 for one in added)
 
 
+@pytest.mark.slow
 def test_the_keys_of_a_connection_are_renewed():
     net, hosts = network(2)
     net.run(2 * 3600)
@@ -114,6 +115,7 @@ def test_a_member_cannot_introduce_itself_under_another_name(monkeypatch):
     assert f"not listed with the name {name_of(9)}" in refusals(hosts[1])
 
 
+@pytest.mark.slow
 def test_a_revocation_reaches_a_thin_mesh_and_is_confirmed():
     net, hosts = network(12, full_mesh_limit=4)
     net.run(30)
@@ -178,6 +180,7 @@ def test_a_long_absent_host_accepts_newer_members_and_drops_no_kept_one():
     assert not list(status.warnings(absent.roster, absent.mesh))
 
 
+@pytest.mark.slow
 def test_what_a_removed_admin_signed_in_a_partition_lapses_with_a_warning():
     net, hosts = network(4)
     admin = hosts[1].roster
@@ -202,6 +205,7 @@ def test_what_a_removed_admin_signed_in_a_partition_lapses_with_a_warning():
     assert not list(status.warnings(hosts[3].roster, hosts[3].mesh))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_changes_in_random_partitions_reach_all_members(seed):
     rng = random.Random(seed)
@@ -229,6 +233,7 @@ def password_network(count=3):
     return net, hosts
 
 
+@pytest.mark.slow
 def test_listed_pairs_change_to_keys_one_at_a_time_and_are_never_apart():
     net, hosts = password_network(5)
     hosts[1].use(founder(Keyless.PASSWORD))

@@ -109,6 +109,7 @@ async def network(directory, count, **options):
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.fake_clock
 async def test_a_revocation_is_confirmed_only_when_it_is_stored_and_applied(tmp_path, monkeypatch):
     async with network(tmp_path, 4) as (_, (admin, slow, full, lost)):
         monkeypatch.setattr(service, "CONFIRM_S", 1.0)
@@ -178,6 +179,7 @@ async def test_a_member_starts_with_its_old_token_while_the_inviter_is_down(tmp_
         assert not other.files.has_list
 
 
+@pytest.mark.fake_clock
 async def test_the_root_key_replaces_a_lost_admin_on_any_member(tmp_path, monkeypatch):
     async with network(tmp_path, 4) as (_, (admin, member, kept, dropped)):
         root = admin.root_key().replace("\n", "\r\n")
@@ -208,6 +210,7 @@ async def test_the_root_key_replaces_a_lost_admin_on_any_member(tmp_path, monkey
         assert kept.mesh.neighbour_address(name_of(2))
 
 
+@pytest.mark.fake_clock
 async def test_admins_go_on_without_the_root_key_and_a_new_one_takes_the_hosts_along(tmp_path):
     async with network(tmp_path, 3) as (_, (admin, member, thief)):
         stolen = admin.root_key()
@@ -221,6 +224,7 @@ async def test_admins_go_on_without_the_root_key_and_a_new_one_takes_the_hosts_a
         assert member.roles() == {1: Role.ADMIN, 2: Role.MEMBER}
 
 
+@pytest.mark.fake_clock
 async def test_the_lock_names_hosts_without_keys_and_rival_roots(tmp_path):
     async with network(tmp_path, 3, password=b"secret") as (tasks, (admin, one, other)):
         await admin.invite()

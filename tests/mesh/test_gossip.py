@@ -184,6 +184,7 @@ def test_periodic_topology_of_a_small_mesh_is_complete_of_a_large_one_a_part() -
     assert set(seen) == peers.names()
 
 
+@pytest.mark.slow
 def test_large_topologies_are_split_into_messages() -> None:
     peers, _ = _router(400)
     for peer in list(peers):
@@ -253,6 +254,7 @@ def test_neighbours_are_chosen_by_what_is_behind_them() -> None:
     assert all(ends[1] not in chosen for chosen in few)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_frame_routes_follow_any_changes(data: st.DataObject) -> None:
     """The table that is kept up to date agrees with one made from nothing."""

@@ -101,6 +101,7 @@ async def test_a_kernel_without_ipv6(
     assert not caplog.records
 
 
+@pytest.mark.slow
 @pytest.mark.netns
 def test_a_host_that_has_no_ipv4_address_yet() -> None:
     """The link is up and DHCP has not responded: the host has an address of IPv6 alone."""

@@ -277,6 +277,7 @@ def test_in_a_large_mesh_only_neighbours_of_old_routers_replace_a_short_id() -> 
     assert not peers.replace_lost_short_id()
 
 
+@pytest.mark.slow
 @given(st.sampled_from([0, 3, 126]), st.lists(st.tuples(st.integers(3, 7), st.booleans())))
 def test_a_growing_list_is_read_as_it_was_sent(count: int, steps: list[tuple[int, bool]]) -> None:
     table = Peers(Peer(PeerName.from_int(1)), random.Random(1))

@@ -81,6 +81,7 @@ def _search(graph: Graph, ourself: PeerName, source: PeerName) -> frozenset[Peer
     return frozenset()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("one_way", [0.0, 0.2, 1.0])
 @pytest.mark.parametrize("seed", range(4))
 def test_broadcast_routes_equal_a_search_from_each_source(seed: int, one_way: float) -> None:
@@ -153,6 +154,7 @@ def test_unicast_relay_ends_at_its_destination(edges: set[tuple[int, int]]) -> N
                 assert hops < len(peers)
 
 
+@pytest.mark.slow
 def test_a_full_mesh_of_a_thousand_is_quick() -> None:
     peers = [_name(number) for number in range(1, 1001)]
     everybody = frozenset(peers)

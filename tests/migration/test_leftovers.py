@@ -42,6 +42,7 @@ def install(tool: str, table: str, rules: str) -> None:
         sh(f"{tool} -w -t {table} {line}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
 @in_new_netns
 def test_its_rules_go_and_others_stay(tool: str) -> None:
@@ -131,6 +132,7 @@ def load(rules: str) -> None:
     sh(f"printf '{text}' | iptables-restore-translate -f /dev/stdin | nft -f -")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.parametrize("listing", [weave_host.HOST, weave_host.NODE], ids=["host", "kubernetes"])
 @in_new_netns
@@ -147,6 +149,7 @@ def test_captured_rules_of_weave_net_are_all_removed(tool: str, listing: str) ->
     assert sh("ip xfrm policy") == policies
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_a_set_that_others_use_is_named_and_the_rest_goes() -> None:
     weave_host.add_sets()
@@ -156,6 +159,7 @@ def test_a_set_that_others_use_is_named_and_the_rest_goes() -> None:
     assert sh("ipset list -name").split() == ["weaver-no-masq-local"]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_ipsec_waits_for_the_router_and_masquerade_for_the_nodes_own() -> None:
     weave_host.add_rules(weave_host.HOST)

@@ -228,6 +228,7 @@ def test_a_file_that_cannot_be_renamed_is_not_imported(
     assert elsewhere.exists()
 
 
+@pytest.mark.slow
 def test_on_the_command_line(elsewhere: Path, root: Path, tmp_path: Path) -> None:
     where = ("--host-root", str(root), "--db-prefix", f"{tmp_path}/x-", "--weave-bridge", "none")
     for _ in range(2):

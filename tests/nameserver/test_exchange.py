@@ -102,6 +102,7 @@ def test_an_error_may_omit_the_question_section() -> None:
     assert rcode_of(exchange) == dns.rcode.FORMERR
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

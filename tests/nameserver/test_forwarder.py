@@ -69,6 +69,7 @@ async def test_a_query_goes_to_the_first_server(file: Path) -> None:
         assert one.queries[0][:2] != one.queries[1][:2]
 
 
+@pytest.mark.fake_clock
 async def test_an_unresponsive_server_delays_only_one_query(file: Path) -> None:
     async with (
         upstream(ONE, is_silent) as one,
@@ -93,6 +94,7 @@ async def test_an_error_response_falls_through_to_the_next_server(file: Path) ->
             assert (await ask(ours)).rcode() == dns.rcode.SERVFAIL
 
 
+@pytest.mark.fake_clock
 async def test_no_response_means_servfail_in_time(file: Path) -> None:
     async with upstream(ONE, is_silent):
         for servers, tcp in (((ONE,), False), ((ONE,), True), ((TWO,), False), ((OURS,), False)):
@@ -102,6 +104,7 @@ async def test_no_response_means_servfail_in_time(file: Path) -> None:
                 assert ours.unanswered == 1
 
 
+@pytest.mark.fake_clock
 @pytest.mark.parametrize("tcp", [False, True])
 async def test_a_response_counts_until_the_timeout_even_after_repetitions(file, tcp):
     async def slow(query):
@@ -112,6 +115,7 @@ async def test_a_response_counts_until_the_timeout_even_after_repetitions(file, 
         assert (await ask(ours, tcp=tcp)).answer
 
 
+@pytest.mark.fake_clock
 async def test_a_client_with_many_waiting_queries_leaves_sockets_for_others(file):
     async def dead_domain(query):
         return None if b"dead" in query else answer(query)

@@ -66,6 +66,7 @@ def test_many_addresses_by_size() -> None:
     assert len(addresses(ask(ours, "many.weave.local.", tcp=True))) == 100
 
 
+@pytest.mark.slow
 @given(st.integers(1, 400), st.integers(0, 5000))
 def test_no_response_exceeds_the_clients_payload_size(count: int, payload: int) -> None:
     ours = responder({"many": [f"10.32.{at >> 8}.{at & 255}" for at in range(count)]})

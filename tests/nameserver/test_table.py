@@ -28,6 +28,7 @@ def merged(messages: list[list[Entry]]) -> NameTable:
     return found
 
 
+@pytest.mark.slow
 @given(MESSAGES, st.randoms(use_true_random=False))
 def test_any_order_and_any_repetition_give_one_table(
     messages: list[list[Entry]], rng: object
@@ -39,6 +40,7 @@ def test_any_order_and_any_repetition_give_one_table(
     assert not merged([*messages, wanted]).merge(wanted, NOW).all
 
 
+@pytest.mark.slow
 @given(MESSAGES)
 def test_lookups_are_the_living_entries(messages: list[list[Entry]]) -> None:
     found = merged(messages)
@@ -68,6 +70,7 @@ OPERATIONS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(OPERATIONS)
 @settings(deadline=None)
 def test_routers_agree_on_what_each_of_them_has(
@@ -118,6 +121,7 @@ def _mine(name: Name) -> tuple[str, str, int]:
     return name.hostname.lower(), name.container, name.addr
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(NAMES, STATES), unique_by=lambda entry: entry[0]), st.integers(0, NOW))
 def test_what_is_encoded_is_decoded(entries: list[Entry], timestamp: int) -> None:
     assert decode(encode(timestamp, sorted(entries))) == (timestamp, sorted(entries))

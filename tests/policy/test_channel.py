@@ -45,6 +45,7 @@ async def _waits(channel: PodChannel) -> bool:
     return scope.cancelled_caught
 
 
+@pytest.mark.fake_clock
 async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "CONFIRM_S", 60)
     monkeypatch.setattr(module, "encode", partial(encode, kind=Kind.OLD))
@@ -61,11 +62,13 @@ async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> 
     assert applied == ["10.32.0.1"]
 
 
+@pytest.mark.fake_clock
 async def test_the_pod_after_a_cancelled_one_waits_too() -> None:
     async with _channels() as (one, _):
         assert [await _waits(one), await _waits(one)] == [True, True]
 
 
+@pytest.mark.fake_clock
 async def test_a_node_that_does_not_confirm_delays_one_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     async with _channels() as (one, _):
         with monkeypatch.context() as patch:

@@ -96,6 +96,7 @@ async def test_rules_stay_and_the_next_process_takes_them_over() -> None:
         assert ruleset() == before
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_refused_change_is_tried_again() -> None:
     enforcer = Enforcer()

@@ -138,6 +138,7 @@ def test_invalid_queries(shop: Cluster, asked: tuple[str, ...], reason: str) -> 
     assert str(caught.value).startswith(reason)
 
 
+@pytest.mark.slow
 def test_the_command_needs_no_cluster(tmp_path: Path) -> None:
     file = tmp_path / "shop.yaml"
     file.write_text(SHOP)

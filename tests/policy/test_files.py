@@ -301,6 +301,7 @@ def test_the_namespace_is_for_objects_without_one() -> None:
         read(GOOD, namespace="Shop")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "piece"), [("", "y\n"), ('{"a": "', "b"), ('{"a": [', "1,"), ("", " ")]
 )
@@ -310,6 +311,7 @@ def test_an_endless_object_is_refused(start: str, piece: str) -> None:
         ManifestReader().read("f", chunks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "item", "end"),
     [

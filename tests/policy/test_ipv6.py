@@ -139,6 +139,7 @@ def test_a_denied_pod_gets_through_with_no_other_address() -> None:
         assert all(net.passes((1, 0), *each) for each in (*ends, *spoofed))
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_between_a_pod_and_its_host_only_its_own_address_passes() -> None:
     ends = [(P0, BRIDGE), (ADDED, BRIDGE), (LINK_LOCAL, BRIDGE), (P0, "fe80::9")]

@@ -131,6 +131,7 @@ class Round:
         ]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(max(300, 4 * ROUNDS))
 @in_new_netns
 def test_random_policies_do_what_the_evaluator_says() -> None:

@@ -63,6 +63,7 @@ async def test_what_the_node_cannot_know_is_said(tmp_path: Path) -> None:
             await queries_of(api, None).explain("shop/app=web", "shop/app=db", "80")
 
 
+@pytest.mark.fake_clock
 async def test_pods_that_are_not_watched_are_requested(tmp_path: Path) -> None:
     known = replace(KNOWN, rules=replace(KNOWN.rules, namespaces={"shop": {}, "lab": {}}))
     with ApiServer(tmp_path, listen()) as api:

@@ -64,6 +64,7 @@ def snapshot(chance: Chance) -> Cluster:
     return Cluster("chance", "10.32.0.0/12", tuple(chance.policies), members, chance.namespaces)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(25))
 def test_it_agrees_with_the_evaluator(seed: int) -> None:
     chance = Chance(random.Random(seed))

@@ -20,7 +20,7 @@ from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.rules.model import Node, Pod
 from weftnet.policy.rules.objects import KnownPod
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.slow]
 
 POD, HOST, NODE = both("10.32.0.1"), both("10.32.0.9"), both("192.0.2.1")
 #: As the old channel does, up to the confirmation.

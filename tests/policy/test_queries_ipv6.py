@@ -112,6 +112,7 @@ def test_the_matrix_and_its_changes_name_the_families_that_differ() -> None:
     assert first == "opens  shop/web → shop/web: nothing by IPv4; everything by IPv6"
 
 
+@pytest.mark.slow
 def test_the_commands(tmp_path: Path) -> None:
     (file := tmp_path / "shop.yaml").write_text(egress_to("0.0.0.0/0") + workload("web"))
     options = "-f", str(file), "--ipalloc-range6", "fd00:32::/56"

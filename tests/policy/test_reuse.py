@@ -23,6 +23,8 @@ from weftnet.policy.knowledge.announcements import Kind, encode
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.rules.addresses import range_of
 
+pytestmark = pytest.mark.slow
+
 WEB = Attached("", both("10.32.9.9"), "x/web", "uid-web")
 HEIR = replace(WEB, pod="unwatched/heir", uid="uid-heir")
 OTHER = Attached("vethwepl2", both("10.32.9.8"), "unwatched/other", "uid-other")

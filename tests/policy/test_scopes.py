@@ -134,6 +134,7 @@ def test_a_pod_never_vanishes_between_two_watches() -> None:
     assert pods.expire(0, is_synced=True) == math.inf
 
 
+@pytest.mark.slow
 @in_netns
 async def test_watches_follow_the_policies() -> None:
     peer = {"namespaceSelector": having(team="a")}
@@ -157,6 +158,7 @@ async def test_a_policy_waits_for_the_list_of_its_peers() -> None:
     await _with_a_slow_list(hold_s=60)
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_slow_list_holds_no_policy_back_for_long() -> None:
     await _with_a_slow_list(hold_s=0.1)

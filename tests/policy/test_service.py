@@ -34,6 +34,7 @@ def allows(address: str) -> bool:
 ONLY_WEB = {"ingress": [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]}
 
 
+@pytest.mark.slow
 @in_netns
 async def test_policies_from_the_api_are_enforced() -> None:
     with serving() as api:
@@ -53,6 +54,7 @@ async def test_policies_from_the_api_are_enforced() -> None:
             await until(lambda: "weave_npc" not in ruleset(), "the policy is gone")
 
 
+@pytest.mark.slow
 @in_netns
 async def test_announcements_apply_before_the_api_reports() -> None:
     with serving() as api:
@@ -101,6 +103,7 @@ async def test_no_pod_starts_before_the_policies_are_known() -> None:
             await node.service.wait_enforced()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_the_last_known_policies_after_a_restart() -> None:
     with serving() as api:
@@ -119,6 +122,7 @@ async def test_the_last_known_policies_after_a_restart() -> None:
             )
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_restart_changes_no_rule() -> None:
     block = {"ipBlock": {"cidr": "192.0.2.0/24"}}
@@ -136,6 +140,7 @@ async def test_a_restart_changes_no_rule() -> None:
             assert sorted(ruleset().splitlines()) == before
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_outdated_file_does_not_replace_newer_rules() -> None:
     with serving() as api:
@@ -181,6 +186,7 @@ async def test_a_pod_waits_for_its_labels() -> None:
             assert "pod not known yet" not in ruleset()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_policy_that_the_kernel_refuses_closes_only_its_own_pods() -> None:
     transact = nft.transact
@@ -213,6 +219,7 @@ async def test_a_policy_that_the_kernel_refuses_closes_only_its_own_pods() -> No
             assert not (await node.service.view()).warnings
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_remote_pod_changes_elements_without_nft() -> None:
     egress = [{"ports": [{"port": "web"}]}]
@@ -235,6 +242,7 @@ async def test_a_remote_pod_changes_elements_without_nft() -> None:
             assert (await node.service.view()).repairs == 0
 
 
+@pytest.mark.slow
 @in_netns
 async def test_cluster_policies_get_a_condition() -> None:
     with serving() as api:
@@ -256,6 +264,7 @@ async def test_cluster_policies_get_a_condition() -> None:
             assert len(policies.changes) == written
 
 
+@pytest.mark.slow
 @in_netns
 async def test_nodes_are_watched_and_saved_once_a_policy_selects_them() -> None:
     rule = {"action": "Deny", "to": [{"nodes": {}}]}
@@ -296,6 +305,7 @@ async def test_pods_are_isolated_without_br_netfilter() -> None:
             await until(lambda: "ether type != ip ether type != arp" in ruleset(), "judged again")
 
 
+@pytest.mark.slow
 @in_netns
 async def test_ipv6_is_closed_until_it_passes_the_filter_and_then_follows_pods() -> None:
     sh("ip link add weave type bridge nf_call_iptables 1; ip link set weave up")

@@ -17,6 +17,7 @@ from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
 from weftnet.policy.rules.model import TCP
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ranges", [POD_RANGES, ()])
 def test_what_passes_would_for_any_pod_and_watching_more_changes_nothing(ranges: tuple) -> None:
     def passes(own: End, other: End, port: int) -> list[bool]:

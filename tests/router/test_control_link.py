@@ -258,6 +258,7 @@ async def test_a_message_that_contradicts_itself_closes_the_link(path: Path) -> 
         await (await control.link()).hello()
 
 
+@pytest.mark.fake_clock
 async def test_invalid_messages_make_the_link_back_off(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -198,6 +198,7 @@ def test_a_response_needs_the_uid(uid: int, state: LinkState) -> None:
     assert wire.one.liveness.state(0) is state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("delay_s", [0.001, 0.3])
 def test_loss_and_delay_are_no_silence(seed: int, delay_s: float) -> None:
@@ -210,6 +211,7 @@ def test_loss_and_delay_are_no_silence(seed: int, delay_s: float) -> None:
     assert wire.one.until(LinkState.SILENT) < 3.2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_saturated_link_stays(seed: int) -> None:
     wire = Wire(seed)
@@ -219,6 +221,7 @@ def test_a_saturated_link_stays(seed: int) -> None:
     assert (wire.one.silences, wire.two.silences) == (0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_host_that_keeps_pausing_is_given_up_twice_and_blames_nobody(seed: int) -> None:
     wire = Wire(seed)
@@ -258,6 +261,7 @@ def test_no_verdict_while_datagrams_wait_for_a_starved_reader() -> None:
         assert wire.one.until(LinkState.SILENT) < 1
 
 
+@pytest.mark.slow
 def test_the_hold_down_grows_with_each_flap_and_decays() -> None:
     wire = Wire()
 

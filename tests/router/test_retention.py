@@ -243,6 +243,7 @@ def states(draw: st.DrawFn) -> RoutingState:
     )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(states(), st.booleans(), st.floats(0, 6)), min_size=1, max_size=8))
 def test_the_applied_state_stays_consistent_whatever_is_lost(
     history: list[tuple[RoutingState, bool, float]],

@@ -101,6 +101,7 @@ class Machine:
         return found
 
 
+@pytest.mark.daily
 @pytest.mark.anyio
 async def test_containers_are_on_their_networks_after_each_boot() -> None:
     with tempfile.TemporaryDirectory(prefix="weft-") as short:

@@ -35,7 +35,6 @@ def short() -> Iterator[Path]:
 
 
 @pytest.mark.anyio
-@pytest.mark.smoke
 async def test_sandbox_made_checked_and_removed(short: Path) -> None:
     root = build_root(short)
     build_image(root / "server", IMAGE, short / "pause.tar")

@@ -87,7 +87,6 @@ async def until_unlisted(docker: Docker, name: str) -> None:
     await until(is_unlisted)
 
 
-@pytest.mark.smoke
 async def test_it_comes_back_as_it_was_until_it_is_detached(docker: Docker) -> None:
     await start(docker, "web1")
     await says(docker, "attach --mtu 1300 -h shop 10.2.1.3/24 net:10.44.2.0/24 web1")
@@ -118,6 +117,7 @@ async def test_it_comes_back_as_it_was_until_it_is_detached(docker: Docker) -> N
     assert (await interface(docker, "web2"))[2:] == ["10.2.1.9/24"]
 
 
+@pytest.mark.daily
 async def test_it_outlasts_the_node_and_dockerd(docker: Docker) -> None:
     host = docker.host
     await start(docker, "always", "--restart=always")

@@ -57,7 +57,6 @@ async def create(docker, name, *options):
     await docker("network", "create", *both, *options, name)
 
 
-@pytest.mark.smoke
 async def test_the_first_instruction_reaches_another_host_by_name(pair):
     first, second = pair
     ident = await first("run", "-d", "--net=weave", "--name=db", "--network-alias=store", *SERVER)

@@ -48,6 +48,7 @@ async def remove_all(*dockers: Docker) -> None:
         await until_clean(docker)
 
 
+@pytest.mark.daily
 async def test_from_ipv4_to_both_to_ipv6() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = await start_dockers(*lab.hosts)

@@ -67,6 +67,7 @@ async def test_names_and_endpoints_outlast_the_node(docker):
     await until_clean(docker)
 
 
+@pytest.mark.daily
 async def test_nothing_leaks_when_dockerd_is_killed(docker):
     await docker("run", "-d", "--net=weave", "--name=db", "--restart=always", *SERVER)
     await docker("run", "-d", "--net=weave", "--name=job", *SERVER)
@@ -90,6 +91,7 @@ async def test_nothing_leaks_when_dockerd_is_killed(docker):
     await until_clean(docker)
 
 
+@pytest.mark.daily
 async def test_docker_starts_without_the_node_and_its_containers_follow(docker):
     await docker("run", "-d", "--net=weave", "--name=db", "--restart=always", *SERVER)
     await docker("run", "-d", "--net=weave", "--name=off", "--restart=unless-stopped", *SERVER)

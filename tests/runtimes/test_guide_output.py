@@ -24,6 +24,7 @@ PAGES = (
 )
 
 
+@pytest.mark.daily
 async def test_the_guides_show_what_the_commands_print() -> None:
     async with Lab(2, containers=0) as lab:
         (docker,) = await start_dockers(lab.hosts[0])

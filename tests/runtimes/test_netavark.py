@@ -81,6 +81,7 @@ async def resolves(podman: Podman5, container: str, name: str, address: str) -> 
     await until(lambda: f"Address: {address}\n" in podman.shell(lookup, check=False).stdout)
 
 
+@pytest.mark.daily
 async def test_the_guide(pair: Pair) -> None:
     """The first test, so its containers are the first of their hosts."""
     first, second = pair
@@ -141,7 +142,6 @@ async def test_options_of_networks(pair: Pair) -> None:
     assert "8081" not in second.shell("nft list table ip weave").stdout
 
 
-@pytest.mark.smoke
 async def test_life_of_a_container(pair: Pair) -> None:
     first, second = pair
     for podman in pair:

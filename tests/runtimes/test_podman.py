@@ -50,7 +50,6 @@ async def hosts(directory: Path, *options: str) -> AsyncIterator[tuple[list[Node
 
 
 @pytest.mark.anyio
-@pytest.mark.smoke
 async def test_containers_of_two_hosts(short: Path) -> None:
     root = build_root(short)
     async with hosts(short) as (nodes, podmans):
@@ -83,6 +82,7 @@ async def test_containers_of_two_hosts(short: Path) -> None:
             assert not [port for port in node.host.ports() if port.startswith("vethwepl")]
 
 
+@pytest.mark.daily
 @pytest.mark.anyio
 async def test_documented_networks_on_two_hosts(short: Path) -> None:
     root = build_root(short)
@@ -117,6 +117,7 @@ async def test_documented_outbound_access_with_host_local(short: Path) -> None:
         podman.remove("out")
 
 
+@pytest.mark.daily
 @pytest.mark.anyio
 async def test_host_local_and_the_reference_plugin_share_a_directory(short: Path) -> None:
     root = build_root(short)

@@ -189,6 +189,7 @@ def test_a_state_directory_loads_with_all_its_values(name: str, tmp_path: Path) 
     assert load(tmp_path) == json.loads((STORED / f"{name}.json").read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", DIRECTORIES)
 def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
     """Remove one after the other: each removal has to change what is loaded."""

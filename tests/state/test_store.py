@@ -58,6 +58,7 @@ def test_two_processes_never_share_a_file(tmp_path: Path) -> None:
         store.set_name(NAME)
 
 
+@pytest.mark.slow
 def test_callers_get_an_error_while_the_disk_is_stalled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -164,6 +164,7 @@ def retrying_curl(hosts: Hosts) -> Callable[[Step], str]:
     return lambda step: shell_on(*hosts, may_fail=step.command.startswith("curl"))(step)
 
 
+@pytest.mark.daily
 def test_tutorial(hosts: Hosts) -> None:
     page = Page("start/two-hosts.md")
     (excerpt,) = page.listings("yaml")
@@ -176,6 +177,7 @@ def test_tutorial(hosts: Hosts) -> None:
         on_both(hosts, lambda host: host.ask("weft", "reset", "--force", "--yes"))
 
 
+@pytest.mark.daily
 def test_guide_to_networks(launched: Hosts) -> None:
     Page("guides/networks.md").replay(shell_on(*launched))
     assert "shop" not in launched[0].run("docker", "network", "ls")
@@ -201,6 +203,7 @@ def test_a_stream_is_cached_next_to_the_rules_of_docker(counter: Counter) -> Non
     check_cached(app, db, address_of(counter.db_host, DB))
 
 
+@pytest.mark.daily
 def test_either_side_is_recreated(counter: Counter) -> None:
     visits = counter.visit()
     compose(counter.db_host, "up", "-d", "--force-recreate", "db")
@@ -208,6 +211,7 @@ def test_either_side_is_recreated(counter: Counter) -> None:
     counter.recreate_app()
 
 
+@pytest.mark.daily
 def test_dockerd_and_nodes_are_killed(hosts: Hosts, counter: Counter) -> None:
     """Their units start them again: dockerd at once, and so before the node."""
     starts, visits = counter.starts(), counter.visit()
@@ -221,6 +225,7 @@ def test_both_hosts_reboot(hosts: Hosts, counter: Counter) -> None:
     counter.check_return(starts, visits)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("listing", [0, 1], ids=["the network weave", "networks of its own"])
 def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> None:
     first, second = hosts
@@ -260,6 +265,7 @@ def test_reverse_proxy(hosts: Hosts) -> None:
         on_both(hosts, lambda host: host.shell(f"{down}; docker network rm proxy"))
 
 
+@pytest.mark.daily
 def test_an_attached_container_is_restarted(counter: Counter) -> None:
     """The node's unit has only a read-only view of Docker's files."""
     host = counter.app_host
@@ -278,6 +284,7 @@ def test_an_attached_container_is_restarted(counter: Counter) -> None:
         host.run("docker", "rm", "--force", "broker")
 
 
+@pytest.mark.daily
 def test_a_stopped_docker_stays_stopped(counter: Counter) -> None:
     """Its socket unit goes on listening, and any connection would start dockerd again."""
     host = counter.app_host

@@ -118,6 +118,7 @@ def shows(host: Machine, command: str, text: str) -> None:
 
 
 # The longest test comes first, so that no worker waits for it at the end.
+@pytest.mark.daily
 def test_demo(hosts: list[Machine]) -> None:
     """The demo exits with 0 only if all pairs pass traffic. Two run at a time, to save a minute."""
     (host,) = hosts
@@ -198,6 +199,7 @@ def test_monitoring_and_ipv6(hosts: list[Machine]) -> None:
     Page("guides/ipv6.md").replay(shell_on(*hosts))
 
 
+@pytest.mark.daily
 @two_hosts
 def test_remove_node(hosts: list[Machine]) -> None:
     first, second = hosts
@@ -226,6 +228,7 @@ def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     Page("operate/service.md").replay(shell_on(host))
 
 
+@pytest.mark.daily
 @two_hosts
 def test_peers(hosts: list[Machine]) -> None:
     """Its first lines are alternatives; the last of them runs while the others follow."""
@@ -292,6 +295,7 @@ def test_cni(hosts: list[Machine]) -> None:
     peer.run("ping", "-c", "1", "-w", "30", address)
 
 
+@pytest.mark.daily
 def test_dns(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.run("weft", "launch", "--detach")
@@ -316,6 +320,7 @@ def test_host_access(hosts: list[Machine]) -> None:
     assert address not in host.shell("ip address show weave")
 
 
+@pytest.mark.daily
 def test_peers_file(hosts: list[Machine]) -> None:
     (host,) = hosts
     (peers,) = Page("guides/peers-file.md").listings("toml")
@@ -363,6 +368,7 @@ def test_policy(hosts: list[Machine], tmp_path: Path) -> None:
         host.ask("weft", "stop")
 
 
+@pytest.mark.daily
 def test_policy_from_a_file(hosts: list[Machine]) -> None:
     page = Page("guides/policy.md")
     policies = page.listings("yaml")[0]
@@ -383,6 +389,7 @@ def test_troubleshooting(hosts: list[Machine]) -> None:
     assert json.loads(host.shell("cat /root/report.json"))["Ready"]
 
 
+@pytest.mark.daily
 @two_hosts
 def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> None:
     first, second = hosts
@@ -415,6 +422,7 @@ def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> Non
     connections.section("The passwords differ").replay(run)
 
 
+@pytest.mark.daily
 @two_hosts
 def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     first, second = hosts

@@ -121,6 +121,7 @@ def test_start(hosts: Hosts) -> None:
     weft(first, "doctor")
 
 
+@pytest.mark.daily
 def test_the_container_is_replaced(hosts: Hosts) -> None:
     host = hosts[1]
     before = peer_name(weft(host, "report")), inspect(host, "far", ".State.StartedAt")
@@ -131,6 +132,7 @@ def test_the_container_is_replaced(hosts: Hosts) -> None:
     assert (peer_name(weft(host, "report")), inspect(host, "far", ".State.StartedAt")) == before
 
 
+@pytest.mark.daily
 def test_docker_stops_and_starts(hosts: Hosts) -> None:
     host = hosts[0]
     host.run("systemctl", "stop", "docker")
@@ -140,6 +142,7 @@ def test_docker_stops_and_starts(hosts: Hosts) -> None:
     assert host.run("docker", "logs", "near") == "far\n"
 
 
+@pytest.mark.daily
 def test_dockerd_and_containers_are_killed(hosts: Hosts) -> None:
     """The sockets of the driver stay in /run."""
     host = hosts[0]
@@ -147,6 +150,7 @@ def test_dockerd_and_containers_are_killed(hosts: Hosts) -> None:
     check_application(hosts)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("patience_s", [60, 0], ids=["clean", "power failure"])
 def test_reboot(hosts: Hosts, patience_s: int) -> None:
     host = hosts[0]
@@ -158,6 +162,7 @@ def test_reboot(hosts: Hosts, patience_s: int) -> None:
     assert peer_name(weft(host, "report")) == name
 
 
+@pytest.mark.daily
 def test_live_restore(hosts: Hosts) -> None:
     host = hosts[0]
     settings = json.loads(host.path("/etc/docker/daemon.json").read_text())

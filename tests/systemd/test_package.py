@@ -168,6 +168,7 @@ def test_an_encrypted_network_survives_reboots(hosts: tuple[Machine, Machine]) -
         ends(host)
 
 
+@pytest.mark.daily
 def test_what_the_operator_ends_stays_ended(hosts: tuple[Machine, Machine]) -> None:
     _, host = hosts
     host.run("weft", "launch", "--detach")
@@ -268,6 +269,7 @@ def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> No
     file.unlink()
 
 
+@pytest.mark.daily
 def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) -> None:
     one, two = hosts
     one.run("weft", "launch", "--detach", "--nickname", "a name with 'quotes' and $")

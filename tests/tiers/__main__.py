@@ -1,4 +1,4 @@
-"""``python -m tests.tiers [--coverage] TIER`` runs a tier of docs/internals/testing.md."""
+"""``python -m tests.tiers [--coverage] TIER [SUBJECT...]``: docs/internals/testing.md."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coverage import Coverage, CoverageException
 
 from tests.tiers import reports, skips
 from tests.tiers.runner import Runner
-from tests.tiers.suites import TIERS
+from tests.tiers.suites import SUBJECTS, TIERS, daily
 from tests.tree import ROOT
 
 
@@ -31,7 +31,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="tests.tiers", description="Run a tier of tests.")
     parser.add_argument("--coverage", action="store_true", help="report the coverage, too")
     parser.add_argument("tier", choices=TIERS)
+    parser.add_argument("subjects", nargs="*", help="of the tier daily, run only these subjects")
     options = parser.parse_args()
+    if options.subjects and options.tier != "daily":
+        parser.error("only the tier daily has subjects")
+    if unknown := sorted(set(options.subjects).difference(SUBJECTS)):
+        sys.exit(f"SUBJECT: {unknown[0]} is unknown; choose from {', '.join(SUBJECTS)}")
     os.chdir(ROOT)
     # Simulations repeat with the same seed; another number gives other runs.
     os.environ.setdefault("PYTHONHASHSEED", "0")
@@ -46,7 +51,7 @@ def main() -> int:
         coverage.erase()
     directory = reports.begin_run(reports.STORE, options.tier)
     runner = Runner(
-        TIERS[options.tier],
+        daily(*options.subjects) if options.subjects else TIERS[options.tier],
         directory,
         why_no_nodes=skips.why_no_nodes(),
         coverage=options.coverage,
@@ -58,6 +63,8 @@ def main() -> int:
     summary = runner.summary()
     (directory / "summary.txt").write_text(f"{summary}\n")
     print(f"reports and the logs of nodes: {directory}\n{summary}")
+    if options.tier == "test":
+        print("These were the quick tests. For lint and the slower suites, as root: make test-ci")
     return 0 if runner.passed else 1
 
 

@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+import pytest
+
 from tests.tiers import skips
 from tests.tiers.reports import read_cases
 from tests.tiers.suites import Stage, Suite
@@ -78,12 +80,15 @@ class Runner:
     def run(self) -> None:
         """Run all stages."""
         self._directory.mkdir(parents=True, exist_ok=True)
-        for stage in self._stages:
-            if chosen := [result for result in stage if result.state != "left out"]:
-                self._run_stage(*chosen)
+        chosen = ([each for each in stage if each.state != "left out"] for stage in self._stages)
+        stages = [stage for stage in chosen if stage]
+        for number, stage in enumerate(stages, 1):
+            names = ", ".join(each.suite.name for each in stage)
+            after = _minutes(time.monotonic() - self._begun)
+            print(f"== {names} (step {number} of {len(stages)}, after {after})", flush=True)
+            self._run_stage(*stage)
 
     def _run_stage(self, first: Result, *others: Result) -> None:
-        print(f"== {', '.join(each.suite.name for each in (first, *others))}", flush=True)
         logs = [self._directory / f"{each.suite.name}.log" for each in others]
         with ThreadPoolExecutor() as threads:
             waits = [
@@ -115,7 +120,8 @@ class Runner:
                 check=False,
             )
         result.seconds = time.monotonic() - begun
-        result.state = "FAILED" if done.returncode else "passed"
+        is_empty = suite.may_be_empty and done.returncode == pytest.ExitCode.NO_TESTS_COLLECTED
+        result.state = "FAILED" if done.returncode and not is_empty else "passed"
         if junit.exists():
             result.read(junit)
 

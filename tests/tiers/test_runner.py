@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.tiers import reports, skips
 from tests.tiers.runner import Runner
-from tests.tiers.suites import TIERS, Suite
+from tests.tiers.suites import SUBJECTS, SYSTEM_DIRECTORIES, TIERS, Suite, daily
+from tests.tree import ROOT
 
 
 def pytest_of(directory: Path, source: str, *options: str) -> Suite:
@@ -19,6 +22,7 @@ def pytest_of(directory: Path, source: str, *options: str) -> Suite:
     return Suite("some", (*command, *options, "--rootdir", str(directory), str(directory)))
 
 
+@pytest.mark.slow
 def test_a_failure_hides_no_later_suite(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     tests = pytest_of(tmp_path, "def test_good(): pass\ndef test_bad(): assert 1 == 2\n")
     lint = Suite("lint", ("sh", "-c", "echo too long; exit 3"))
@@ -47,6 +51,7 @@ def test_without_root_it_says_what_it_left_out(tmp_path: Path, monkeypatch) -> N
     assert not runner.passed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forbidden", ["", "1"])
 def test_a_skip_is_named_and_fails_only_where_it_is_forbidden(tmp_path, monkeypatch, forbidden):
     monkeypatch.setenv("CI", "true")
@@ -90,6 +95,7 @@ def test_second(program):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.netns
 def test_the_logs_of_a_shared_lab_are_kept_and_shown_with_a_failure(tmp_path, capfd):
     suite = pytest_of(tmp_path, SHARED_LAB, "-p", "tests.tiers.node_logs", "--assert=plain")
@@ -125,7 +131,7 @@ def test_each_test_is_in_exactly_one_suite() -> None:
         for each in arguments
         if "-m" in each and "tests/kubernetes" not in each
     ]
-    possible = [{}, {"slow": True}, {"root": True}] + [
+    possible = [{}, {"slow": True}, {"root": True}, {"root": True, "slow": True}] + [
         {"root": True, "system": True, "alone": alone, **tier}
         for alone, tier in itertools.product((False, True), ({}, {"smoke": True}, {"daily": True}))
     ]
@@ -134,3 +140,26 @@ def test_each_test_is_in_exactly_one_suite() -> None:
             dict.fromkeys(("root", "system", "smoke", "daily", "alone", "slow"), False) | markers
         )
         assert sum(eval(expression, names) for expression in expressions) == 1, markers
+
+
+def test_each_system_test_has_one_daily_subject() -> None:
+    suites = [suite for name in SUBJECTS for (suite,) in daily(name) if suite.name == "daily"]
+    directories = [ROOT / suite.command[-1] for suite in suites]
+    for top in SYSTEM_DIRECTORIES:
+        for module in (ROOT / top).rglob("test_*.py"):
+            assert sum(map(module.is_relative_to, directories)) == 1, module
+
+
+def test_an_unknown_subject_is_refused_with_the_known_ones() -> None:
+    argv = [sys.executable, "-m", "tests.tiers", "daily", "mash"]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "mash is unknown" in done.stderr
+    assert " mesh," in done.stderr
+
+
+@pytest.mark.parametrize("may_be_empty", [False, True])
+def test_a_suite_without_tests_fails_unless_it_may_be_empty(tmp_path, may_be_empty) -> None:
+    runner = Runner([(replace(pytest_of(tmp_path, ""), may_be_empty=may_be_empty),)], tmp_path)
+    runner.run()
+    assert runner.passed == may_be_empty

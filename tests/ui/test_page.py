@@ -15,6 +15,7 @@ from weftnet.ipam.address import Cidr
 pytestmark = [
     pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}"),
     pytest.mark.timeout(240),
+    pytest.mark.slow,
 ]
 Serve = Callable[[Network], Site]
 

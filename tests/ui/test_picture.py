@@ -79,6 +79,7 @@ def test_a_chosen_host_shows_its_connections() -> None:
     assert ">rack1-08</text>" in html
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.text(st.characters(exclude_categories=["Cs"])), min_size=1, max_size=60),
     st.text(st.characters(exclude_categories=["Cs"])),

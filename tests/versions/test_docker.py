@@ -1,4 +1,4 @@
-"""The tests of tests/runtimes with the newest Docker; ``make test`` has Debian's, the oldest.
+"""The tests of tests/runtimes with the newest Docker; ``make test-ci`` has Debian's, the oldest.
 
 No distribution that the set-up uses packages this engine, so it is built from its Go module, once.
 """

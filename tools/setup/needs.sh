@@ -102,15 +102,22 @@ add_needs() {
         need_tree dev
         wants+=([werror]=yes [sanitizers]=yes)
         ;;
+    test-quick)
+        need_tree dev
+        wants[werror]=yes
+        unpacked+=(ccache:ccache)
+        [[ ${WEFT_NO_SKIPS:-} != 1 ]] || { require_nodes && wants[br_netfilter]=yes; }
+        ((EUID == 0)) || return 0
+        optional+=("${lab[@]}" iperf3:iperf3 iptables:iptables procps curl:curl)
+        ;;
     test | test-versions)
+        add_needs test-quick
         add_needs lint
         add_needs docs
         need_newer_programs
-        wants[werror]=yes
         optional+=("${lab[@]}" "${cluster[@]}" "${servers[@]}" git:git curl:curl procps clang 'libclang-rt-dev?')
         optional+=(chromium:chromium chromium-driver:chromedriver fonts-dejavu-core)
-        unpacked+=(ccache:ccache prometheus:prometheus 'promtool?:promtool')
-        [[ ${WEFT_NO_SKIPS:-} != 1 ]] || { require_nodes && wants[br_netfilter]=yes; }
+        unpacked+=(prometheus:prometheus 'promtool?:promtool')
         ((EUID == 0)) || return 0
         need_podman
         need_docker

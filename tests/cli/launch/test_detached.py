@@ -34,6 +34,7 @@ def test_only_non_default_options_are_saved(
     ]
 
 
+@pytest.mark.slow
 @in_new_netns
 @pytest.mark.timeout(180)
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")

@@ -16,6 +16,8 @@ from tests.cli.launch.supervised import CONTROL, ROUTER, Supervised, python_argv
 from tests.control.processes import PEERS
 from tests.waiting import until_sync
 
+pytestmark = pytest.mark.slow
+
 
 def _started_again(weft: Supervised, starts: int) -> bool:
     return weft.notes.count("router start") > starts

@@ -531,6 +531,7 @@ def test_a_killed_add_leaves_nothing_behind_del(node: Node, pod: Pod) -> None:
         node.audit()
 
 
+@pytest.mark.slow
 def test_no_descriptor_stays_open(node: Node, pod: Pod) -> None:
     assert node.process is not None
     directory = Path(f"/proc/{node.process.pid}/fd")

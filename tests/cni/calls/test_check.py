@@ -39,6 +39,7 @@ def test_version_reads_no_configuration(node: Node) -> None:
     assert node.call("VERSION", b"\xff not JSON").result["cniVersion"] == "1.1.0"
 
 
+@pytest.mark.slow
 def test_version_without_the_service(node: Node) -> None:
     node.stop()
     assert node.call("VERSION", b"{}").result["supportedVersions"] == list(SUPPORTED)
@@ -77,6 +78,7 @@ def test_check_needs_its_environment(node: Node, pod: Pod, missing: str) -> None
     assert node.call("CHECK", None, pod, **without).code == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -94,6 +96,7 @@ def test_check_sees_the_container(
     node.call("DEL", None, pod).nothing()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     ["ip link set {} nomaster", "ip link set {} down", "bridge link set dev {} hairpin off"],
@@ -137,6 +140,7 @@ def test_check_compares_with_the_previous_result(
     node.call("DEL", None, pod).nothing()
 
 
+@pytest.mark.slow
 def test_check_without_the_service(node: Node, pod: Pod, result: dict[str, Any]) -> None:
     node.stop()
     assert checked(node, pod, result).code == 11
@@ -164,6 +168,7 @@ def test_status_not_ready(node: Node) -> None:
         (node.directory / "not-ready").unlink()
 
 
+@pytest.mark.slow
 def test_status_succeeds_within_the_grace_period(node: Node) -> None:
     config = node.config(cniVersion="1.1.0")
     node.call("STATUS", config).nothing()
@@ -268,6 +273,7 @@ def test_gc_needs_a_version_and_a_path(node: Node) -> None:
     assert node.call("GC", config, CNI_PATH=None).code == 4
 
 
+@pytest.mark.slow
 def test_gc_of_one_interface_of_two(node: Node, pod: Pod) -> None:
     config = node.config(ipam={"routes": []})
     node.call("ADD", None, pod).result  # noqa: B018

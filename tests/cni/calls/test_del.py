@@ -15,6 +15,7 @@ from weftnet.cni.request import Request
 pytestmark = pytest.mark.netns
 
 
+@pytest.mark.slow
 def test_del_removes_interface_address_and_record(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.call("DEL", None, pod).nothing()
@@ -71,6 +72,7 @@ def test_without_previous_result_or_ipam(node: Node, pod: Pod) -> None:
     node.call("DEL", {**node.config(), "ipam": None}, pod).nothing()
 
 
+@pytest.mark.slow
 def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.stop()
@@ -80,6 +82,7 @@ def test_records_of_a_lost_disk(node: Node, pod: Pod) -> None:
     node.call("DEL", None, pod).nothing()
 
 
+@pytest.mark.slow
 def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     (node.directory / "refuse").touch()
@@ -102,6 +105,7 @@ def test_a_failed_release_is_retried(node: Node, pod: Pod) -> None:
     assert list(node.pending.iterdir()) == []
 
 
+@pytest.mark.slow
 def test_service_is_down(node: Node, pod: Pod) -> None:
     first = node.call("ADD", None, pod).result["ips"][0]["address"]
     node.stop()
@@ -116,6 +120,7 @@ def test_service_is_down(node: Node, pod: Pod) -> None:
     assert pod.links() == {"lo"}
 
 
+@pytest.mark.slow
 def test_stub_and_service_name_the_file_alike(node: Node, pod: Pod) -> None:
     node.stop()
     for plugin in ("weave-net", "weave-ipam"):
@@ -136,6 +141,7 @@ def test_file_that_appears_while_the_service_runs(node: Node, pod: Pod) -> None:
     until_sync(lambda: not list(node.pending.iterdir()), "taken up")
 
 
+@pytest.mark.slow
 def test_add_runs_the_pending_release_first(node: Node, pod: Pod) -> None:
     node.call("ADD", None, pod).result  # noqa: B018
     node.stop()
@@ -160,6 +166,7 @@ def test_del_fails_if_the_node_is_down_and_the_disk_unwritable(node: Node, pod: 
     assert "/proc/nowhere/pending" in error["details"]
 
 
+@pytest.mark.slow
 def test_unrelated_files_in_the_pending_directory_stay(node: Node, pod: Pod) -> None:
     node.stop()
     node.pending.mkdir(parents=True, exist_ok=True)

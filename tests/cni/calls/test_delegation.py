@@ -15,7 +15,7 @@ import pytest
 from tests.cni.calls.runtime import REFERENCE, Node, Pod
 from tests.cni.calls.shapes import check_result
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 #: Records how it was called, and prints the response from its directory.
 RECORDER = """#!/bin/sh

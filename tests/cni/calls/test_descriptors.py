@@ -12,6 +12,7 @@ from tests.waiting import until_sync
 pytestmark = pytest.mark.netns
 
 
+@pytest.mark.slow
 def test_a_call_waits_until_descriptors_are_free(node, pod):
     pid = node.process.pid
     limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)

@@ -38,6 +38,7 @@ def fill(directory: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_full_disk(small: Path) -> None:
     with running(small) as node:
         _add_and_remove(node, small)

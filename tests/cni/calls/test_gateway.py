@@ -12,7 +12,7 @@ import pytest
 
 from tests.cni.calls.runtime import Node, Pod, running
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 NETWORKS: dict[str, dict[str, Any]] = {
     "weave": {},

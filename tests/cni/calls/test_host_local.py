@@ -17,7 +17,7 @@ from tests.cni.calls.runtime import Node, Pod
 from tests.cni.calls.shapes import check_result
 from weftnet.cni.result import SUPPORTED
 
-pytestmark = pytest.mark.netns
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 OURS, THEIRS = "weft-host-local", "host-local"
 SUBNET = "10.60.0.0/24"

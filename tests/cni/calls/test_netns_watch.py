@@ -106,6 +106,7 @@ def test_an_add_in_an_invisible_netns_ends_the_earlier_watch(tmp_path: Path) -> 
         assert each.poll(0.0) == each.poll(ENDED_S) == []
 
 
+@pytest.mark.slow
 @pytest.mark.netns
 def test_a_netns_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     directory = node.directory / "state" / "cni-calls"

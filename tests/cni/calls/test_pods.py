@@ -91,6 +91,7 @@ async def test_a_release_that_an_add_has_completed_does_not_undo_the_add(tmp_pat
     assert commands == ["DEL slow", "DEL back", "ADD back"]
 
 
+@pytest.mark.slow
 def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     socket = tmp_path / "cri.sock"
     monkeypatch.setenv(CRI_VARIABLE, f"unix://{socket}")
@@ -103,6 +104,7 @@ def test_runtimes_are_queried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         assert anyio.run(query_sandboxes, str) is None, "none speaks the CRI"
 
 
+@pytest.mark.slow
 @pytest.mark.netns
 def test_a_pod_is_watched_from_add_to_del(node: Node, pod: Pod) -> None:
     directory = node.directory / "state" / "cni-pods"

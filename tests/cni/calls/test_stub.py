@@ -141,6 +141,7 @@ def test_malformed_responses(tmp_path: Path, said: bytes) -> None:
         assert call(config(path)).code == 11
 
 
+@pytest.mark.slow
 def test_no_response_times_out(tmp_path: Path) -> None:
     def serve(sock: socket.socket) -> None:
         receive(sock)
@@ -153,6 +154,7 @@ def test_no_response_times_out(tmp_path: Path) -> None:
     assert "timed out" in error["details"]
 
 
+@pytest.mark.slow
 def test_status_of_a_hung_node_returns_before_the_kubelet_gives_up(tmp_path: Path) -> None:
     def serve(sock: socket.socket) -> None:
         receive(sock)
@@ -165,6 +167,7 @@ def test_status_of_a_hung_node_returns_before_the_kubelet_gives_up(tmp_path: Pat
     assert time.monotonic() - begin_s < 20
 
 
+@pytest.mark.slow
 def test_add_waits_for_a_node_that_is_being_launched(tmp_path: Path) -> None:
     def serve(sock: socket.socket) -> None:
         receive(sock)
@@ -184,6 +187,7 @@ def test_add_waits_for_a_node_that_is_being_launched(tmp_path: Path) -> None:
             assert adding.result(30) == Outcome(0, b"out", "")
 
 
+@pytest.mark.slow
 def test_add_gives_up_soon_where_nothing_is_launched(tmp_path: Path) -> None:
     with RunLock(tmp_path / "router.sock"):
         pass  # a node that was stopped leaves its file

@@ -62,6 +62,7 @@ def same_result(theirs: dict[str, Any], outcome: Outcome, version: str) -> None:
     assert ours["dns"] == theirs["dns"]
 
 
+@pytest.mark.slow
 def test_calls_in_order(node: Node) -> None:
     node.host.run("ip", "link", "set", "weave", "mtu", "65535")
     pod = node.pod("pod1")
@@ -92,6 +93,7 @@ def test_calls_in_order(node: Node) -> None:
             outcome.nothing()
 
 
+@pytest.mark.slow
 def test_version_has_all_of_theirs(node: Node) -> None:
     (sample,) = (one for one in SAMPLES if one["command"] == "VERSION")
     theirs = json.loads(sample["stdout"])

@@ -30,6 +30,7 @@ def state(pid: int) -> dict[str, Any]:
     return {"Id": "", "State": {"Pid": pid}}
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_only_a_runtimes_response_ends_a_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -70,6 +71,7 @@ async def test_only_a_runtimes_response_ends_a_container(
             tasks.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
 async def test_podman_cannot_end_a_container_of_docker(tmp_path: Path) -> None:
     podman, docker = sockets = tmp_path / "podman", tmp_path / "docker"

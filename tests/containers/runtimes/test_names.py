@@ -85,6 +85,7 @@ def test_named_namespaces_and_docker(host: Path) -> None:
         assert asked("unknown") == f"ip netns, {host / 'docker_socket'}"
 
 
+@pytest.mark.slow
 def test_a_refusal_is_not_an_unknown_container(host: Path) -> None:
     podman, docker = host / "podman_socket", host / "docker_socket"
     error = "multiple IDs found with provided prefix: 01"

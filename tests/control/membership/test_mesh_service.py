@@ -262,6 +262,7 @@ async def test_only_subnets_that_both_trust_are_unencrypted(tmp_path: Path, both
         assert bool(one.to(two).key) is not both  # type: ignore[union-attr]
 
 
+@pytest.mark.fake_clock
 async def test_routes_appear_once_sleeve_is_established(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
@@ -291,6 +292,7 @@ async def test_routes_appear_once_sleeve_is_established(tmp_path: Path) -> None:
         assert not [each for each in one.router.snapshot.unicast if not one.router.connections]
 
 
+@pytest.mark.fake_clock
 async def test_a_fresh_router_gets_new_keys(tmp_path: Path) -> None:
     async with _mesh(tmp_path, b"correct horse") as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
@@ -306,6 +308,7 @@ async def test_a_fresh_router_gets_new_keys(tmp_path: Path) -> None:
         assert len(keys) == 2
 
 
+@pytest.mark.fake_clock
 async def test_established_unencrypted_connections_survive_a_router_restart(
     tmp_path: Path,
 ) -> None:

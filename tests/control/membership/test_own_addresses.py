@@ -9,6 +9,8 @@ import pytest
 
 from tests.tree import ROOT
 
+pytestmark = pytest.mark.slow
+
 _SCRIPT = """
 import anyio, subprocess, sys
 from weftnet.base.names import PeerName

@@ -298,6 +298,7 @@ def _apply(old: Snapshot, delta: Delta) -> Snapshot:
     )
 
 
+@pytest.mark.slow
 @given(_STATES, _STATES)
 def test_old_plus_delta_is_new(old: Snapshot, new: Snapshot) -> None:
     delta = diff(old, new)

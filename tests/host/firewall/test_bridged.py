@@ -48,6 +48,7 @@ def passes() -> bool:
             return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "chain"),
     [

@@ -85,6 +85,7 @@ async def test_applying_the_same_rules_changes_nothing() -> None:
     assert await firewall.reconcile() is False
 
 
+@pytest.mark.slow
 @in_netns
 async def test_damage_right_after_the_installation_is_repaired() -> None:
     """The damage comes before the firewall has read its own table back."""
@@ -147,6 +148,7 @@ PORTS = {
 }
 
 
+@pytest.mark.slow
 @in_netns
 async def test_any_damage_is_repaired() -> None:
     firewall = Firewall(FULL)
@@ -197,6 +199,7 @@ async def test_a_leftover_of_our_name_is_replaced() -> None:
     assert "hook forward" in text()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_owned_ranges_by_difference() -> None:
     rng = random.Random(7)
@@ -304,6 +307,7 @@ async def test_what_could_not_be_installed_is_tried_again() -> None:
 # ---- third-party chains that drop ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
 @pytest.mark.netns
 def test_iptables_drops(tool: str) -> None:
@@ -429,6 +433,7 @@ async def test_rules_that_failed_are_never_reported_as_applied() -> None:
     assert firewall.problem == ""
 
 
+@pytest.mark.slow
 @in_netns
 async def test_repairs_slow_down_in_a_conflict() -> None:
     pause_s = 0.7

@@ -40,6 +40,7 @@ def parsed(*statements):
     return nft.parse_listing(json.dumps({"nftables": [{"rule": rule}]}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new", [None, 7, "text", [], [[]], {}, {"a": 1, "b": 2}], ids=repr)
 def test_any_part_of_a_listing_may_have_another_type(new):
     for changed in replaced(SAMPLE, new):

@@ -7,6 +7,7 @@ from dataclasses import replace
 from ipaddress import IPv4Interface, IPv4Network, IPv6Address
 from unittest import mock
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ def test_the_rules_do_not_depend_on_the_networks():
     assert "named" not in str(desired_tables(HostRules(isolation=only_open)))
 
 
+@pytest.mark.slow
 @in_netns
 async def test_changes_by_netlink_leave_what_nft_would():
     chance, firewall = random.Random(1), Firewall(HostRules())

@@ -150,6 +150,7 @@ async def test_two_bridges_do_not_compete_for_the_last_place() -> None:
     assert listings[1] == listings[3]
 
 
+@pytest.mark.slow
 @pytest.mark.netns
 def test_a_long_ban_list(tmp_path) -> None:
     first = IPv4Address("198.18.0.0")

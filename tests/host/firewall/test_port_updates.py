@@ -6,6 +6,8 @@ import socket
 from dataclasses import replace
 from ipaddress import ip_interface
 
+import pytest
+
 from tests.host.netns_host import in_netns, sh
 from weftnet.host.firewall import bridge_table
 from weftnet.host.firewall.firewall import Firewall
@@ -57,6 +59,7 @@ async def test_a_queued_packet_survives_the_start_and_the_end_of_a_container():
             assert sock.recv(9) == b"held"
 
 
+@pytest.mark.slow
 @in_netns
 async def test_each_update_leaves_what_a_new_table_would_have():
     firewall = Firewall(SECURED)
@@ -68,6 +71,7 @@ async def test_each_update_leaves_what_a_new_table_would_have():
         assert updated == await installed()
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_update_hides_no_change_of_another_program():
     firewall = Firewall(SECURED)

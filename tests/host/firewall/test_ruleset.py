@@ -230,6 +230,7 @@ def test_cover_merges_neighbours() -> None:
     assert ruleset.cover([(2**32 - 1, 2**32)]) == (IPv4Network("255.255.255.255/32"),)
 
 
+@pytest.mark.slow
 def test_the_difference_leads_from_one_cover_to_the_next() -> None:
     rng = random.Random(4)
     old, kernel = HostRules(local_ranges=()), set[IPv4Network]()

@@ -25,6 +25,8 @@ from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.policy.domains.interception import Diverted, Interception, delete_tables
 from weftnet.policy.rules.modes import Modes
 
+pytestmark = pytest.mark.slow
+
 SUBNETS = {n: tuple(map(ip_interface, (f"10.32.{n}.2/24", f"fd00:{n}::2/64"))) for n in (1, 2)}
 NAMED = [
     NamedNetwork("a", ip_network("10.32.1.0/24"), outsiders=frozenset({ip_address("10.32.1.1")})),

@@ -194,6 +194,7 @@ COMMAND = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.netns
 def test_firewalld_is_configured_by_firewall_cmd(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -258,6 +259,7 @@ DOCKER = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tool", ["iptables-nft", "iptables-legacy", "ip6tables-nft", "ip6tables-legacy"]
 )

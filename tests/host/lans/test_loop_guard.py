@@ -250,6 +250,7 @@ def test_connections_of_the_user_are_never_stopped() -> None:
     assert connection.looped_s == pytest.approx(world.now_s, abs=1.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_one_connection_stays(seed: int) -> None:
     """Joins, leaves and cables at random times, on a LAN that loses a tenth of all frames."""

@@ -24,6 +24,7 @@ steps = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(steps)
 def test_behaves_like_a_dict_with_rollback(script: list[tuple[str, int, str, bool]]) -> None:

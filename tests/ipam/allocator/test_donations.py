@@ -249,6 +249,7 @@ VALID = [b"\1" + bytes.fromhex(case["bytes"]) for case in load("ipam_gossip")["g
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 1 << 32))
 def test_any_bytes(seed: int) -> None:

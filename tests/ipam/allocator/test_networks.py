@@ -184,6 +184,7 @@ def test_a_busy_host_leaves_the_others_some_addresses() -> None:
     assert len(exhaust(cluster.hosts[0], SHOP)) == 34
 
 
+@pytest.mark.slow
 def test_the_ring_grows_with_networks_but_not_with_their_churn() -> None:
     cluster, rng = primed(8), random.Random(1)
     for _ in range(40):

@@ -242,6 +242,7 @@ def test_freed_addresses_are_quarantined_while_others_are_free() -> None:
 sets = st.lists(st.tuples(st.booleans(), st.integers(0, 70), st.integers(0, 20)), max_size=30)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(sets, st.integers(0, 70), st.integers(0, 30))
 def test_range_sets_are_sets(script: list[tuple[bool, int, int]], start: int, size: int) -> None:
@@ -264,6 +265,7 @@ def test_range_sets_are_sets(script: list[tuple[bool, int, int]], start: int, si
     assert edges == sorted(set(edges))
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 1 << 30))
 def test_space_properties(seed: int) -> None:

@@ -330,6 +330,7 @@ def test_initial_split(size: int, count: int) -> None:
         assert max(sizes) <= 2 * min(sizes)
 
 
+@pytest.mark.slow
 def test_hundred_peers_with_random_grants() -> None:
     """Weave's fuzz test: grants of tails and gossip at random, a peer removed now and then."""
     rng = random.Random(11)

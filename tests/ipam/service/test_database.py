@@ -57,6 +57,7 @@ def everything(stored: Stored) -> tuple[object, ...]:
     return stored.identity, stored.seeds, stored.entries, tuple(stored.allocations)
 
 
+@pytest.mark.slow
 @settings(
     max_examples=50, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )

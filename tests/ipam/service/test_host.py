@@ -72,6 +72,7 @@ def on_bridge() -> list[str]:
     return sorted(line.split()[3] for line in sh("ip -o -4 addr show dev weave").splitlines())
 
 
+@pytest.mark.slow
 @in_netns
 async def test_the_gateway_stays_over_restarts_and_the_loss_of_the_bridge() -> None:
     sh(BRIDGE)
@@ -89,6 +90,7 @@ async def test_the_gateway_stays_over_restarts_and_the_loss_of_the_bridge() -> N
             assert await it.expose() == ["10.32.0.1/16"]
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_subnet_of_the_default_one_is_exposed_beside_it() -> None:
     """The allocator gives one address for both, and records it once."""
@@ -133,6 +135,7 @@ async def test_a_containers_address_is_removed_from_the_bridge() -> None:
             assert await it.held() == []
 
 
+@pytest.mark.slow
 @in_netns
 async def test_without_consensus() -> None:
     """A request that needs no new address does not wait, even behind one that does."""

@@ -17,7 +17,7 @@ from tests.waiting import until_sync
 from weftnet.control.run_lock import LOCK_NAME
 
 #: Whole processes, on a machine that may be busy.
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]
 
 _RANGE = ("--ipalloc-range", "10.32.0.0/16")
 _SEEDS = ("--ipalloc-init", "seed=ce:01:00:00:00:01,ce:02:00:00:00:02")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,6 +39,7 @@ _change = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(_entry, max_size=4, unique_by=lambda entry: entry.token), st.lists(_change))
 def test_changes_are_followed(start: list[Entry], changes: list[Change]) -> None:
     known = {entry.token: entry for entry in start}

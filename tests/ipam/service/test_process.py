@@ -21,7 +21,7 @@ from tests.control.processes import ROOT
 from tests.waiting import until_sync
 
 #: Whole processes, on a machine that may be busy.
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.timeout(240), pytest.mark.slow]
 
 _ALONE = ("--ipalloc-init", "consensus=1", "--ipalloc-range", "10.32.0.0/16")
 

@@ -105,6 +105,7 @@ def test_any_text(universe: str, subnet: str, init: str) -> None:
             assert "\n" not in str(err)  # noqa: PT017
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_a_default_range_that_overlaps_ends_the_start(tmp_path: Path) -> None:
     script = 'ip link set lo up && ip route add 10.40.0.0/16 dev lo && exec "$@"'

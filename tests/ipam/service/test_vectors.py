@@ -30,6 +30,7 @@ def _rows() -> list[dict[str, Any]]:
     ]
 
 
+@pytest.mark.slow
 def test_every_response_equals_weave_nets(tmp_path: Path) -> None:
     seeds = "ce:01:00:00:00:01,ce:02:00:00:00:02"
     ipam = ("--ipalloc-range", "10.32.0.0/16", "--ipalloc-init", f"seed={seeds}")

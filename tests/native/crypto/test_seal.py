@@ -445,6 +445,7 @@ def test_a_batch_larger_than_its_sealing_memory_goes_in_parts() -> None:
     assert drops == []
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(
     st.lists(

@@ -60,6 +60,7 @@ edges = st.builds(
 far = st.integers(0, 2**63 - 1)
 
 
+@pytest.mark.slow
 @given(st.lists(st.one_of(near, edges, far), max_size=60))
 def test_same_as_the_model(sequences: list[int]) -> None:
     window, model = new_window(), Model()

@@ -441,6 +441,7 @@ FAULTS: list[Callable[[Segment], dict[str, object]]] = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
 def test_any_traffic_survives_joining_and_segmenting(data: st.DataObject) -> None:

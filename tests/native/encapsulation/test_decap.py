@@ -354,6 +354,7 @@ ENDS = st.sampled_from([OURS, THEIRS, 22, 77])
 RECORDS = st.tuples(st.sampled_from([1, 3, 0]), st.sampled_from([0, 3]), ENDS, ENDS)
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(specs=st.lists(RECORDS, min_size=1, max_size=10))
 def test_a_datagram_decides_as_its_records_one_by_one(
@@ -478,6 +479,7 @@ def test_relaying_more_than_a_batch_of_frames_loses_none() -> None:
 # ---- any bytes ----
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     data=st.one_of(

@@ -583,6 +583,7 @@ def test_a_batch_full_of_frames_leaves_in_order() -> None:
     assert [sent.frame for sent in outcome.sent] == frames
 
 
+@pytest.mark.slow
 def test_a_batch_of_super_frames_leaves_in_order_though_it_takes_several_calls() -> None:
     world = world_of()
     segments = [SUPER4.changed(payload=bytes([n]) * 60_000, seq=n * 60_000) for n in range(60)]

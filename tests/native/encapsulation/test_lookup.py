@@ -155,6 +155,7 @@ def test_the_sweep_comes_once_a_minute() -> None:
 ENDS = st.sampled_from([OURS, OURS_TOO, THEIRS, NOBODYS])
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(pairs=st.lists(st.tuples(ENDS, ENDS), min_size=1, max_size=12))
 def test_a_batch_decides_as_its_frames_one_by_one(pairs: list[tuple[int, int]]) -> None:

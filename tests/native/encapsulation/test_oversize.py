@@ -211,6 +211,7 @@ def test_a_relay_leaves_the_size_to_the_end() -> None:
     assert (sent.to, sent.frame) == (2, frame)
 
 
+@pytest.mark.slow
 def test_order_within_a_flow_and_room() -> None:
     """Frames whose fragments exceed the batch are counted; the others arrive whole and in order."""
     world = world_of(576)
@@ -231,6 +232,7 @@ def test_order_within_a_flow_and_room() -> None:
         assert joined(pieces) == ip4(60_000, df=False)[34:]
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(
     sizes=st.lists(st.integers(60, 9000), min_size=1, max_size=20),

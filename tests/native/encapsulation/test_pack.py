@@ -203,6 +203,7 @@ FRAMES = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(
     specs=st.lists(FRAMES, min_size=1, max_size=60),

@@ -129,6 +129,7 @@ def test_scapy_agrees_with_every_length_and_checksum(kind: str) -> None:
     assert all((Dot1Q in Ether(piece)) == bool(segment.vlans) for piece in pieces)
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(
     version=st.sampled_from([4, 6]),

@@ -236,6 +236,7 @@ def test_without_a_router_the_hooks_let_everything_pass() -> None:
         assert passed
 
 
+@pytest.mark.slow
 def test_the_header_is_that_of_the_source(tmp_path: Path) -> None:
     """Compare the header with the source; another version of clang gives other code."""
     headers = ROOT / "native" / "src" / "fast_path"
@@ -254,6 +255,7 @@ def test_the_header_is_that_of_the_source(tmp_path: Path) -> None:
         assert made == kept if is_same_compiler else made[1] == kept[1]
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_all_programs_load_with_the_capabilities_of_the_routers_unit() -> None:
     subprocess.run(load_command(), check=True)

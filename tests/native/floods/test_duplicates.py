@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from tests.native.floods.network import data
 from tests.native.world import BROADCAST, World, datagram, forwarder_of, frame_of, record
 from weftnet.native import lib
@@ -66,6 +68,7 @@ def test_repetitions_of_the_sender_all_arrive() -> None:
     assert relay.flood(PARENT, *[FRAME] * 3) == (1, 1)
 
 
+@pytest.mark.slow
 def test_after_a_second_only_the_parent_brings_a_repetition() -> None:
     relay, repeated = Relay(), frame_of(51, BROADCAST)
     lib.wn_floods_set_clock(relay.datapath.c, 0)
@@ -88,6 +91,7 @@ def test_an_old_router_has_to_be_the_parent() -> None:
     assert relay.flood(PARENT, FRAME) == (0, 1)
 
 
+@pytest.mark.slow
 def test_a_full_table_leaves_the_parent_alone_in_charge() -> None:
     relay = Relay()
     frames = [frame_of(50, BROADCAST, number.to_bytes(4)) for number in range(60_000)]

@@ -61,6 +61,7 @@ def test_zero_means_all_zero(backend: bytes) -> None:
     assert sum_by(backend, b"\xff\xff" * 512, 0) == 0xFFFF
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=2048), sums, st.integers(0, 63))
 @settings(max_examples=300, deadline=None)
 def test_all_agree(data: bytes, start: int, offset: int) -> None:

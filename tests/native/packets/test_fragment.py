@@ -72,6 +72,7 @@ def test_example_of_the_specification() -> None:
     ]
 
 
+@pytest.mark.slow
 @given(
     st.binary(min_size=1, max_size=3000),
     st.integers(0, 10),

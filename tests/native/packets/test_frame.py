@@ -257,6 +257,7 @@ types = st.sampled_from([0x0800, 0x86DD, 0x8100, 0x88A8])
 starts = st.sampled_from([b"", b"\x45", b"\x46\0\0\x30", b"\x60\0\0\0\0\x40", b"\0\1\x08\0\x45"])
 
 
+@pytest.mark.slow
 @given(types, starts, st.binary(max_size=160))
 @settings(max_examples=500)
 def test_any_bytes_keep_the_invariants(ethertype: int, start: bytes, rest: bytes) -> None:

@@ -194,6 +194,7 @@ def test_a_full_table_refuses_new_macs_and_serves_the_old() -> None:
 # ---- deletion from clusters, and the whole against a dict ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["forget", "expire"])
 @settings(max_examples=30, deadline=None)
 @given(
@@ -301,4 +302,4 @@ class FdbModel(RuleBasedStateMachine):
 
 
 FdbModel.TestCase.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
-TestFdbModel = FdbModel.TestCase
+TestFdbModel = pytest.mark.slow(FdbModel.TestCase)

@@ -43,7 +43,6 @@ async def clean(host: Host) -> None:
     assert (found["Leaks"], found["Unattached"]) == ([], []), found
 
 
-@pytest.mark.smoke
 @pytest.mark.weave_smoke(100)
 async def test_containers_of_two_hosts_reach_each_other() -> None:
     async with Lab(2) as lab:
@@ -131,6 +130,7 @@ async def test_a_bridge_made_anew_has_its_containers_back(*, with_router: bool) 
         await clean(host)
 
 
+@pytest.mark.daily
 async def test_another_bridge_made_anew_has_its_containers_back() -> None:
     async with Lab(1) as lab:
         await start(lab)

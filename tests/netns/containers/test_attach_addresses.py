@@ -42,6 +42,7 @@ async def refused(host: Host, *words: str) -> str:
     return line
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(100)
 async def test_fixed_and_allocated_addresses_survive_a_restart() -> None:
     async with Lab(2, containers=0) as lab:

@@ -99,6 +99,7 @@ async def test_a_double_outside_the_range_is_reported(lab: Lab) -> None:
     await until(none, "the reports end")
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(("index", "everywhere"), [(0, ["0.0.0.0/0", "::/0"]), (1, ["::/0"])])
 async def test_cni(lab: Lab, tmp_path: Path, index: int, everywhere: list[str]) -> None:
     host = lab.hosts[index]

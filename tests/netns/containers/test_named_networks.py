@@ -37,6 +37,7 @@ async def default_routes(guest: Guest) -> str:
     return (await guest.run("sh", "-c", script)).stdout
 
 
+@pytest.mark.smoke
 async def test_attach_and_detach(lab: Lab) -> None:
     first, second = lab.hosts
     web, db = lab.new_guest(first, "web"), lab.new_guest(second, "db")

@@ -76,7 +76,6 @@ async def until_found(client: Node, name: str, addresses: Sequence[str]) -> None
     assert waited < 10.0
 
 
-@pytest.mark.smoke
 async def test_containers_of_three_hosts_find_each_other() -> None:
     async with named_hosts(3) as lab:
         web = [await new_container(lab, host, f"web{host.index}") for host in lab.hosts]
@@ -122,6 +121,7 @@ async def test_containers_of_three_hosts_find_each_other() -> None:
         assert waited < 5.0
 
 
+@pytest.mark.daily
 @pytest.mark.skipif(shutil.which("musl-gcc") is None, reason="musl-tools are not installed")
 async def test_programs_of_alpine_find_names(tmp_path: Path) -> None:
     tool = tmp_path / "lookup"
@@ -187,6 +187,7 @@ async def test_with_systemd_resolved() -> None:
         assert "sends the node's queries back to it" in await host.weft_status()
 
 
+@pytest.mark.daily
 async def test_names_go_with_their_container_and_their_host() -> None:
     async with named_hosts(3) as lab:
         first, second, third = lab.hosts

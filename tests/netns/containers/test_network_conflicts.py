@@ -36,6 +36,7 @@ async def wait_for_conflicts(host: Host, *names: str) -> None:
     await until(has_them, f"the conflicts are {names}")
 
 
+@pytest.mark.daily
 async def test_one_name_at_once_and_two_names_in_a_partition() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts

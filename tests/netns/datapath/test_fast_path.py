@@ -69,7 +69,6 @@ def vxlan_frames(packets: list[bytes]) -> list[bytes]:
 
 
 @pytest.mark.alone
-@pytest.mark.smoke
 async def test_bulk_passes_without_the_router(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
     assert (await one.ping(other)).ok
@@ -160,9 +159,10 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
     assert (await watcher.ping(moved, count=3)).ok
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "options",
-    [(), pytest.param(("--no-fastdp",), marks=pytest.mark.daily)],
+    [(), ("--no-fastdp",)],
     ids=["fastdp", "sleeve"],
 )
 @pytest.mark.alone
@@ -242,6 +242,7 @@ async def test_no_fastdp_leaves_nothing_of_it() -> None:
         assert not any(has_interface(lab.hosts[0], name) for name in DEVICES)
 
 
+@pytest.mark.daily
 async def test_the_sleeve_forwards_frames_through_a_vpn(stream_tool: Path) -> None:
     async with Lab(2) as lab, underlays.vpn(*lab.hosts):
         await lab.start_weft(mesh=True)
@@ -253,6 +254,7 @@ async def test_the_sleeve_forwards_frames_through_a_vpn(stream_tool: Path) -> No
             assert "TUN device vpn0" in peer["NotFast"]
 
 
+@pytest.mark.daily
 @pytest.mark.usefixtures("short_timers")
 async def test_a_route_that_moves_into_a_vpn_ends_the_fast_path() -> None:
     async with Lab(2) as lab:
@@ -285,10 +287,11 @@ async def follows_before_a_heartbeat(host: Host, mtu: int) -> None:
     assert waited < 5.0
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "change",
     [
-        pytest.param("link set eth0 mtu 1400", marks=pytest.mark.daily),
+        "link set eth0 mtu 1400",
         "route add {peer}/32 dev eth0 mtu 1400",
     ],
     ids=["link", "route"],
@@ -307,6 +310,7 @@ async def test_a_path_that_gets_narrower_is_followed_at_once(
     assert await overlays(host) == ["fastdp"]
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("narrow", [True, False], ids=["true", "forged"])
 @pytest.mark.alone
 async def test_icmp_that_the_kernel_ignores_leads_to_a_test(lab: Lab, *, narrow: bool) -> None:

@@ -100,6 +100,7 @@ async def _offloads(case: Case, sender: Container, receiver: Container) -> None:
     await receiver.offloads(on=case.receiver_offloads)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("mtu", MATRIX)
 async def test_tcp_and_udp(stream_tool: Path, mtu: int) -> None:
     async with Lab(2) as lab:

@@ -80,10 +80,11 @@ async def _drop_fragments(lab: Lab) -> None:
     await lab.switch.run("nft", rules)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("overlay", ["fastdp", "sleeve"])
 @pytest.mark.parametrize(
     "fragments",
-    [pytest.param(True, marks=pytest.mark.daily), False],
+    [True, False],
     ids=["fragments", "no-fragments"],
 )
 async def test_multicast_of_every_size_reaches_a_narrower_host(
@@ -121,7 +122,6 @@ async def test_multicast_of_every_size_reaches_a_narrower_host(
                         await _arrives(receiver, data)
 
 
-@pytest.mark.smoke
 async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
     """Full packets of VLAN interfaces are 4 bytes too long, because their MTU ignores the tag."""
     async with Lab(2) as lab:
@@ -138,6 +138,7 @@ async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
         assert (await counters(lab.hosts[0]))["too_big_answers"] >= 2
 
 
+@pytest.mark.daily
 async def test_status_names_a_path_too_narrow_for_tcp() -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts

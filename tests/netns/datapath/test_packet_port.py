@@ -70,7 +70,8 @@ async def test_jumbo_frames(stream_tool: Path) -> None:
             await send(stream_tool, TcpFlow(one, other, address, bytes_=STREAM_BYTES))
 
 
-@pytest.mark.parametrize("other_capture", ["tap", pytest.param("packet", marks=pytest.mark.daily)])
+@pytest.mark.daily
+@pytest.mark.parametrize("other_capture", ["tap", "packet"])
 async def test_both_kinds_in_one_cluster(stream_tool: Path, other_capture: str) -> None:
     async with Lab(2) as lab:
         await lab.hosts[0].start_weft("--capture", "packet")
@@ -81,6 +82,7 @@ async def test_both_kinds_in_one_cluster(stream_tool: Path, other_capture: str) 
         await send(stream_tool, TcpFlow(other, one, one.ipv4, bytes_=STREAM_BYTES))
 
 
+@pytest.mark.daily
 @pytest.mark.alone
 async def test_a_killed_router_is_back_soon(shared_lab: Lab) -> None:
     one, other = shared_lab.containers
@@ -92,6 +94,7 @@ async def test_a_killed_router_is_back_soon(shared_lab: Lab) -> None:
     assert attachment(one) == before
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "damage",
     [
@@ -112,6 +115,7 @@ async def test_a_damaged_port_is_repaired(shared_lab: Lab, damage: str) -> None:
     assert (await host.report())["BridgeRepairs"] > repairs
 
 
+@pytest.mark.daily
 @pytest.mark.alone
 async def test_an_interface_that_blinks(shared_lab: Lab) -> None:
     """The packet socket reports an error even if the interface is down only for a moment."""
@@ -122,9 +126,8 @@ async def test_an_interface_that_blinks(shared_lab: Lab) -> None:
     assert ping.longest_gap_s < 2.0
 
 
-@pytest.mark.parametrize(
-    ("first", "then"), [pytest.param("tap", "packet", marks=pytest.mark.daily), ("packet", "tap")]
-)
+@pytest.mark.daily
+@pytest.mark.parametrize(("first", "then"), [("tap", "packet"), ("packet", "tap")])
 async def test_the_other_kind_on_the_same_host(first: str, then: str) -> None:
     """The node names the interface that is in the way, and the command to delete it."""
     async with Lab(2) as lab:

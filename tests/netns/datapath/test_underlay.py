@@ -133,6 +133,7 @@ async def test_mesh(stream_tool: Path) -> None:
             assert len(set(groups.values())) == 1, groups
 
 
+@pytest.mark.daily
 async def test_line_relays_and_keeps_the_source(stream_tool: Path) -> None:
     async with Lab(3, "line", underlay_mtu=MTU) as lab:
         await lab.start_weft()

@@ -51,6 +51,7 @@ def _read_timeouts(network: Network, plan: Plan) -> list[int]:
     return [int(entry.split()[4]) for entry in _find_entries(network, plan)]
 
 
+@pytest.mark.daily
 async def test_streams_outlast_the_timeouts_and_close(pair: NetworkPair) -> None:
     network = pair.cached
     values = {_SETTINGS + name: _SHORT_S for name in _TIMEOUTS} | {f"{_SETTINGS}tcp_loose": 0}
@@ -71,6 +72,7 @@ async def test_streams_outlast_the_timeouts_and_close(pair: NetworkPair) -> None
     pair.reopen(PLANS)
 
 
+@pytest.mark.daily
 async def test_a_reset_arrives_after_half_of_all_sequence_numbers(pair: NetworkPair) -> None:
     pair.warm_up()
     client, server = pair.cached.flows[SERVICE_TCP].ends

@@ -121,6 +121,7 @@ async def test_one_connection_stays_and_the_other_takes_over(lab: Lab) -> None:
     assert await copies(*lab.containers) == 1
 
 
+@pytest.mark.daily
 async def test_uplinks_that_the_user_has_put_on_the_bridge(lab: Lab) -> None:
     """The user's own ports stay on the bridge, and the status of both hosts warns of the loop."""
     for host in lab.hosts:

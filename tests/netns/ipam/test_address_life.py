@@ -16,6 +16,7 @@ from tests.waiting import until_sync
 ROUTE = ("ip", "route", "add", "default", "via")
 
 
+@pytest.mark.daily
 @in_new_netns
 @pytest.mark.timeout(240)
 def test_gateways_stay_reserved_and_dead_containers_are_released(tmp_path: Path) -> None:

@@ -43,6 +43,7 @@ async def test_three_nodes_by_consensus() -> None:
         await until_all_reach(guests)
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(380)
 async def test_seeded_nodes_allocate_before_they_are_connected() -> None:
     async with Lab(3, containers=0) as lab:
@@ -117,6 +118,7 @@ async def test_two_nodes_as_kubernetes_starts_them() -> None:
         assert "seeded by different peers" not in await status(first, "connections")
 
 
+@pytest.mark.daily
 async def test_expose_at_once_everywhere() -> None:
     async with Lab(4, containers=0) as lab:
         await lab.start_weft(
@@ -139,6 +141,7 @@ async def test_expose_at_once_everywhere() -> None:
         await until_one_ring(lab.hosts)
 
 
+@pytest.mark.daily
 async def test_prime_waits_for_the_ring() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts

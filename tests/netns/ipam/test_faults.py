@@ -183,6 +183,7 @@ async def test_state_deleted_under_a_running_container() -> None:
         assert await allocate(second, "at last") == f"{kept}/27"
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(320)
 async def test_state_deleted_everywhere() -> None:
     """Without a ring, only addresses outside the range are given; those in use are kept."""

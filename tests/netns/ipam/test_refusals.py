@@ -62,6 +62,7 @@ async def _names_double(host: Host, address: str, peer_name: str) -> bool:
     return any(f"{address} of " in line and f"in use at {peer_name}" in line for line in lines)
 
 
+@pytest.mark.daily
 async def test_different_ranges_refuse_each_other() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
@@ -78,6 +79,7 @@ async def test_different_ranges_refuse_each_other() -> None:
         assert [_processes(host) for host in lab.hosts] == before
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(362)
 async def test_another_range_after_a_restart() -> None:
     async with Lab(2, containers=0) as lab:
@@ -167,6 +169,7 @@ async def _fill(host: Host, kept: dict[str, str]) -> str:
     raise AssertionError("the disk does not fill up")
 
 
+@pytest.mark.daily
 async def test_a_disk_that_has_become_read_only() -> None:
     """A restarted control process reports the error, and local traffic goes on.
 

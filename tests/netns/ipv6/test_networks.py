@@ -71,7 +71,7 @@ async def until_paths(host: Host, expected: list[tuple[str, int]]) -> None:
 
 @pytest.mark.parametrize(
     ("topology", "password"),
-    [pytest.param("mesh", None, marks=pytest.mark.smoke), ("line", PASSWORD)],
+    [("mesh", None), ("line", PASSWORD)],
     ids=["clear", "encrypted and relayed"],
 )
 async def test_both_families(topology, password):

@@ -19,6 +19,7 @@ from weftnet.lab.lab import Lab
 pytestmark = [*netns(), pytest.mark.alone]
 
 
+@pytest.mark.daily
 async def test_no_ipv4_packet_is_lost():
     async with Lab(2, containers=0) as lab:
         await lab.start_weft("--ipalloc-init=consensus=2", mesh=True, connect_timeout_s=None)

@@ -147,6 +147,7 @@ async def test_a_fixed_address_moves_and_has_one_holder(tmp_path: Path, pod: Wor
             client.reaches("10.32.7.2")
 
 
+@pytest.mark.daily
 async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
     tmp_path: Path, pod: Workloads
 ) -> None:
@@ -234,6 +235,7 @@ async def test_a_failing_lease_holds_up_no_other(
             assert holders(cluster)["10.33.0.1"] == host.name
 
 
+@pytest.mark.daily
 async def test_leases_and_the_ring_exclude_each_other(tmp_path: Path, pod: Workloads) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts

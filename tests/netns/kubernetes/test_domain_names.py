@@ -34,7 +34,7 @@ from weftnet.policy.domains.interception import BYTES_BURST
 from weftnet.policy.domains.resolvers import NODE_LOCAL
 from weftnet.policy.domains.usage import read_usage
 
-pytestmark = [*netns(), pytest.mark.alone]
+pytestmark = netns()
 
 SERVICE = "10.96.0.10"
 CONFIGURED, FOREIGN = "198.18.53.1", "198.18.53.2"
@@ -215,6 +215,15 @@ async def _scene(tmp_path: Path, code: Path | None = None) -> AsyncIterator[Scen
 
 
 @pytest.mark.smoke
+async def test_a_response_allows_its_address(tmp_path: Path) -> None:
+    async with _scene(tmp_path) as scene:
+        web = scene.start("shop", "web")
+        assert not scene.reaches(web, "1.a.example")
+        assert scene.reaches(web, "1.a.example", CONFIGURED)
+        assert not scene.reaches(web, "2.b.example", CONFIGURED)
+
+
+@pytest.mark.alone
 async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
     async with _scene(tmp_path) as scene:
         web, job = scene.start("shop", "web"), scene.start("shop", "job")
@@ -225,6 +234,7 @@ async def test_pods_reach_what_they_have_resolved(tmp_path: Path) -> None:
         await _check_ends(scene, web)
 
 
+@pytest.mark.alone
 async def test_no_response_passes_unread_in_an_update_and_its_rollback(tmp_path: Path) -> None:
     released = await built(WITHOUT_RENEWAL)
     async with _scene(tmp_path, released) as scene:

@@ -88,6 +88,7 @@ async def test_a_node_without_the_secret(tmp_path: Path) -> None:
             assert [(host.run_path / "ready").exists() for host in lab.hosts] == [True, False]
 
 
+@pytest.mark.daily
 async def test_services_in_the_range_and_two_network_lists(tmp_path: Path) -> None:
     """Running pods keep their network, and new ones wait for correct settings."""
     async with Lab(1) as lab:

@@ -32,6 +32,7 @@ def with_mount(path: str, option: str) -> tuple[str, ...]:
     )
 
 
+@pytest.mark.daily
 async def test_the_next_start_works_or_an_event_says_why_not(tmp_path: Path) -> None:
     async with Lab(2, containers=0) as lab:
         host, other = lab.hosts

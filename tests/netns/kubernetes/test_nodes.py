@@ -43,7 +43,6 @@ async def owners(host: Host) -> dict[str, int]:
     return {one["NickName"]: one["NumIPs"] for one in (await host.addresses())["Peers"]}
 
 
-@pytest.mark.smoke
 async def test_three_nodes_start_at_once_on_an_empty_cluster(
     tmp_path: Path, pods: list[Pod]
 ) -> None:
@@ -143,6 +142,7 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
             assert "mtu 1338 " in pods[0].run("ip", "link", "show", "eth0")
 
 
+@pytest.mark.daily
 @pytest.mark.usefixtures("short_timers")
 async def test_breaches_are_events_and_stop_no_cluster_that_works(tmp_path: Path) -> None:
     async with Lab(2, containers=0) as lab:

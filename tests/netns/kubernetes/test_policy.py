@@ -164,6 +164,15 @@ async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.smoke
+async def test_only_the_allowed_pod_of_another_host_passes(tmp_path: Path) -> None:
+    async with open_shop(tmp_path) as (_, shop, first, second):
+        shop.start(second, "db-0", "db")
+        address = shop.addresses["db-0"]
+        client, stranger = shop.start(first, "web-0", "web"), shop.start(first, "other", "other")
+        await until(lambda: reaches(client, address), "the client is announced")
+        assert not reaches(stranger, address)
+
+
 async def test_policy_holds_from_the_first_packet_and_through_outages(tmp_path: Path) -> None:
     async with open_shop(tmp_path) as opened:
         await _check(*opened)

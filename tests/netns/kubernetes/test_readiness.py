@@ -24,6 +24,7 @@ def events(cluster: Cluster) -> str:
     return "\n".join(each["message"] for each in cluster.api.events)
 
 
+@pytest.mark.daily
 async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) -> None:
     """The update that finally passes changes the password, and keeps the nodes connected."""
     old = {"weave-passwd": "the old password\n"}

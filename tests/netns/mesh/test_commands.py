@@ -90,6 +90,7 @@ async def _failed(host: Host, address: str) -> bool:
     )
 
 
+@pytest.mark.daily
 async def test_connect_refuses_what_does_not_resolve() -> None:
     async with Lab(1) as lab:
         host = lab.hosts[0]
@@ -112,6 +113,7 @@ async def test_connect_refuses_what_does_not_resolve() -> None:
         assert await targets(host) == [NOBODY]
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(175)
 async def test_peers_are_remembered_for_resume_and_after_a_crash() -> None:
     """After a crash or with ``--resume``, a node connects to its last targets (row 175)."""
@@ -188,6 +190,7 @@ async def test_a_node_keeps_the_name_that_it_made_up() -> None:
         assert names[0] != host.peer_name
 
 
+@pytest.mark.daily
 async def test_the_connection_limit() -> None:
     async with Lab(4) as lab:
         first, *others = lab.hosts
@@ -249,6 +252,7 @@ async def test_a_missing_password_is_a_warning_in_log_and_status() -> None:
         assert (await host.report())["Router"]["Encryption"] is False
 
 
+@pytest.mark.daily
 async def test_bad_input_is_one_line_and_nothing_half_done() -> None:
     async with Lab(1) as lab:
         host = lab.hosts[0]

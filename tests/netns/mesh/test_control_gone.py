@@ -17,9 +17,8 @@ pytestmark = [*netns(), pytest.mark.alone]
 CHANGE_S = 1.5
 
 
-@pytest.mark.parametrize(
-    "password", [pytest.param(None, marks=pytest.mark.daily), PASSWORD], ids=["plain", "encrypted"]
-)
+@pytest.mark.daily
+@pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
 async def test_control_killed(password: str | None) -> None:
     async with Lab(3) as lab:
         await lab.start_weft(mesh=True, password=password)

@@ -79,6 +79,7 @@ async def test_through_two_nats(password, drops_strangers, stream_tool):
         assert 'route="direct"' in await http_get(one, "/metrics")
 
 
+@pytest.mark.daily
 async def test_random_ports_are_relayed_and_a_shared_lan_is_not(stream_tool):
     async with Lab(4) as lab:
         relay, one, beside, far = lab.hosts
@@ -161,6 +162,7 @@ async def test_a_third_party_tc_filter_is_named_for_paths_and_connections():
             assert "comes first on vethwe-vx6784 ingress (bpf, pref 1)" in each
 
 
+@pytest.mark.daily
 async def test_a_path_outlives_control_and_router(stream_tool):
     async with without_tcp(password=PASSWORD) as lab:
         relay, one, other = lab.hosts

@@ -76,6 +76,7 @@ async def test_an_old_router_never_dials_what_an_ipv6_connection_shows() -> None
         assert old.underlay[V4] in text
 
 
+@pytest.mark.daily
 @pytest.mark.usefixtures("short_timers")
 async def test_ipv6_takes_over_from_ipv4_without_datagrams_and_prefixes_are_compared() -> None:
     async with Lab(2, underlay="both") as lab:

@@ -22,9 +22,10 @@ def lines(host: Host) -> list[str]:
     return host.weft.stderr().splitlines()
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "password",
-    [pytest.param(None, marks=pytest.mark.daily), PASSWORD],
+    [None, PASSWORD],
     ids=["unencrypted", "encrypted"],
 )
 async def test_a_join_logs_few_lines_with_nicknames_and_an_idle_node_none(

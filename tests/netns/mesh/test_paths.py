@@ -58,6 +58,7 @@ async def test_a_path_that_drops_large_packets(password: str | None) -> None:
         assert "degraded=" in text
 
 
+@pytest.mark.daily
 async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
     async with Lab(2, underlay_offloads=False) as lab:
         await lab.start_weft(mesh=True)
@@ -93,9 +94,8 @@ async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> Non
         assert sent.bytes == 10_000_000
 
 
-@pytest.mark.parametrize(
-    "password", [pytest.param(None, marks=pytest.mark.daily), PASSWORD], ids=["plain", "encrypted"]
-)
+@pytest.mark.daily
+@pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
 async def test_a_neighbour_behind_nat(password: str | None) -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts

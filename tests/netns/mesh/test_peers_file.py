@@ -66,6 +66,7 @@ async def test_a_peer_is_removed_and_added_again(lab: Lab) -> None:
     assert ping.missing == []
 
 
+@pytest.mark.daily
 async def test_an_unchanged_file_changes_nothing(lab: Lab) -> None:
     c1, c2, _ = lab.containers
     h1 = lab.hosts[0]
@@ -105,6 +106,7 @@ async def test_an_invalid_file_is_refused(lab: Lab) -> None:
     assert h1.weft.returncode is None
 
 
+@pytest.mark.daily
 async def test_a_line_becomes_a_mesh(lab: Lab) -> None:
     """While c1 pings c3, its route changes from the one over h2 to the direct one."""
     c1, _, c3 = lab.containers

@@ -6,6 +6,7 @@ import signal
 import time
 
 import anyio
+import pytest
 
 from tests.netns.mesh.routes import drop
 from tests.netns.support import http_get, netns
@@ -35,6 +36,7 @@ async def start(lab: Lab, *options: str) -> None:
     await lab.converged(overlay="fastdp")
 
 
+@pytest.mark.daily
 async def test_frames_get_around_blocked_udp() -> None:
     """Three links of one mesh lose both ports, only the sleeve's, and only that of VXLAN."""
     async with Lab(4) as lab:
@@ -76,6 +78,7 @@ async def test_a_hung_relay_is_avoided_and_keeps_its_fast_path() -> None:
         await lab.converged(overlay="fastdp")
 
 
+@pytest.mark.daily
 async def test_the_only_link_is_used_while_it_is_silent() -> None:
     async with Lab(2) as lab:
         await start(lab, "--no-tcp-fallback")

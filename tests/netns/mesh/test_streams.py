@@ -73,6 +73,18 @@ def cpu_s(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+@pytest.mark.smoke
+@pytest.mark.usefixtures("short_timers")
+async def test_frames_go_over_tcp_where_udp_is_blocked() -> None:
+    async with Lab(2) as lab:
+        one, other = lab.hosts
+        await block_udp(one, "input", "output")
+        await lab.start_weft(mesh=True, connect_timeout_s=None)
+        await until_ping(one, other)
+        assert [each["Name"] for each in await streams_of(one)] == [other.peer_name]
+
+
+@pytest.mark.daily
 async def test_udp_is_lost_one_way_and_comes_back(stream_tool: Path) -> None:
     async with Lab(2, underlay="ipv6") as lab:
         await lab.start_weft(mesh=True)
@@ -101,7 +113,6 @@ async def test_udp_is_lost_one_way_and_comes_back(stream_tool: Path) -> None:
         assert [(await host.connections())[0]["MTU"] for host in lab.hosts] == [1418, 1418]
 
 
-@pytest.mark.smoke
 @pytest.mark.usefixtures("short_timers")
 async def test_the_pipeline_behind_nat_reaches_an_old_router_with_renewed_keys(
     stream_tool: Path,
@@ -131,6 +142,7 @@ async def test_the_pipeline_behind_nat_reaches_an_old_router_with_renewed_keys(
         assert "header not recognised" not in old.weft.stderr()
 
 
+@pytest.mark.daily
 async def test_frames_go_on_after_a_handover_and_the_death_of_the_peer() -> None:
     async with Lab(3) as lab:
         *others, guest = lab.hosts

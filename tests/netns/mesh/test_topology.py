@@ -47,7 +47,6 @@ async def reaches(one: Container, other: Container) -> bool:
     return (await one.ping(other, count=1, wait_s=0.4)).ok
 
 
-@pytest.mark.smoke
 @pytest.mark.weave_smoke(101)
 async def test_three_nodes_from_one_target() -> None:
     """Nodes that know only the first one connect to each other (row 101)."""
@@ -73,7 +72,6 @@ async def test_three_nodes_from_one_target() -> None:
         assert sum(map(int, counted)) == 2, metrics
 
 
-@pytest.mark.smoke
 @pytest.mark.weave_smoke(120)
 async def test_a_line_without_discovery_relays_frames_and_gossip() -> None:
     """The middle node relays between the ends (row 120, without discovery)."""
@@ -131,6 +129,7 @@ async def test_twelve_at_once() -> None:
         assert not [line for host in lab.hosts for line in host.alarms() if " ERROR " in line]
 
 
+@pytest.mark.daily
 async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
     async with Lab(3) as lab:
         await lab.start_weft(mesh=True)
@@ -154,6 +153,7 @@ async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
                 assert await reaches(container, lab.containers[1])
 
 
+@pytest.mark.daily
 async def test_control_dies_and_frames_go_on() -> None:
     async with Lab(2) as lab:
         await lab.start_weft(mesh=True)
@@ -204,6 +204,7 @@ async def _says(host: Host, text: str) -> bool:
     return text in await host.weft_status()
 
 
+@pytest.mark.daily
 async def test_two_nodes_with_one_name_learn_of_each_other() -> None:
     async with Lab(4, "line") as lab:
         lab.hosts[3].peer_name = lab.hosts[0].peer_name
@@ -214,6 +215,7 @@ async def test_two_nodes_with_one_name_learn_of_each_other() -> None:
         assert not await _says(lab.hosts[1], text)
 
 
+@pytest.mark.daily
 async def test_both_dial_each_other_at_once() -> None:
     async with Lab(4) as lab:
         everybody = [plan.underlay_address(host.index) for host in lab.hosts]

@@ -62,6 +62,7 @@ async def _refused(host: Host, *options: str, complaint: str, before: tuple[str,
         assert not (host.run_path / name).exists()
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("options", "complaint"),
     [
@@ -149,6 +150,7 @@ async def test_port_in_use(host: Host, address: str) -> None:
         await _refused(host, complaint=f"--port.*{PORT}.*in use")
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
@@ -182,6 +184,7 @@ async def test_unreadable_peers_file(host: Host) -> None:
     )
 
 
+@pytest.mark.daily
 async def test_second_router_on_one_host() -> None:
     """The second router is refused, whatever its options, and does not disturb the first."""
     async with Lab(2) as lab:

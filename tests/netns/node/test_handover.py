@@ -72,6 +72,7 @@ async def test_a_killed_node_is_replaced_at_once(lab: Lab) -> None:
     await host.wait_established(1)
 
 
+@pytest.mark.daily
 async def test_a_second_node_that_is_not_needed_ends(lab: Lab) -> None:
     host = lab.hosts[0]
     assert host.weft is not None
@@ -83,6 +84,7 @@ async def test_a_second_node_that_is_not_needed_ends(lab: Lab) -> None:
     assert await host.stop_weft() == 0, "and the first waits for nobody"
 
 
+@pytest.mark.daily
 async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
     """Runtimes are served all the time, apart from a moment that they do not notice."""
     async with Lab(2) as lab:

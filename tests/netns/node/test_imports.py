@@ -39,6 +39,7 @@ async def test_on_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
         await host.weft_command("expose", "--http-addr", host.http_socket)
         assert await lab.new_guest(host, "web").attach()
         assert not RARE.intersection(imported(host))
+        assert "<html" in await http_get(host, "/ui")
         assert "weft_attachments" in await http_get(host, "/metrics")
         assert "prometheus_client" in imported(host)
 

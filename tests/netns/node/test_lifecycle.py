@@ -139,6 +139,7 @@ async def _reset(host: Host) -> None:
     assert BRIDGE not in (await host.run("nft", "list", "ruleset")).stdout
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(330)
 async def test_both_nodes_reset_one_after_the_other() -> None:
     async with Lab(2, containers=0) as lab:
@@ -168,6 +169,7 @@ async def _has_all(host: Host) -> bool:
     return await shares(host) == {host.peer_name: 1 << 16}
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(390)
 async def test_the_peer_name_comes_from_the_bridge_then_the_state_then_chance() -> None:
     async with Lab(1, containers=0) as lab:

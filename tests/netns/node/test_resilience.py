@@ -57,7 +57,6 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 @pytest.mark.alone
-@pytest.mark.smoke
 async def test_a_killed_control_costs_no_frame(lab: Lab) -> None:
     one, other = lab.containers
     host = lab.hosts[0]
@@ -86,6 +85,7 @@ async def _is_ready(host: Host) -> bool:
     return bool(report["Ready"]) and bool(report["Counters"])
 
 
+@pytest.mark.daily
 @pytest.mark.alone
 async def test_a_router_without_control_forwards_on(lab: Lab) -> None:
     """Control and router run as two services here, and control is unreachable for some time."""
@@ -141,6 +141,7 @@ async def test_a_killed_router_is_back_soon(lab: Lab, victim: int) -> None:
     assert await _is_ready(host)
 
 
+@pytest.mark.daily
 @pytest.mark.alone
 async def test_a_router_killed_again_and_again(lab: Lab) -> None:
     """The delay before a restart must stay short, even for the third one."""
@@ -162,6 +163,7 @@ async def test_tcp_survives_a_killed_router(lab: Lab, stream_tool: Path) -> None
         lab.hosts[0].kill_router()
 
 
+@pytest.mark.daily
 @pytest.mark.alone
 async def test_underlay_mtu_lowered_and_raised_while_tcp_runs(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers
@@ -190,6 +192,7 @@ async def _mtu_towards(host: Host, mtu: int) -> bool:
     return found == {mtu}
 
 
+@pytest.mark.daily
 @pytest.mark.usefixtures("short_timers")
 async def test_a_wider_underlay_is_noticed(lab: Lab) -> None:
     host = lab.hosts[0]

@@ -75,7 +75,6 @@ async def on_loopback(host: Host) -> AsyncIterator[str]:
         tasks.cancel_scope.cancel()
 
 
-@pytest.mark.smoke
 async def test_a_browser_shows_the_containers_of_a_running_node(tmp_path: Path) -> None:
     def find_container(address: str) -> None:
         with browser(tmp_path) as chromium:
@@ -91,6 +90,7 @@ async def test_a_browser_shows_the_containers_of_a_running_node(tmp_path: Path) 
             await anyio.to_thread.run_sync(find_container, address)
 
 
+@pytest.mark.daily
 async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
     async with Lab(5, containers=0) as lab:
         first, second, slow, _, victim = lab.hosts

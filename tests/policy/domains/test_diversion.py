@@ -33,6 +33,7 @@ SERVICE = "web.shop.svc.cluster.local"
 LABELS = st.sampled_from(["a", "io", "svc", "x-1", "_sip", "example", "a" * 20])
 
 
+@pytest.mark.slow
 @given(st.sets(st.lists(LABELS, min_size=1, max_size=5).map(".".join), max_size=200))
 def test_each_name_has_a_key(names: set[str]) -> None:
     groups = keys_of(names)
@@ -66,6 +67,7 @@ def passes(name: str) -> bool:
     return result
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_without_a_reader_only_the_names_of_rules_are_dropped() -> None:
     add_addresses()
@@ -87,6 +89,7 @@ def test_without_a_reader_only_the_names_of_rules_are_dropped() -> None:
     assert not passes("www.a.io")
 
 
+@pytest.mark.slow
 @in_new_netns
 def test_abandoned_tables_drop_nothing() -> None:
     add_addresses()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import anyio.to_thread
+import pytest
 
 from tests.cluster.server import CLUSTER_POLICIES, SLICES, SYSTEM_SERVICES
 from tests.host.netns_host import in_netns, ruleset, sh
@@ -18,6 +19,7 @@ RULE = {"action": "Accept", "to": [{"domainNames": ["a.example"]}]}
 SPEC = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": [RULE]}
 
 
+@pytest.mark.slow
 @in_netns
 async def test_a_taken_queue_and_a_missing_service_are_warnings() -> None:
     with serving() as api:
@@ -47,6 +49,7 @@ async def test_a_taken_queue_and_a_missing_service_are_warnings() -> None:
             await until(lambda: "10.32.0.53 . 5353" in ruleset(), "the diversion is restored")
 
 
+@pytest.mark.slow
 @in_netns
 async def test_an_unreachable_api_server_is_not_blamed_on_the_account() -> None:
     with ExitStack() as server:

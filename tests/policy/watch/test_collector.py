@@ -145,6 +145,7 @@ def test_missing_nodes_are_named_with_the_reason() -> None:
     assert cluster.watcher.missing(reachable, cluster.now)["n1"] is Absence.UNPUBLISHED
 
 
+@pytest.mark.slow
 def test_a_flood_on_a_thousand_nodes_is_bounded_and_hides_nobody() -> None:
     cluster = Cluster(1000)
     for at, own in enumerate(cluster.logs[1:], 1):

@@ -27,7 +27,7 @@ from weftnet.lab.host import weft_argv
 from weftnet.policy.watch import service
 from weftnet.policy.watch.collector import Collector
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 CLUSTER, TOKEN = "/policy/denied/cluster", "/policy/denied/token"
 OLD = "no denials from n2: Weave Net, an older release, or no network policy runs there"

@@ -417,6 +417,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(_STEPS, st.booleans())
 @settings(max_examples=300, deadline=None)
 def test_nothing_that_a_neighbour_does_breaks_it(

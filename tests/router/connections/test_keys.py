@@ -163,6 +163,7 @@ def check_memory() -> None:
     del idle
 
 
+@pytest.mark.slow
 def test_a_dropped_key_is_not_in_memory_nor_its_subkey_in_an_idle_batch() -> None:
     """A new process has little memory to search."""
     script = f"from {__name__} import check_memory; check_memory()"

@@ -335,6 +335,7 @@ _STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(_STEPS)
 @settings(max_examples=300, deadline=None)
 def test_whatever_happens_the_mtu_stays_within_bounds(steps: list[tuple[str, int, float]]) -> None:

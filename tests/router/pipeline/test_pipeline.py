@@ -164,6 +164,7 @@ def test_egress_finishes_what_one_call_could_not() -> None:
     assert at_rest(rig.egress.pool)
 
 
+@pytest.mark.slow
 def test_ingress_finishes_what_one_call_could_not() -> None:
     # more frames than the table holds, each delivered and passed on to 100 others
     world = World(102, broadcast={0: [], 1: list(range(2, 102))})

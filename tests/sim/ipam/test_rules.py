@@ -22,7 +22,7 @@ from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.ring import merge
 from weftnet.ipam.store import Entry
 
-pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.sim, pytest.mark.timeout(240), pytest.mark.slow]
 
 #: Few, so that a missing rule shows early.
 LIVES = 12

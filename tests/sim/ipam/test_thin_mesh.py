@@ -54,6 +54,7 @@ class _Network:
         return [each for each in results if isinstance(each, Cidr)]
 
 
+@pytest.mark.slow
 def test_no_address_is_given_twice() -> None:
     network = _Network(seed=1)
     net, asked = network.net, 0

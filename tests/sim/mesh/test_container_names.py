@@ -166,6 +166,7 @@ def test_the_names_of_a_dead_host_go_after_a_minute() -> None:
     assert within(net, 63, lambda: agree(*hosts[:3], names={"web"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_a_partition_heals_without_old_names(seed: int) -> None:
     net, rng = Net(seed), random.Random(seed)

@@ -166,6 +166,7 @@ def test_a_release_without_digests_gets_a_lost_change_and_no_digest(received: Co
     assert not received["digest"]
 
 
+@pytest.mark.slow
 def test_a_dense_mesh_compares_with_few_and_repairs_all(received: Counter[str]) -> None:
     net = Net()
     hosts = [net.add(number, families=NEW) for number in range(1, 21)]
@@ -257,6 +258,7 @@ def test_requests_of_one_peer_are_limited(received: Counter[str]) -> None:
     assert 100 < received[CHANNEL] <= 100 + 5
 
 
+@pytest.mark.slow
 def test_a_thousand_records_come_in_one_response(received: Counter[str]) -> None:
     net = Net()
     hub = net.add(1, families=NEW, discovery=False)

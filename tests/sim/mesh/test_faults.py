@@ -136,6 +136,7 @@ def test_bad_overlay_control_and_unknown_tags_are_passed_over() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_any_order_of_faults_converges(seed: int) -> None:
     net = Net(100 + seed)

@@ -38,6 +38,7 @@ def test_a_newcomer_is_redirected_to_other_peers() -> None:
     assert len(full.seen(events.LimitReached)) == 1  # it is in the network by now
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_a_connection_is_evicted_when_all_peers_are_at_their_limit(seed: int) -> None:
     net = Net(seed)
@@ -150,6 +151,7 @@ def test_a_full_peer_is_dialled_when_no_other_route_leads_to_it() -> None:
     assert host.neighbours() == [1]
 
 
+@pytest.mark.slow
 def test_a_mesh_beyond_the_limit_becomes_idle() -> None:
     net = Net(1)
     for number in range(1, 9):

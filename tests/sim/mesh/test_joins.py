@@ -38,6 +38,7 @@ def test_one_target_each_becomes_a_full_mesh(seed: int, password: bytes | None) 
     assert _full(net, 5)
 
 
+@pytest.mark.slow
 def test_twelve_simultaneous_joins_converge() -> None:
     net = Net(7)
     for number in range(1, 13):

@@ -39,6 +39,7 @@ def test_keys_change_and_the_topology_does_not() -> None:
         assert not host.seen(events.ConnectionGone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("features", [(RENEWS, ()), ((), RENEWS)])
 def test_a_peer_without_the_feature_gets_no_message_and_stays(features) -> None:
     net, hosts = connected(*features)
@@ -48,6 +49,7 @@ def test_a_peer_without_the_feature_gets_no_message_and_stays(features) -> None:
         assert not host.seen(events.ConnectionGone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silent", [0, 1])
 def test_a_peer_that_never_renews_is_connected_anew(silent: int) -> None:
     net, hosts = connected(RENEWS, RENEWS)

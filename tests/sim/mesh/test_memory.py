@@ -48,6 +48,7 @@ def test_a_host_that_was_set_up_anew_for_another_network_stays_there() -> None:
     assert moved.neighbours() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [200, 2])
 def test_partitions_rejoin_without_their_common_configured_peer(limit: int) -> None:
     net = Net(3)
@@ -69,6 +70,7 @@ def test_partitions_rejoin_without_their_common_configured_peer(limit: int) -> N
     assert net.run_until(net.agree, most_s, every_s=1) < most_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_discovered_addresses_are_cached(seed: int) -> None:
     net = Net(seed)
@@ -83,6 +85,7 @@ def test_discovered_addresses_are_cached(seed: int) -> None:
         assert set(host.core.address_cache.addrs) | {host.name} == everybody
 
 
+@pytest.mark.slow
 def test_a_removed_peer_is_dialled_for_a_day_and_not_shown() -> None:
     net = Net(4)
     _mesh(net, 3)

@@ -45,6 +45,7 @@ def test_nothing_is_sent_without_records_or_changes(received):
     assert (len(received), [node.polls for node in nodes]) == before
 
 
+@pytest.mark.slow
 def test_a_start_sends_one_endpoint_and_a_newcomer_gets_each_once(received, monkeypatch):
     monkeypatch.setattr(replication, "PART_BYTES", 20_000)
     net = Net()
@@ -79,6 +80,7 @@ def test_records_cross_old_routers_and_come_from_a_host_that_is_down():
     assert f"{name_of(3)}(host3), {name_of(4)}(host4);" in first.warnings()
 
 
+@pytest.mark.slow
 def test_a_thin_mesh_repairs_a_lost_broadcast():
     net = Net()
     nodes = start(net, 20, full_mesh_limit=8)
@@ -203,6 +205,7 @@ def report_silence(net: Net) -> None:
             host.mesh.overlay_silent(conn, silent=not net.connected(link.dialler, link.acceptor))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_random_histories_keep_names_apart_and_converge(seed, monkeypatch):
     monkeypatch.setattr(table, "TOMBSTONES_MAX", 4 if seed % 2 else 1000)

@@ -25,6 +25,7 @@ def test_a_password_rotation_disconnects_no_peer() -> None:
             assert len(net.pairs()) == 6
 
 
+@pytest.mark.slow
 def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
     net = Net(2)
     net.add(1, password=OLD)

@@ -70,6 +70,7 @@ def test_a_hold_down_ends_with_the_last_other_route() -> None:
     assert three.core.routes.frame_hop(two.name) == one.name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hung", [(), (1,), (2,)])
 def test_all_gossip_arrives_once_while_a_relay_hangs(hung: tuple[int, ...]) -> None:
     net = Net(sum(hung))

@@ -120,6 +120,7 @@ def numbers(link: Link) -> set[int]:
     return {link.dialler.number, link.acceptor.number}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blocked", [1, 12], ids=["acceptor", "dialer"])
 @pytest.mark.parametrize("limit", [0, 4], ids=["full", "thin"])
 def test_a_host_without_udp_gets_one_stream_and_then_rests(blocked: int, limit: int) -> None:

@@ -19,7 +19,7 @@ from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import encode_update
 
-pytestmark = pytest.mark.sim
+pytestmark = [pytest.mark.sim, pytest.mark.slow]
 
 #: Enough hosts for the four orders to leave most pairs unconnected.
 SIZE = 20
@@ -106,7 +106,6 @@ def test_the_mesh_is_thin_above_the_limit_and_full_again_below_three_quarters() 
     assert len(net.pairs()) == 11 * 10 // 2
 
 
-@pytest.mark.slow
 def test_the_rest_agree_after_a_third_has_died_and_take_it_back() -> None:
     net = _thin(24)
     # the seed, and all neighbours of one host
@@ -121,7 +120,6 @@ def test_the_rest_agree_after_a_third_has_died_and_take_it_back() -> None:
     assert net.run_until(lambda: _is_thin(net), 60, every_s=0.5) <= 30
 
 
-@pytest.mark.slow
 def test_two_thin_halves_without_a_common_peer_find_each_other() -> None:
     net = _thin()
     for host in net.alive():
@@ -177,7 +175,6 @@ def test_many_dead_addresses_delay_a_start_only_by_seconds() -> None:
     assert net.run_until(lambda: host.neighbours() == [101], 60, every_s=0.1) < 5
 
 
-@pytest.mark.slow
 def test_a_seed_at_its_connection_limit_gets_room_again() -> None:
     net = Net()
     start(net, 1, conn_limit=14)
@@ -189,7 +186,6 @@ def test_a_seed_at_its_connection_limit_gets_room_again() -> None:
     _assert_quiet(net, 30)
 
 
-@pytest.mark.slow
 def test_old_routers_keep_their_connections_and_each_broadcast_arrives_once() -> None:
     net, old = _thin(16), range(17, 27)
     new = _numbers(net)
@@ -227,7 +223,6 @@ def test_a_peer_that_is_not_thin_is_everybody_s_neighbour(options: dict[str, obj
     _assert_quiet(net, 40)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("dialable", [12, 3])
 def test_peers_behind_nat_are_passed_over(dialable: int) -> None:
     net = Net()

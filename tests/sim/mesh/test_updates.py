@@ -11,6 +11,8 @@ from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.topology import peers
 from weftnet.mesh.topology.topology import PeerRecord, decode_update
 
+pytestmark = pytest.mark.slow
+
 SIZE = 16
 
 

@@ -192,6 +192,7 @@ def test_every_frame_arrives_once_by_the_right_route(shape: str) -> None:
     check_everything(*SHAPES[shape])
 
 
+@pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(count=st.integers(2, 8), extra=st.integers(0, 8), seed=st.integers(0, 10_000))
 def test_every_frame_arrives_once_in_any_graph(count: int, extra: int, seed: int) -> None:
@@ -339,6 +340,7 @@ def test_a_partition_is_counted_and_healed() -> None:
 # ---- bad wires ----
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_bad_wires_lose_and_repeat_frames_but_change_none(seed: int) -> None:
     rng = random.Random(seed)

@@ -6,7 +6,7 @@ import pytest
 
 from tests.sim.router.network import Network
 
-pytestmark = pytest.mark.parametrize("seed", [10])
+pytestmark = [pytest.mark.parametrize("seed", [10]), pytest.mark.slow]
 
 
 def mesh_of(count: int, seed: int, limit: int = 4) -> Network:
