@@ -29,6 +29,6 @@ bool wn_refusal_note(wn_refusal *refusal, int err)
     uint32_t wait_s = __atomic_load_n(&refusal->wait_s, __ATOMIC_RELAXED);
     wait_s = wait_s == 0 ? WAIT_FIRST_S : wait_s >= WAIT_MOST_S ? WAIT_MOST_S : 2 * wait_s;
     __atomic_store_n(&refusal->wait_s, wait_s, __ATOMIC_RELAXED);
-    __atomic_store_n(&refusal->until_s, now_s() + wait_s, __ATOMIC_RELAXED);
+    __atomic_store_n(&refusal->until_s, now_s() + wait_s + 1, __ATOMIC_RELAXED); /* now_s rounds down */
     return __atomic_exchange_n(&refusal->err, err, __ATOMIC_RELAXED) != err;
 }
