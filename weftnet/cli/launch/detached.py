@@ -11,6 +11,7 @@ import select
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import fields
@@ -126,9 +127,10 @@ def _start_stored(
 @contextmanager
 def _unwinding_on_signals() -> Iterator[None]:
     """Treat SIGTERM and SIGHUP as Ctrl-C, or the node would run on with options never stored."""
+    gets_signals = threading.current_thread() is threading.main_thread()
     with ExitStack() as handlers:
         for each in (signal.SIGTERM, signal.SIGHUP):
-            if signal.getsignal(each) == signal.SIG_DFL:  # nohup ignores SIGHUP
+            if gets_signals and signal.getsignal(each) == signal.SIG_DFL:  # nohup ignores SIGHUP
                 signal.signal(each, lambda number, _: sys.exit(128 + number))
                 handlers.callback(signal.signal, each, signal.SIG_DFL)
         yield
