@@ -137,6 +137,7 @@ async def test_endpoints_of_weave_nets_plugin_are_adopted(docker):
     await until_clean(docker)
 
 
+@pytest.mark.daily
 async def test_reset_removes_the_networks(docker):
     host = docker.host
     await docker("run", "-d", "--net=weave", "--name=db", *SERVER)

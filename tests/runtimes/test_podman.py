@@ -102,6 +102,7 @@ async def test_documented_networks_on_two_hosts(short: Path) -> None:
             podman.remove("all")
 
 
+@pytest.mark.daily
 @pytest.mark.anyio
 async def test_documented_outbound_access_with_host_local(short: Path) -> None:
     root = build_root(short)

@@ -38,6 +38,7 @@ def confined(protected: Path) -> list[str]:
     ]
 
 
+@pytest.mark.daily
 async def test_it_comes_back_until_it_is_removed() -> None:
     with tempfile.TemporaryDirectory(prefix="weft-") as short:
         directory = Path(short)

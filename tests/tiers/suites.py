@@ -67,7 +67,7 @@ def _unprivileged(suite: Suite) -> Suite:
 
 # More workers than cores, since tests also wait: for processes, and for timers.
 _SOME_WAIT: Final = min(_CORES + 1, 8)
-_MOST_WAIT: Final = min(2 * _CORES, 8)
+_MOST_WAIT: Final = min(2 * _CORES + 1, 8)
 
 _LINT: Final[Stage] = (Suite("lint", ("tools/lint.sh",)), _make("docs", needs_root=False))
 _COLLECT: Final = Suite("collect", (sys.executable, "-m", "tests.tiers.compile"))

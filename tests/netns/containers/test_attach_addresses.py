@@ -122,6 +122,7 @@ async def _knows(guest: Guest, address: str, mac: str) -> bool:
     return await _neighbour(guest, address) == mac
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(370)
 async def test_containers_that_stopped_while_the_node_was_down_release_their_addresses() -> None:
     async with Lab(1, containers=0) as lab:

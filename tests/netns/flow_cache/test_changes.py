@@ -142,6 +142,7 @@ async def test_a_killed_router(pair: NetworkPair) -> None:
     pair.warm_up()
 
 
+@pytest.mark.daily
 async def test_a_successor_caches_the_same_connections(pair: NetworkPair) -> None:
     network, host = pair.cached, pair.cached.hosts["h1"]
     old, (router,) = host.weft, host.pids("router")
@@ -157,6 +158,7 @@ async def test_a_successor_caches_the_same_connections(pair: NetworkPair) -> Non
     old.close()  # it would stay for ten seconds
 
 
+@pytest.mark.daily
 async def test_a_lower_mtu_of_the_uplink(pair: NetworkPair) -> None:
     """Longer frames would pass the veth pair. When the router takes them over is up to chance."""
     uplink = pair.cached.hosts["h2"].read("/sys/class/net/eth0/address")

@@ -98,6 +98,7 @@ async def test_an_idle_connection_keeps_its_long_timeout(pair: NetworkPair) -> N
     )
 
 
+@pytest.mark.daily
 async def test_each_ending_leaves_the_same_entry(pair: NetworkPair) -> None:
     pair.warm_up()
     check_endings(pair.networks, (LOCAL_TCP, SERVICE_TCP, TCP6_OVER_6), patience_s=15)

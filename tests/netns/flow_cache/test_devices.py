@@ -73,6 +73,7 @@ def _assert_outer_checksums(network: Network) -> None:
     assert all(each.transport[6:8] == each.compute_checksum() for each in datagrams)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("name", _OFFLOADS)
 async def test_offloads(pair: NetworkPair, name: str) -> None:
     network, (uplinks, ports, pods) = pair.cached, _OFFLOADS[name]

@@ -201,6 +201,7 @@ async def test_udp_keeps_its_order(pair: NetworkPair) -> None:
     assert 0 < uncached["h2", plan.number] < sent
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("features", ["gro on", "gro on rx-gro-list on"])
 async def test_a_damaged_payload_is_dropped(pair: NetworkPair, features: str) -> None:
     """GRO counts the outer checksum as verified, which says nothing about the inner one."""

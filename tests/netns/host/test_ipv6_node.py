@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.host import weft_environment
@@ -15,6 +17,7 @@ PREFIX = ("--ipalloc-range6", "fd00:32::/56")
 MAPPED = "fd00:32::a20:1"
 
 
+@pytest.mark.daily
 async def test_a_host_without_any_ipv4_address() -> None:
     async with Lab(1, containers=0, underlay="ipv6") as lab:
         (host,) = lab.hosts

@@ -72,6 +72,7 @@ async def test_seeded_nodes_allocate_before_they_are_connected() -> None:
         assert third.peer_name in {peer for _, peer in await until_one_ring(lab.hosts)}
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(340, 350)
 async def test_an_observer_has_no_vote_but_can_start_the_consensus() -> None:
     async with Lab(3, containers=0) as lab:
@@ -98,6 +99,7 @@ async def _says(host: Host, text: str) -> bool:
     return text in await status(host)
 
 
+@pytest.mark.daily
 async def test_two_nodes_as_kubernetes_starts_them() -> None:
     """The start script does not count the node itself, and still no node may divide alone."""
     async with Lab(2, containers=0) as lab:

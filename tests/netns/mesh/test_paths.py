@@ -34,6 +34,7 @@ async def forwarder(host: Host) -> dict[str, Any]:
     return dict(only)
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     "password", [pytest.param(None, marks=pytest.mark.daily), PASSWORD], ids=["plain", "encrypted"]
 )
@@ -83,6 +84,7 @@ async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
         assert (await forwarder(lab.hosts[0]))["MTU"] == 1000 + BRIDGE_SLACK - OVERHEAD
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(190)
 async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> None:
     """Containers may have a larger MTU than the underlay (row 190)."""

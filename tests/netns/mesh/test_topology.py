@@ -167,6 +167,7 @@ async def test_control_dies_and_frames_go_on() -> None:
         assert await reaches(one, other)
 
 
+@pytest.mark.daily
 async def test_two_nodes_with_one_name() -> None:
     async with Lab(3) as lab:
         first, second, third = lab.hosts

@@ -98,6 +98,7 @@ async def test_missing_privilege(host: Host, capture: str) -> None:
     )
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize(
     ("existing", "capture", "complaint"),
     [

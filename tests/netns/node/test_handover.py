@@ -31,6 +31,7 @@ async def lab(request: pytest.FixtureRequest) -> AsyncIterator[Lab]:
         yield built
 
 
+@pytest.mark.daily
 @pytest.mark.alone
 async def test_a_node_is_replaced_while_it_works(lab: Lab, stream_tool: Path) -> None:
     one, other = lab.containers

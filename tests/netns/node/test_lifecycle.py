@@ -36,6 +36,7 @@ ALONE = (*RANGE, "--ipalloc-init", "consensus=1")
 RULES_BACK_S = 12.0
 
 
+@pytest.mark.daily
 @pytest.mark.weave_smoke(120)
 async def test_ipam_works_along_a_line_without_discovery() -> None:
     async with Lab(3, "line", containers=0) as lab:
