@@ -4,9 +4,9 @@ Each end presents a self-signed certificate, of which only the public key counts
 that the peer holds the private key, and the caller decides whether that key is a member. Names,
 dates and issuers are ignored, and no session is resumed.
 
-TLS only opens a channel. Each end sends one message inside it, and then continues with the
+TLS only opens a channel. Members send one message each inside it, and then continue with the
 exporter's key (RFC 8446, section 7.5) and the ciphers of :mod:`weftnet.crypto`, which renew their
-keys. So a session is fed record by record, and leaves the bytes after that message unread.
+keys. So a session is fed record by record, and leaves the bytes after a message unread.
 
 Import this module only once the node has a host key: the library takes about 18 MB.
 Source of truth: docs/protocol/members.md#handshake.
@@ -26,7 +26,7 @@ from OpenSSL import SSL
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.crypto.host_key import KEY_LEN, PrivateKey
 
-#: Most bytes that a peer may send up to the end of its message. A handshake has about 2,000.
+#: Most bytes that a peer may send up to the end of its last message. A handshake has about 2,000.
 RECEIVED_LEN_MAX: Final = 16 * 1024
 _RECORD_HEAD_LEN: Final = 5
 _LENGTH_LEN: Final = 2
@@ -79,7 +79,7 @@ class TlsSession:
         return out
 
     def receive(self, buffer: bytearray) -> bytes | None:
-        """Take whole records out of ``buffer``; return the peer's message once it is complete.
+        """Take whole records out of ``buffer``; return the peer's next message once it is whole.
 
         Raises:
             RemoteProtocolError: the handshake has failed, or the peer has sent too much.
@@ -96,11 +96,12 @@ class TlsSession:
             self._advance()
             end = _LENGTH_LEN + int.from_bytes(self._plain[:_LENGTH_LEN], "big")
             if len(self._plain) >= end:
-                return self._plain[_LENGTH_LEN:end]
+                message, self._plain = self._plain[_LENGTH_LEN:end], self._plain[end:]
+                return message
         return None
 
     def send(self, message: bytes) -> None:
-        """Send this end's message; only once :attr:`peer_key` is known."""
+        """Send a message; only once :attr:`peer_key` is known."""
         self._tls.sendall(len(message).to_bytes(_LENGTH_LEN, "big") + message)
         self._collect()
 

@@ -1,4 +1,4 @@
-"""The targets for host keys: tokens, the channel WeftMembers, and the handshake."""
+"""The targets for host keys: tokens, the channels WeftMembers and WeftJoin, and the handshake."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from tests.sim.mesh.net import Net, name_of
 from weftnet.members import replication, status
 from weftnet.members.member_list import Change
 from weftnet.members.records import Admit, InvalidRecordError, Signed, sign
+from weftnet.members.relay import Flight, Relay
 from weftnet.members.tokens import Token, TokenError
 from weftnet.mesh import events
 from weftnet.mesh.connection.key_handshake import Hello, new_session
@@ -31,13 +32,16 @@ def members(data: bytes) -> None:
     roster = node.roster
     node.replication.on_unicast(name_of(1), data, 0.0)
     node.replication.on_gossip(data, 0.0)
-    roster.learn(data)
+    Relay(node.mesh, lambda: roster, lambda _: None).on_unicast(name_of(1), data, 0.0)
+    roster.learn(data, name_of(1), key_of(1).public)
     # only the seeds have a valid signature
     assert set(roster.list.members) <= {(one.name, one.key) for one in map(host_of, (1, 2, 3))}
     signed = Signed(data, key_of(1).sign(b"weftnet members 1" + ROOT.public + data))
     with suppress(InvalidRecordError):
         roster.merge(Change(roster.list.signed_admins, (signed,)))
-    assert roster.list.admits(name_of(1), key_of(1).public)
+    with suppress(InvalidRecordError):
+        roster.merge(Change(roster.list.signed_admins, (), (signed,)))
+    assert roster.list.admin(key_of(1).public)
     assert status.view(roster, node.mesh, (), 0).summary
 
 
@@ -70,13 +74,23 @@ def seeds() -> dict[str, dict[str, bytes]]:
         "update": replication.Update(*admin.list.without()),
         "check": replication.Check(2, admin.list.ids()[0]),
         "confirm": replication.Confirm(replication.Check(1)),
+        "flight": Flight(1, bytes.fromhex("16030100020100"), "192.0.2.9:1000"),
     }
     addresses = (("192.0.2.1", 6783), ("2001:db8::1", 6783))
     text = Token(key_of(1).public, bytes(16), addresses).encode()
+    named = Token(
+        key_of(1).public, bytes(16), addresses, True, bytes(8), bytes(4), name_of(1), ("a:1",)
+    )
+    leave = admin.leave(name_of(1), "host1").extra[0].body
     return {
-        "token": {"plain": text.encode(), "wrapped": f"> `{text[:50]}\n> {text[50:]}`".encode()},
+        "token": {
+            "plain": text.encode(),
+            "wrapped": f"> `{text[:50]}\n> {text[50:]}`".encode(),
+            "named": named.encode().encode(),
+        },
         "members": {name: msgspec.msgpack.encode(each) for name, each in messages.items()}
-        | {"credentials": credentials, "record": sign(entry, key_of(1), ROOT.public).body},
+        | {"credentials": credentials, "record": sign(entry, key_of(1), ROOT.public).body}
+        | {"leave": leave},
         "key_handshake": {
             "hello": b"\0" + Hello(name_of(2).octets, credentials).encode(),
             "join": b"\0" + Hello(name_of(2).octets, secret=bytes(16), nick="host2").encode(),

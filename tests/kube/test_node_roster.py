@@ -66,11 +66,32 @@ def test_a_node_locks_once_all_routers_have_had_keys_for_a_while():
     assert restarted(roster).keyless is Keyless.NONE
 
 
-def test_a_new_node_is_locked_until_it_meets_a_router_without_a_key():
-    roster = roster_of(Lock.NEW)
-    assert roster.keyless is Keyless.NONE
+@pytest.mark.parametrize(
+    ("begins", "said", "keyless_nodes", "lock"),
+    [
+        (Lock.LOCKED, [], False, Lock.LOCKED),
+        (Lock.LOCKED, [], True, Lock.UNLOCKED),
+        (Lock.LOCKED, ["unlocked"], False, Lock.UNLOCKED),
+        (Lock.LOCKED, ["unlocked", "locked"], True, Lock.LOCKED),
+        pytest.param(Lock.LOCKED, [""], True, Lock.LOCKED, id="a Node of release 0.4"),
+        (Lock.UNLOCKED, ["locked"], True, Lock.LOCKED),
+        (Lock.UNLOCKED, [""], False, Lock.UNLOCKED),
+    ],
+)
+def test_a_node_takes_the_clusters_lock_from_its_first_list(begins, said, keyless_nodes, lock):
+    roster = NodeRoster(key_of(9), Cached(begins, was_open=True), has_password=False)
+    for number, word in enumerate(said, 1):
+        roster.put(f"node{number}", f"{text(number)} {word}")
+    roster.adopt(keyless_nodes=keyless_nodes)
     roster.advance(True, 0)
-    assert roster.keyless is Keyless.ALL
+    assert roster.lock is lock
+
+
+def test_a_locked_node_follows_no_later_list():
+    roster = restarted(roster_of(Lock.LOCKED))
+    roster.put("node2", f"{text(2)} unlocked")
+    roster.adopt(keyless_nodes=True)
+    assert roster.keyless is Keyless.NONE
 
 
 @pytest.mark.parametrize(("was_open", "has_password"), [(False, False), (True, True)])

@@ -19,6 +19,7 @@ def key_of(number: object) -> PrivateKey:
 
 
 ROOT = key_of("root")
+NOW = 1000.0
 
 
 def host_of(number: int, key: object = None) -> Host:
@@ -31,12 +32,12 @@ def founder(keyless: Keyless = Keyless.NONE, root: PrivateKey = ROOT, number: in
 
 
 def admit(admin: SignedRoster, *numbers: int) -> Change:
-    admin.merge(change := admin.signed(Admit, list(map(host_of, numbers))))
+    admin.merge(change := admin.signed(Admit, list(map(host_of, numbers)), NOW))
     return change
 
 
 def revoke(admin: SignedRoster, *numbers: int) -> Change:
-    admin.merge(change := admin.signed(Revoke, list(map(host_of, numbers))))
+    admin.merge(change := admin.signed(Revoke, list(map(host_of, numbers)), NOW))
     return change
 
 

@@ -7,6 +7,7 @@ import random
 import pytest
 
 from tests.members.hosts import (
+    NOW,
     ROOT,
     KeyedHost,
     admit,
@@ -90,7 +91,7 @@ def test_a_stranger_does_not_connect(kind, reason, dials):
         "other name": SignedRoster(key_of(2), copy),
     }.get(kind)
     if roster is not None:
-        roster.refusal = lambda *_: ""
+        roster.refusal = roster.learn = lambda *_: ""
     stranger = KeyedHost(net, 9, roster, **(PASSWORD if kind == "password" else {}))
     stranger.host.connect(1) if dials else hosts[1].host.connect(9)
     net.run(20)
@@ -166,7 +167,7 @@ def test_a_long_absent_host_accepts_newer_members_and_drops_no_kept_one():
     hosts[1].roster.merge(hosts[1].roster.with_admin(ROOT, host_of(2)))
     net.run(1)
     second = hosts[2].roster
-    second.merge(second.without_admin(ROOT, host_of(1), (), revoke=True))
+    second.merge(second.without_admin(ROOT, host_of(1), (), NOW, revoke=True))
     newcomer = KeyedHost(net, 5, joined(second, 5))
     newcomer.host.connect(2)
     net.run(5)
@@ -181,7 +182,7 @@ def test_a_long_absent_host_accepts_newer_members_and_drops_no_kept_one():
 
 
 @pytest.mark.slow
-def test_what_a_removed_admin_signed_in_a_partition_lapses_with_a_warning():
+def test_a_removed_admins_admissions_lapse_with_a_warning_and_its_revocations_stay():
     net, hosts = network(4)
     admin = hosts[1].roster
     admin.merge(admin.with_admin(ROOT, host_of(2)))
@@ -190,17 +191,16 @@ def test_what_a_removed_admin_signed_in_a_partition_lapses_with_a_warning():
     net.run(120)
     admit(hosts[2].roster, 5)
     revoke(hosts[2].roster, 4)
-    admin.merge(admin.without_admin(ROOT, host_of(2), (), revoke=True))
+    admin.merge(admin.without_admin(ROOT, host_of(2), (), NOW, revoke=True))
     net.run(1)
     assert members_of(hosts[3].roster) == [1, 2, 3, 5]
     net.heal()
     net.run(120)
-    assert members_of(hosts[3].roster) == [1, 3, 4]
-    assert hosts[3].roster.revoked == {name_of(2), name_of(5)}
-    lapsed, back = status.warnings(hosts[3].roster, hosts[3].mesh)
-    assert lapsed.code is back.code is WarningCode.RECORDS_LAPSED
-    assert ("(host5)" in lapsed.text, "(host4)" in back.text) == (True, True)
-    revoke(admin, 4, 5)
+    assert members_of(hosts[3].roster) == members_of(admin) == [1, 3]
+    assert hosts[3].roster.revoked == {name_of(2), name_of(4), name_of(5)}
+    (lapsed,) = status.warnings(hosts[3].roster, hosts[3].mesh)
+    assert (lapsed.code, "(host5)" in lapsed.text) == (WarningCode.RECORDS_LAPSED, True)
+    revoke(admin, 5)
     net.run(1)
     assert not list(status.warnings(hosts[3].roster, hosts[3].mesh))
 
@@ -222,6 +222,27 @@ def test_changes_in_random_partitions_reach_all_members(seed):
     net.run(500)
     assert len({each.roster.list.digest for each in hosts.values()}) == 1
     assert len(hosts[6].roster.list.ids()) > 5 + 6
+
+
+def test_a_revoked_host_that_the_root_key_appoints_on_an_old_list_is_named():
+    net, hosts = network(3)
+    stale = SignedRoster(key_of(3), hosts[3].roster.list.copy())
+    revoke(hosts[1].roster, 2)
+    net.run(1)
+    hosts[3].roster.merge(stale.with_admin(ROOT, host_of(2)))
+    net.run(1)
+    (back,) = status.warnings(hosts[1].roster, hosts[1].mesh)
+    assert (back.code, "(host2)" in back.text) == (WarningCode.RECORDS_LAPSED, True)
+
+
+def test_ends_with_different_root_keys_refuse_each_other_whatever_keys_they_list():
+    net, hosts = network(2)
+    other = founder(root=key_of("new"))
+    admit(other, 2)
+    hosts[1].use(other)
+    net.run(30)
+    assert hosts[1].host.neighbours() == hosts[2].host.neighbours() == []
+    assert "its root key is" in refusals(hosts[2])
 
 
 def password_network(count=3):

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import random
+import socket
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -14,10 +16,11 @@ from tests.waiting import until
 from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.contract.members import Role
 from weftnet.contract.warnings import WarningCode
-from weftnet.members import service, storage
+from weftnet.members import join_client, service, storage
 from weftnet.members.commands import MemberCommands
 from weftnet.members.joining import Newcomer
 from weftnet.members.service import MemberService, Node, open_list
+from weftnet.members.tokens import Token
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.state.key_files import KeyFiles
@@ -30,11 +33,13 @@ class Host:
         self.number, self.options, self.port = number, options, 0
         self.files = KeyFiles(f"{directory}/{number}-")
         self.newcomer = Newcomer(name_of(number), f"host{number}")
+        self.settings, self.refuses = {"--dns-domain": f"of{number}"}, False
+        self.offered, self.inviter = [], None
         self.router_runs = anyio.Event()
         self.router_runs.set()
 
     async def start(self, tasks, *peers):
-        stored, _ = await anyio.to_thread.run_sync(open_list, self.files, self.newcomer)
+        stored = await anyio.to_thread.run_sync(open_list, self.files, self.newcomer.name)
         options = MeshOptions(
             *self.newcomer[:2],
             random.getrandbits(63) + 1,
@@ -43,7 +48,8 @@ class Host:
             **self.options,
         )
         mesh = self.mesh = MeshNode(options, host="127.0.0.1", handler=self._handle)
-        node = Node(mesh, mesh.set_roster, lambda: self.router_runs.wait(), tuple, self._connect)
+        enforcing = mesh.set_roster, lambda: self.router_runs.wait()
+        node = Node(mesh, *enforcing, tuple, self, self._addresses, self.settings, self._check)
         self.service = None
         self.service = MemberService(node, self.files, stored)
         mesh.describe()
@@ -70,8 +76,20 @@ class Host:
         self._scope.cancel()
         await self._stopped.wait()
 
-    async def _connect(self, address):
-        await self.mesh.connect([f"{address[0]}:{address[1]}"])
+    async def set_inviter(self, peer):
+        self.inviter = peer
+        await self.mesh.connect(filter(None, [peer]))
+
+    def set_former(self, former):
+        pass
+
+    async def _addresses(self):
+        return ["127.0.0.1"]
+
+    def _check(self, settings):
+        self.offered.append(settings)
+        if self.refuses:
+            raise ConfigError("other settings")
 
     async def connect(self, *peers):
         await self.mesh.connect([each.address for each in peers])
@@ -82,8 +100,8 @@ class Host:
     def address(self):
         return f"127.0.0.1:{self.port}"
 
-    async def invite(self, uses=1):
-        return (await self.do.invite(uses, 900, [self.address])).token
+    async def invite(self, uses=1, address=""):
+        return (await self.do.invite(uses, 900, [address or self.address])).token
 
     def roles(self):
         return {int(one.nick_name[4:]): one.role for one in reversed(self.service.view().members)}
@@ -163,20 +181,157 @@ async def test_of_hosts_that_race_for_a_token_only_its_uses_join(tmp_path):
         assert (len(admin.roles()), len(refused)) == (3, 3)
 
 
-async def test_a_member_starts_with_its_old_token_while_the_inviter_is_down(tmp_path):
+@pytest.fixture
+def closed_address():
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{unused.getsockname()[1]}"
+
+
+async def test_a_member_dials_nobody_for_a_token_of_its_network(tmp_path, monkeypatch):
     async with network(tmp_path, 1) as (tasks, (admin,)):
-        token, member, other = await admin.invite(), Host(tmp_path, 2), Host(tmp_path, 3)
-        member.files.token.write_text(token)
-        await (await member.start(tasks, admin)).stop()
+        used, unused = await admin.invite(), await admin.invite()
+        member = await Host(tmp_path, 2).start(tasks)
+        assert (await member.do.join(used)).applied
+        await member.stop()
+        await member.start(tasks)
+        monkeypatch.delattr(join_client.JoinClient, "run")
+        for host in (member, admin):
+            for token in (used, unused):
+                assert not (await host.do.join(token)).applied
+
+
+async def test_a_host_that_refuses_the_settings_spends_no_token(tmp_path):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        token, host = await admin.invite(), await Host(tmp_path, 2).start(tasks)
+        host.refuses = True
+        with pytest.raises(ConfigError, match="other settings"):
+            await host.do.join(token)
+        assert (host.offered, host.files.has_list) == ([admin.settings], False)
+        host.refuses = False
+        assert (await host.do.join(token)).applied
+
+
+@pytest.mark.slow
+async def test_a_join_waits_for_an_inviter_that_restarts(tmp_path, monkeypatch):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        token, host = await admin.invite(), await Host(tmp_path, 2).start(tasks)
         await admin.stop()
-        member.files.token.write_text(token)
-        assert (await member.start(tasks)).mesh.is_member
-        other.files.token.write_text(token)
-        with pytest.raises(
-            StartRefusedError, match=f"unreachable .{admin.address}: connection ref"
-        ):
-            await other.start(tasks)
-        assert not other.files.has_list
+        with monkeypatch.context() as patched:
+            patched.setattr(join_client, "PATIENCE_S", 0.3)
+            with pytest.raises(ConfigError, match=f"unreachable .{admin.address}: connection ref"):
+                await host.do.join(token)
+        tasks.start_soon(host.do.join, token)
+        await anyio.sleep(0.3)
+        await admin.start(tasks)
+        await until(lambda: host.mesh.is_member)
+
+
+async def test_a_name_stays_a_name(tmp_path):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        host, name = await Host(tmp_path, 2).start(tasks), f"localhost:{admin.port}"
+        token = await admin.invite(address=name)
+        assert Token.parse(token).names == (name,)
+        await host.do.join(token)
+        assert host.inviter == name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["dials a member", "is dialled by a member", "by the inviter"])
+async def test_a_host_that_cannot_dial_its_inviter_joins(tmp_path, closed_address, way):
+    async with network(tmp_path, 2) as (tasks, (admin, member)):
+        token = await admin.invite(address=closed_address)
+        host = await Host(tmp_path, 3).start(tasks)
+        if way != "dials a member":
+            await (admin if way == "by the inviter" else member).mesh.connect([host.address])
+        await host.do.join(token, [member.address] if way == "dials a member" else [])
+        assert host.inviter == (member.address if way == "dials a member" else "")
+        assert host.offered == [admin.settings]
+        await until(lambda: len(host.roles()) == 3 and host.mesh.connections())
+
+
+@pytest.mark.slow
+async def test_a_peer_of_an_open_network_joins_over_its_connection(tmp_path, closed_address):
+    async with network(tmp_path, 2, version_min=2) as (_, (admin, peer)):
+        assert (await peer.do.join(await admin.invite(address=closed_address))).applied
+        await until(lambda: admin.roles() == {1: Role.ADMIN, 2: Role.MEMBER})
+
+
+async def test_a_host_leaves_no_network_for_a_strangers_token(tmp_path):
+    async with network(tmp_path, 2) as (tasks, (admin, member)):
+        stranger = await Host(tmp_path, 3).start(tasks)
+        token = await stranger.invite()
+        for host, other in ((admin, 2), (member, 1)):
+            with pytest.raises(ConfigError, match=rf"would leave \S+\(host{other}\);"):
+                await host.do.join(token)
+        assert (await stranger.do.join(await admin.invite())).applied
+
+
+async def test_a_host_that_was_revoked_while_it_was_down_joins_by_a_new_token(tmp_path):
+    async with network(tmp_path, 2) as (tasks, (admin, member)):
+        await member.stop()
+        old_key = member.files.key.read_bytes()
+        await admin.do.revoke(["host2"])
+        await member.start(tasks)
+        assert member.mesh.is_member
+        assert (await member.do.join(await admin.invite())).applied
+        assert member.files.key.read_bytes() != old_key
+        await until(lambda: admin.mesh.connections())
+
+
+async def test_tokens_are_listed_cancelled_singly_and_their_refusals_logged(tmp_path, caplog):
+    async with network(tmp_path, 1) as (tasks, (admin,)):
+        first, second, third = [await admin.invite() for _ in range(3)]
+        ids = [each.id for each in await admin.do.tokens()]
+        assert await admin.do.cancel_tokens([ids[0].upper(), second]) == 2
+        assert await admin.do.cancel_tokens([ids[0]]) == 0
+        with pytest.raises(ConfigError, match="no such token"):
+            await admin.do.cancel_tokens(["0" * 12])
+        host = await Host(tmp_path, 2).start(tasks)
+        with caplog.at_level(logging.WARNING), pytest.raises(ConfigError, match="was cancelled"):
+            await host.do.join(first)
+        (fields,) = (one.weft_fields for one in caplog.records if one.msg == "token refused")
+        assert (fields["token"], fields["addr"][:10]) == (ids[0], "127.0.0.1:")
+        assert "cancelled" in fields["reason"]
+        await host.do.join(third)
+        assert [each.state for each in await admin.do.tokens()] == [*["cancelled"] * 2, "used"]
+
+
+@pytest.mark.fake_clock
+async def test_a_host_that_leaves_is_not_waited_for_and_ends_no_token(tmp_path):
+    async with network(tmp_path, 3) as (_, (admin, leaving, last)):
+        await admin.invite()
+        assert await leaving.do.leave()
+        await until(lambda: admin.roles() == last.roles() == {1: Role.ADMIN, 3: Role.MEMBER})
+        assert admin.service.view().tokens == 1
+        assert (await admin.do.unlock("", no_password=True)).unconfirmed == ()
+        assert await admin.do.leave()
+        await until(lambda: last.roles() == {3: Role.MEMBER})
+        with pytest.raises(ConfigError, match=r"all admins have left.*--root-key.*new-root"):
+            await last.invite()
+
+
+@pytest.mark.fake_clock
+async def test_a_reinstalled_first_host_founds_no_second_network_by_itself(tmp_path):
+    async with network(tmp_path, 2) as (tasks, (admin, member)):
+        root = admin.root_key()
+        await admin.stop()
+        again = Host(tmp_path, 3)
+        again.newcomer, again.port = again.newcomer._replace(nick="host1"), admin.port
+        await again.start(tasks)
+        await until(again.service.warnings)
+        for command in (again.invite(), again.do.add_admin(root, "")):
+            with pytest.raises(ConfigError, match=r"admin add --root-key FILE' on any member"):
+                await command
+        with pytest.raises(ConfigError, match=r"does not reach; if that is lost.*new-root"):
+            await member.invite()
+        await member.do.add_admin(root, "")
+        await again.do.join(await member.invite())
+        await until(member.service.warnings)
+        (replaced,) = member.service.warnings()
+        assert replaced.code is WarningCode.MEMBER_REPLACED
+        old_key = admin.service.view().key[:20]
+        assert f"'weft admin remove --revoke {old_key}'" in replaced.remedy
 
 
 @pytest.mark.fake_clock
@@ -217,8 +372,12 @@ async def test_admins_go_on_without_the_root_key_and_a_new_one_takes_the_hosts_a
         admin.files.roots()[0].unlink()
         assert await admin.invite()
         await thief.do.add_admin(stolen, "")
+        old = await admin.invite()
         await admin.do.new_root()
-        await member.do.join(await admin.invite())
+        joined = await member.do.join(await admin.invite())
+        assert joined.left == (f"{name_of(1)}(host1)", f"{name_of(3)}(host3)")
+        with pytest.raises(ConfigError, match="the token is of another network"):
+            await member.do.join(old)
         await member.connect(admin)
         await until(lambda: not thief.mesh.connections())
         assert member.roles() == {1: Role.ADMIN, 2: Role.MEMBER}
@@ -278,5 +437,5 @@ async def test_a_damaged_file_never_starts_a_node_without_keys(tmp_path, damaged
     for text in (b"", content[:-30], content.replace(b"A", b"", 1)):
         path.write_bytes(text)
         with pytest.raises(StartRefusedError, match=f"{path} is damaged"):
-            open_list(admin.files, admin.newcomer)
+            open_list(admin.files, admin.newcomer.name)
         assert path.read_bytes() == text

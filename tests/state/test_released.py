@@ -28,7 +28,7 @@ from weftnet.cni.releases import PendingReleases
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
 from weftnet.control import mac_history
-from weftnet.control.membership import mesh_service
+from weftnet.control.membership import configured_peers
 from weftnet.docker.networks import Networks
 from weftnet.docker.settings import Network
 from weftnet.host.addresses.core import AddressCore
@@ -39,6 +39,7 @@ from weftnet.kube.addressing import cache
 from weftnet.kube.service import _MEMBERS
 from weftnet.linux.boot import boot_id
 from weftnet.members import storage
+from weftnet.members.roster import SignedRoster
 from weftnet.members.tokens import Token
 from weftnet.nameserver.store import NameStore
 from weftnet.networks.store import NetworkStore
@@ -138,7 +139,7 @@ def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
     networks, ipam = NetworkStore(state).load(), IpamStore(state).load()
     found = {
         "encrypted": PasswordRecord(prefix).exists(),
-        "inviter": state.setting(mesh_service._INVITER),
+        "inviter": state.setting(configured_peers.INVITER),
         "fixed": [ip_address(each) for each in ipam.fixed or ()],
         "networks": [(one.claim, sorted(one.users)) for one in networks.holdings],
         "records of networks": [
@@ -154,7 +155,10 @@ def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
             "admins": stored.members.admins,
             "members": sorted(stored.members.members.values(), key=str),
             "revoked": list(stored.members.revocations.values()),
-            "tokens": stored.invitations.all,
+            "tokens": [
+                (one.hash, one.expires_at, one.uses, one.used, one.since, one.end)
+                for one in stored.invitations.all
+            ],
         }
     return {key: value for key, value in found.items() if value}
 
@@ -218,6 +222,11 @@ def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
     [
         ("unused", -1, ""),
         ("unused", 5, "the token has expired, 5 s ago by the inviter's clock"),
+        (
+            "unused",
+            -3 * 365 * 86400,
+            "the inviter's clock has gone back to before the token was made",
+        ),
         ("used", -600, "the token is used"),
         ("cancelled", -600, "the token was cancelled"),
     ],
@@ -228,9 +237,9 @@ def test_tokens_keep_their_state(kind: str, late_s: int, refusal: str, tmp_path:
     assert stored is not None
     token = Token.parse(json.loads((STORED / "f00b6b06/tokens.json").read_text())[kind])
     assert token.inviter == stored.key.public
-    (admin,) = stored.members.admins.admins
-    now, revoked = stored.invitations.all[-1].expires_at + late_s, stored.members.revocations
-    assert stored.invitations.refusal(token.secret, now, admin.since, revoked) == refusal
+    roster, now = SignedRoster(stored.key, stored.members), stored.invitations.all[-1].expires_at
+    now += late_s
+    assert stored.invitations.find(token.secret).current(roster, now).refusal(now) == refusal
 
 
 def _exposed(state: StateStore) -> dict[Interface, bool]:

@@ -47,6 +47,11 @@ class _Invite(_Request):
 
 class _Join(_Request):
     token: str
+    peers: tuple[str, ...] = ()
+
+
+class _Cancel(_Request):
+    tokens: tuple[str, ...] = ()
 
 
 class _Hosts(_Request):
@@ -99,8 +104,10 @@ def routes(observe: Observe, commands: MemberCommands | None) -> list[Route]:
     return [
         route("/members", members),
         post("invite", _Invite, lambda do, r: do.invite(r.uses, r.ttl_seconds, r.addresses)),
-        post("cancel", _Request, lambda do, _: do.cancel_tokens()),
-        post("join", _Join, lambda do, r: do.join(r.token)),
+        post("tokens", _Request, lambda do, _: do.tokens()),
+        post("cancel", _Cancel, lambda do, r: do.cancel_tokens(r.tokens)),
+        post("join", _Join, lambda do, r: do.join(r.token, r.peers)),
+        post("leave", _Request, lambda do, _: do.leave()),
         post("approve", _Hosts, lambda do, r: do.approve(r.hosts)),
         post("revoke", _Hosts, lambda do, r: do.revoke(r.hosts)),
         post("admin/add", _Admin, lambda do, r: do.add_admin(r.root_key, r.host)),

@@ -13,6 +13,7 @@ MARK: Final = Path("/.weft-node")
 HOST_ROOT: Final = "/host"
 
 _TERMS: Final = (
+    (r"run 'weft stop', and then this command again", "create its container again with --join"),
     (r"run 'weft stop'", "stop the node's container"),
     (r"run 'weft launch' with", "create the container again with"),
     (r"weft launch (--[a-z]+)", r"create the node's container with \1"),

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
+
+from weftnet.base.errors import ConfigError
 
 #: An argument that is meant as an address, valid or not, rather than as a container.
 ADDRESS: Final = re.compile(r".*:.*|[0-9]+(\.[0-9]+){3}(/.*)?|[0-9]+(\.[0-9]+)+/.*")
-_SECRET: Final = re.compile("password|weft1[a-z2-7]{20}", re.IGNORECASE)
+_TOKEN: Final = re.compile("weft1[a-z2-7]{20}", re.IGNORECASE)
+_SECRET: Final = re.compile(f"password|{_TOKEN.pattern}", re.IGNORECASE)
+JOINING: Final = "to join a network, run 'weft launch --detach --join TOKEN'"
+
+
+def refuse_tokens(peers: Iterable[str]) -> None:
+    """Raise ConfigError if a token is given as a peer, which would take it to resolver and log."""
+    if any(map(_TOKEN.search, peers)):
+        raise ConfigError(f"a token is no peer; {JOINING}")
 
 
 def command_line(*words: str) -> str:

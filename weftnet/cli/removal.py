@@ -11,8 +11,10 @@ from typing import Final
 import anyio
 import msgspec
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.node_container import in_container
+from weftnet.base.text import list_some
+from weftnet.cli import client
 from weftnet.cli.commands.stop import stop
 from weftnet.cli.container import installation
 from weftnet.cli.launch import service
@@ -22,6 +24,7 @@ from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
+from weftnet.contract.members import LOST_ADMIN_REMEDY
 from weftnet.contract.networks import NETWORKS_COPY
 from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
@@ -29,16 +32,59 @@ from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.files import HostFiles
 from weftnet.kube.addressing import cache as addressing
 from weftnet.kube.prepare import remove_drop_ins
+from weftnet.members import storage
+from weftnet.members.joining import other_members
+from weftnet.members.roster import revoking
 from weftnet.migration.take_over import adopted_path
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
+from weftnet.state import key_files
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateInUseError, StateStore, remove_state, state_path
 
 #: Weave Net's state file on a Kubernetes node, in the same directory as this node's.
 WEAVE_NET_STATE: Final = "weave-netdata.db"
+
+
+class Membership:
+    """The place of a host that is being removed in its signed member list, if it has one."""
+
+    def __init__(self, db_prefix: str) -> None:
+        self._stored = None
+        with contextlib.suppress(ConfigError):  # a damaged file is removed all the same
+            self._stored = storage.load(KeyFiles(db_prefix))
+
+    def _others(self) -> list[str]:
+        """List the other members, if this host is one."""
+        if (stored := self._stored) is None or stored.members.owner(stored.key.public) is None:
+            return []
+        return other_members(stored)
+
+    def last_admin(self) -> str:
+        """Return a warning if the other members would have no admin; "" otherwise."""
+        if (stored := self._stored) is None or not (others := self._others()):
+            return ""
+        if [each.key for each in stored.members.active_admins()] != [stored.key.public]:
+            return ""
+        return (
+            f"this host is the only admin of {list_some(others)}, which then can neither invite "
+            "nor revoke; appoint one first with 'weft admin add HOST', or later "
+            f"{LOST_ADMIN_REMEDY}"
+        )
+
+    def leave(self, http_addr: str) -> str:
+        """Have the node take its key out of the list; return what remains to do, or ""."""
+        if (stored := self._stored) is None or not self._others():
+            return ""
+        with contextlib.suppress(WeftError):  # the node is down, or of release 0.4
+            if client.call_json(client.sockets_of(http_addr), "POST", "/members/leave", {}):
+                return ""
+        return (
+            "this host's key stays in the member list; unless this host is a copy of another, run "
+            f"'{revoking(stored.members, stored.key.public)}' on an admin"
+        )
 
 
 class Removal(msgspec.Struct, frozen=True):
@@ -106,6 +152,7 @@ class Removal(msgspec.Struct, frozen=True):
         remove_state(self.db_prefix)
         files = KeyFiles(self.db_prefix)
         files.remove()
+        key_files.remove(files.shared)
         for path in files.roots():
             self.warn(
                 f"the root key {path} stays, since other hosts may need it; move or delete it"

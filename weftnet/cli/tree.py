@@ -18,7 +18,7 @@ from typer.core import TyperGroup
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
-from weftnet.cli.hints import command_first
+from weftnet.cli.hints import JOINING, command_first
 
 #: The ``obj`` of the context of a command that one of the systemd units has started.
 AS_SERVICE: Final = "service"
@@ -85,6 +85,8 @@ class Root(TyperGroup):
         if args[0] not in self.commands and not ctx.resilient_parsing:
             if hint := command_first(args, COMMANDS):
                 raise ConfigError(hint)
+            if args[0] == "join":
+                raise ConfigError(f"No such command 'join'; {JOINING}")
             similar = " or ".join(f"'weft {name}'" for name in get_close_matches(args[0], COMMANDS))
             hint = f"; did you mean {similar}?" if similar else ""
             raise ConfigError(f"No such command '{args[0]}'{hint}; see 'weft --help'")

@@ -41,6 +41,7 @@ class NodeCache:
         self._store: Store[ClusterNode] = Store(store.NODES, read_node, journal=True)
         self._nodes: dict[str, ClusterNode] = {}
         self._followers: list[Follower] = []
+        self._had_own = False
 
     def follow(self, follower: Follower) -> None:
         """Call ``follower`` for each known Node now, and for each change from now on.
@@ -77,6 +78,11 @@ class NodeCache:
         return self._nodes.get(self.name)
 
     @property
+    def is_deleted(self) -> bool:
+        """True if this host's Node was listed in this run, and no longer is."""
+        return self._had_own and self.own is None
+
+    @property
     def is_synced(self) -> bool:
         """True once a complete list was read."""
         return self._store.synced
@@ -88,6 +94,8 @@ class NodeCache:
 
     def problem(self) -> str:
         """Return why the cache may be stale or unusable; "" if it is neither."""
+        if self.is_deleted:
+            return f"the Node {self.name} was deleted; restart its kubelet to register it again"
         if not self._store.problem and self._store.synced and self.name and self.own is None:
             return (
                 f"the cluster has no node {self.name}; NODE_NAME has to be the pod's spec.nodeName"
@@ -111,6 +119,7 @@ class NodeCache:
             old = self._nodes.pop(name, None)
             if new is not None:
                 self._nodes[name] = new
+                self._had_own |= name == self.name
             if old != new:
                 for follower in self._followers:
                     follower(old, new)

@@ -20,7 +20,7 @@ PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
 #: The annotation with the public key by which nodes exchange denied connections.
 DENIALS_KEY: Final = "weft/denials-key"
-#: The annotation with the peer name and the public host key, or NO_KEY once that is given up.
+#: The annotation with the peer name, and the public host key with the lock or else NO_KEY.
 HOST_KEY: Final = "weft/host-key"
 NO_KEY: Final = "none"
 PEER: Final = "weft/peer"

@@ -13,6 +13,13 @@ KEY_SHOWN_LEN: Final = 20
 #: The likely cause if two hosts have one key, and the remedy.
 CLONE_CAUSE: Final = "as on a cloned disk"
 CLONE_REMEDY: Final = "run 'weft reset --force' on the copy, and join it with a new token"
+#: The ways to a new admin.
+LOST_ADMIN_REMEDY: Final = (
+    "run 'weft admin add --root-key FILE' on any member, or without the root key "
+    "'weft admin new-root'"
+)
+#: The digits of a token's ID that listings show.
+TOKEN_SHOWN_LEN: Final = 12
 
 
 class Role(StrEnum):
@@ -24,13 +31,16 @@ class Role(StrEnum):
     WAITING = "waiting"
     #: A peer or an owner of addresses without a key, which keeps the network from being locked.
     KEYLESS = "keyless"
-    #: A host whose admission has ended with its admin.
+    #: A host whose admission has ended with its admin, or whose token had ended.
     LAPSED = "lapsed"
     REVOKED = "revoked"
 
 
 class Member(msgspec.Struct, frozen=True, rename="pascal"):
-    """One host. ``key`` is its public key in hex; ``signer`` names who admitted or revoked it."""
+    """One host. ``key`` is its public key in hex; ``signer`` names who admitted or revoked it.
+
+    ``replaced``: it is unreachable, and a later member has its nickname, as after a reinstallation.
+    """
 
     name: str
     nick_name: str
@@ -38,6 +48,7 @@ class Member(msgspec.Struct, frozen=True, rename="pascal"):
     role: Role
     reachable: bool = False
     signer: str = ""
+    replaced: bool = False
 
     def __str__(self) -> str:
         return f"{self.name}({self.nick_name})"
@@ -75,16 +86,44 @@ class Invite(msgspec.Struct, frozen=True, rename="pascal"):
     """A new token. ``options`` are those of ``weft launch`` that all hosts have to share.
 
     ``root_key_file`` is set if the token's request has made the network's root key.
+    ``needs_password``: without the password, the new host reaches only hosts that have keys.
     """
 
     token: str
     options: tuple[str, ...]
     addresses: tuple[str, ...]
     root_key_file: str = ""
+    id: str = ""
+    needs_password: bool = False
+
+
+class TokenState(msgspec.Struct, frozen=True, rename="pascal"):
+    """A token of this host. ``expires_at`` is Unix time; ``state`` is "valid", or why it is not."""
+
+    id: str
+    uses: int
+    used: int
+    expires_at: float
+    state: str
+
+
+class Joined(msgspec.Struct, frozen=True, rename="pascal"):
+    """The result of a launch with a token: whether it has changed this host's membership.
+
+    ``left`` are the other members of a network that the host has left for it.
+    """
+
+    applied: bool
+    left: tuple[str, ...] = ()
+    warning: str = ""
 
 
 class Outcome(msgspec.Struct, frozen=True, rename="pascal"):
-    """The result of a change: the ``hosts`` that it is about, and those that did not confirm it."""
+    """The result of a change: the ``hosts`` that it is about, and those that did not confirm it.
+
+    ``owners`` are the peer names of revoked hosts that still own addresses.
+    """
 
     hosts: tuple[str, ...] = ()
     unconfirmed: tuple[str, ...] = ()
+    owners: tuple[str, ...] = ()

@@ -45,8 +45,10 @@ class WarningCode(StrEnum):
         _ERROR,
         "This host's key is revoked or not in the member list, so the other hosts refuse it.",
         (
-            "Run `weft invite` on an admin, and the command that it prints on this host. A host "
-            "outside a Kubernetes cluster needs its line in the ConfigMap `weave-net-host-keys`."
+            "Run `weft invite` on an admin, and the command that it prints on this host. If this "
+            "host was the only admin and is reinstalled, first run `weft admin add --root-key "
+            "FILE` on a member, or without the root key `weft admin new-root`. A host outside a "
+            "Kubernetes cluster needs its line in the ConfigMap `weave-net-host-keys`."
         ),
     )
     KEY_REFUSED = (
@@ -96,10 +98,21 @@ class WarningCode(StrEnum):
         "records-lapsed",
         _WARNING,
         (
-            "An admin was removed, and had admitted or revoked hosts that the removal did not know "
-            "of, as in a partition. These records no longer count."
+            "Two changes were made without knowledge of each other, as in a partition: an admin "
+            "had admitted hosts when it was removed, a token was used after a revocation had ended "
+            "it, or the root key has appointed a revoked host."
         ),
         "Revoke the hosts that the warning names, or join them with new tokens.",
+    )
+    MEMBER_REPLACED = (
+        "member-replaced",
+        _WARNING,
+        (
+            "A member is unreachable, and a later one has its nickname, as when a host was "
+            "reinstalled and has joined again. The old key stays valid, and revocations wait for "
+            "it."
+        ),
+        "Revoke the old key, by the command in the warning. Give each host its own nickname.",
     )
 
     # Passwords

@@ -36,12 +36,13 @@ from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetwor
 from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
+from weftnet.contract.warnings import WarningCode
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService, MeshSignals
-from weftnet.control.membership.opening import MemberSource, open_members, open_mesh, shared_options
+from weftnet.control.membership.opening import MemberSource, open_members, open_mesh
 from weftnet.control.path_keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.router_link.link import RouterUnavailableError
@@ -56,6 +57,7 @@ from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import cidr_of
+from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
@@ -99,10 +101,10 @@ class MeshControl(Control):
         self.networks: NetworkService | None = None
         if ipam is not None and not options.kubernetes:
             copy = options.control_socket.parent / NETWORKS_COPY
-            shared = Node(node, ipam, NetworkStore(store, copy))
+            own = Node(node, ipam, NetworkStore(store, copy))
             used = (plan.number(one.network) for each in found.alive for one in each.addresses)
-            shared.store.recover({cidr_of(each) for each in used if each})
-            self.networks = NetworkService(name, IpamAddresses(ipam, plan), shared)
+            own.store.recover({cidr_of(each) for each in used if each})
+            self.networks = NetworkService(name, IpamAddresses(ipam, plan), own)
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(
@@ -251,7 +253,7 @@ class MeshControl(Control):
         owned = None if self.ipam is None else partial(owned_by, self.ipam)
         members = None
         if isinstance(self._members, MemberService):
-            members = MemberCommands(self._members, shared_options(self.options))
+            members = MemberCommands(self._members, shared.words(self.options))
         containers = ContainerHost(
             self.containers.attachments,
             self.options.bridge,
@@ -303,7 +305,11 @@ class MeshControl(Control):
         found = self.mesh.membership()
         if self._members is None:
             return found
-        return replace(found, warnings=(*self._members.warnings(), *found.warnings))
+        own, others = self._members.warnings(), found.warnings
+        if any(each.code is WarningCode.NOT_A_MEMBER for each in own):
+            # its advice, the first invitation, would found a second network
+            others = tuple(each for each in others if each.code is not WarningCode.NO_PASSWORD)
+        return replace(found, warnings=(*own, *others))
 
     def summary(self) -> str:
         """Return the numbers of peers and of connections."""

@@ -24,13 +24,18 @@ class NodeLock:
 
     With ``standby`` the node waits for that right in :meth:`wait`; without it, to enter the context
     is an error while another node runs. ``replaces`` is the address and port of a Weave Net router
-    that may still run here.
+    that may still run here. ``note`` is that of :class:`RunLock`.
     """
 
     def __init__(
-        self, control_socket: Path, *, standby: bool, replaces: tuple[str, int] | None = None
+        self,
+        control_socket: Path,
+        *,
+        standby: bool,
+        replaces: tuple[str, int] | None = None,
+        note: str = "",
     ) -> None:
-        self._lock = RunLock(control_socket)
+        self._lock = RunLock(control_socket, note=note)
         self._standby_lock = RunLock(control_socket, STANDBY_NAME)
         self._replaces = replaces
         self._standby = standby

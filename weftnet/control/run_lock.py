@@ -7,6 +7,8 @@ open the file: a lock that anybody could take would let anybody keep the node fr
 
 One more ``weft launch --standby`` may wait for that lock. Meanwhile it holds ``standby.lock``, by
 which the running node knows that another one takes over when it ends.
+
+The holder writes its pid and a note into the file, so that a second launch can compare its options.
 """
 
 from __future__ import annotations
@@ -39,8 +41,9 @@ def already_running(pid: int | None) -> ConfigError:
 class RunLock:
     """The lock next to ``control_socket``, as a context manager that holds it."""
 
-    def __init__(self, control_socket: Path, name: str = LOCK_NAME) -> None:
+    def __init__(self, control_socket: Path, name: str = LOCK_NAME, note: str = "") -> None:
         self.path = control_socket.parent / name
+        self._note = note
         self._fd: int | None = None
 
     def acquire(self) -> None:
@@ -65,6 +68,9 @@ class RunLock:
             if not isinstance(err, BlockingIOError | PermissionError):  # EAGAIN, EACCES
                 raise self._no_access(err) from err
             raise already_running(pid) from None
+        with suppress(OSError):  # a full disk must not keep the node from starting
+            os.ftruncate(self._fd, 0)
+            os.write(self._fd, f"{os.getpid()} {self._note}".encode() if self._note else b"")
 
     async def wait(self) -> None:
         """Take the lock as soon as it is free.
@@ -126,6 +132,14 @@ class RunLock:
             return lock_holder(fd)
         finally:
             os.close(fd)
+
+    def note(self) -> str:
+        """Return the holder's note; "" if it has left none. Raises as :meth:`holder`."""
+        try:
+            pid, _, note = self.path.read_text(errors="replace").partition(" ")
+        except OSError:
+            return ""
+        return note if pid == str(self.holder()) else ""
 
     def _no_access(self, err: OSError) -> ConfigError:
         if isinstance(err, PermissionError):

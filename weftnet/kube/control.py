@@ -68,7 +68,7 @@ class KubeControl(MeshControl):
             self.bridge_mtu,
             self.observe,
             self._store,
-            "" if keys is None else keys.own,
+            str if keys is None else keys.annotation,
         )
         if keys is not None:
             keys.follow(self._kube.api, self._kube.node_cache, settings.namespace)
@@ -135,7 +135,8 @@ class KubeControl(MeshControl):
         membership = replace(view.membership, warnings=(*warnings, *self._stored.warnings))
         if self._gate is not None:
             membership = self._gate.describe(membership)
-        return replace(view, membership=membership, policy=policy)
+        remedies = PodRemedies(is_deleted=self._kube.node_cache.is_deleted)
+        return replace(view, membership=membership, policy=policy, remedies=remedies)
 
     def _container_mtu(self) -> int:
         return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0

@@ -81,7 +81,7 @@ class ClusterKeys:
             key = storage.replace_key(KeyFiles(db_prefix))
             is_new = store.is_new and not has_taken_over(store)
             was_open = not (has_password or PasswordRecord(db_prefix).exists())
-            cached = Cached(Lock.NEW if is_new else Lock.UNLOCKED, was_open)
+            cached = Cached(Lock.LOCKED if is_new else Lock.UNLOCKED, was_open)
             _write(store, cached)
         else:
             key = storage.load_key(KeyFiles(db_prefix))
@@ -95,6 +95,12 @@ class ClusterKeys:
         self._changed, self._unstored, self._urgent = Trigger(), Trigger(), Trigger()
         mesh.set_roster(self.roster)
         mesh.signals.mesh_event.connect(self._refuse_token)
+
+    def annotation(self) -> str:
+        """Return the text by which this host's Node lists its key and its lock."""
+        if not self._is_following and self._advance():  # the lock is known only after that
+            self._changed.set()
+        return f"{self.own} {self.roster.lock}"
 
     def follow(self, api: Api, nodes: NodeCache, namespace: str) -> None:
         """Take the list from this cluster. A host that is no Node has a cache without a name."""
@@ -138,7 +144,9 @@ class ClusterKeys:
         self._changed.set()
 
     def _put(self, node: ClusterNode) -> None:
-        self.roster.put(node.name, node.host_key)
+        # a Node that was rolled back has a stale annotation, whose lock must not count
+        words = node.host_key.split()
+        self.roster.put(node.name, " ".join(words[:2] if node.is_legacy else words))
         if node.peer:
             self.roster.returned(PeerName.parse(node.peer))
         if node.is_legacy or (node.peer and node.name not in self.roster.listed):
@@ -174,13 +182,15 @@ class ClusterKeys:
         roster, was_following = self.roster, self._is_following
         if not self._is_trusted:
             return False
+        before = roster.lock
         if not was_following:
             self._is_following, self._keyless = True, set()
             for source in roster.sources(outside=False).difference(self._nodes.nodes):
                 self._remove(source)
             for node in self._nodes.nodes.values():
                 self._put(node)
-        if (before := roster.lock) is not Lock.LOCKED:
+            roster.adopt(keyless_nodes=bool(self._keyless))
+        if roster.lock is not Lock.LOCKED:
             roster.advance(bool(self._keyless or self._keyless_peers()), self._mesh.now())
         if roster.lock is not before:
             log.info("host keys", extra=kv(state=roster.lock))
@@ -188,7 +198,9 @@ class ClusterKeys:
         return roster.lock is not before or not was_following
 
     def _keyless_peers(self) -> set[PeerName]:
-        names = {*self._mesh.peers.names(), *self._owners()} - {self._mesh.options.name}
+        # an owner that was gone before this node came does not count in a locked cluster
+        owners = () if self.roster.has_locked_node else self._owners()
+        names = {*self._mesh.peers.names(), *owners} - {self._mesh.options.name}
         return set(self.roster.without_keys(names))
 
     async def _save(self) -> None:
@@ -332,7 +344,8 @@ def _load(store: StateStore) -> Cached | None:
     if (text := store.setting(SETTING)) is None:
         return None
     try:
-        return msgspec.json.decode(text, type=Cached)
+        # release 0.4 had a third state, which counted as locked
+        return msgspec.json.decode(text.replace('"lock":"new"', '"lock":"locked"'), type=Cached)
     except msgspec.DecodeError:
         return Cached(Lock.LOCKED, was_open=False)
 

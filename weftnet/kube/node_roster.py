@@ -7,6 +7,9 @@ A node locks itself, for good, once no router has been without a key for a while
 says ``PEER-NAME none`` unlocks it: its pod was told to give up its key. A Node that merely lacks a
 key, as when a setting was forgotten, unlocks nothing and cannot join.
 
+Each Node also says whether its node is locked. A new node begins locked, and takes the cluster's
+state from its first list of Nodes.
+
 Source of truth: docs/protocol/members.md#kubernetes.
 """
 
@@ -33,10 +36,8 @@ OUTSIDE: Final = "outside/"
 
 
 class Lock(enum.StrEnum):
-    """How far a node is with locking itself."""
+    """Whether a node refuses routers without a key."""
 
-    #: It has never run without keys, so it counts as locked until it meets a router that has none.
-    NEW = "new"
     UNLOCKED = "unlocked"
     LOCKED = "locked"
 
@@ -90,11 +91,14 @@ class NodeRoster:
         self._pairs: Counter[Listed] = Counter()
         self._names: Counter[PeerName] = Counter()
         self._complete_since: float | None = None
+        #: What the Nodes say about their locks; those of release 0.4 say nothing.
+        self._locks: dict[str, str] = {}
         for source, text in cached.revoked:
             if (found := Listed.parse(text)) is not None:
                 self.former[found.name] = source, found
         for source, text in cached.listed.items():
             self.put(source, text)
+        self._is_first_list = not self.sources(outside=False)
 
     @property
     def cached(self) -> Cached:
@@ -114,6 +118,8 @@ class NodeRoster:
             self._pairs[found] += 1
             self._names[found.name] += 1
             self.former.pop(found.name, None)
+            if (said := text.split()[2:]) and not source.startswith(OUTSIDE):
+                self._locks[source] = said[0]
         elif text.split()[1:2] == [NO_KEY] and not source.startswith(OUTSIDE):
             self.given_up.add(source)
             self.lock, self._was_open = Lock.UNLOCKED, True
@@ -134,11 +140,29 @@ class NodeRoster:
         known = (*self.listed, *self.given_up)
         return {each for each in known if each.startswith(OUTSIDE) == outside}
 
+    @property
+    def has_locked_node(self) -> bool:
+        """True if a Node says that it is locked."""
+        return Lock.LOCKED in self._locks.values()
+
+    def adopt(self, *, keyless_nodes: bool) -> None:
+        """Take the cluster's lock, if this node has just read the Nodes for the first time.
+
+        ``keyless_nodes``: some have a router without a key.
+        """
+        is_first, self._is_first_list = self._is_first_list, False
+        if not is_first or self.given_up:
+            return
+        if self.has_locked_node:
+            self.lock = Lock.LOCKED
+        # next to Nodes of release 0.4, which may be locked, a new node stays so
+        elif self._locks or (keyless_nodes and not self.sources(outside=False)):
+            self.lock = Lock.UNLOCKED
+
     def advance(self, keyless_routers: bool, now: float) -> None:
         """Lock once no router has been without a key for SETTLE_S."""
         if keyless_routers or self.given_up:
             self._complete_since = None
-            self.lock = Lock.UNLOCKED if self.lock is Lock.NEW else self.lock
         elif self._complete_since is None:
             self._complete_since = now
         elif now >= self._complete_since + SETTLE_S:
@@ -146,6 +170,7 @@ class NodeRoster:
 
     def _unlist(self, source: str) -> Listed | None:
         self.given_up.discard(source)
+        self._locks.pop(source, None)
         if (found := self.listed.pop(source, None)) is not None:
             self._pairs[found] -= 1
             self._names[found.name] -= 1
@@ -164,7 +189,7 @@ class NodeRoster:
     @property
     def keyless(self) -> Keyless:
         """Which hosts without a listed key may connect."""
-        if self.lock is not Lock.UNLOCKED:
+        if self.lock is Lock.LOCKED:
             return Keyless.NONE
         return Keyless.ALL if self._was_open and not self._has_password else Keyless.PASSWORD
 
@@ -192,5 +217,6 @@ class NodeRoster:
         """Return nothing, since every member reads the list from the API server."""
         return b""
 
-    def learn(self, _credentials: bytes) -> None:
+    def learn(self, _credentials: bytes, _name: PeerName, _key: bytes) -> str:
         """Ignore a peer's credentials."""
+        return ""

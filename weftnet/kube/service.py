@@ -79,7 +79,7 @@ class KubeService:
     """The tasks of a node in a pod of Kubernetes, next to the network itself.
 
     ``problem`` returns the node's response to CNI's STATUS. ``mtu`` returns the bridge's MTU, 0
-    while there is no router. ``host_key`` is the text by which the Node lists its key, if any.
+    while there is no router. ``host_key`` returns the text by which the Node lists its key, if any.
 
     Raises:
         ConfigError: the pod's environment cannot be read.
@@ -96,7 +96,7 @@ class KubeService:
         mtu: Callable[[], int],
         observe: Observe,
         store: StateStore,
-        host_key: str = "",
+        host_key: Callable[[], str] = str,
     ) -> None:
         self._mtu = mtu
         self._host_key = host_key
@@ -165,7 +165,7 @@ class KubeService:
             revision=self._settings.revision,
             serves=self._setup.done.is_set(),
             was_ready=self._readiness.reached.is_set(),
-            host_key=self._host_key,
+            host_key=self._host_key(),
         )
 
     def _local_fault(self) -> str:
@@ -236,7 +236,9 @@ class KubeService:
             yield NodeWarning(WarningCode.OTHER_CNI_NETWORK, other.detail, other.remedy)
         if not self._expects_npc and (controller := policy_controller()) is not None:
             yield NodeWarning(WarningCode.WEAVE_NPC_RUNNING, controller.detail, controller.remedy)
-        if problem := self._cluster.problem():
+        if self.node_cache.is_deleted:
+            yield NodeWarning(WarningCode.API_UNREACHABLE, self.node_cache.problem())
+        elif problem := self._cluster.problem():
             text = f"the API server cannot be watched: {problem}"
             yield NodeWarning(WarningCode.API_UNREACHABLE, text)
         if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu) is not None:

@@ -5,7 +5,8 @@ Source of truth: Linux include/uapi/linux/if_addr.h, rtnetlink.h.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -14,7 +15,7 @@ from weftnet.base.ip import Family
 from weftnet.linux import link_requests as req
 from weftnet.linux.addresses import LinkAddress, list_addresses
 from weftnet.linux.devices import index_of
-from weftnet.linux.links import find_link_of, read_link
+from weftnet.linux.links import Link, find_link_of, read_link
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -23,6 +24,7 @@ ADDRESSES_MAX: Final = 2
 #: IFA_F_TEMPORARY (for IPv4: SECONDARY), DADFAILED, DEPRECATED and TENTATIVE.
 _UNSTABLE: Final = 0x01 | 0x08 | 0x20 | 0x40
 _TEMPORARY: Final = 0x01
+_LAST_RANK: Final = 4
 #: Kinds of interfaces that mostly have the addresses of containers' gateways, or of Services.
 _INWARD: Final = ("bridge", "dummy")
 #: Kinds of bridge ports that lead to guests, or to the overlay.
@@ -42,12 +44,7 @@ def underlay_addresses(in_use: Collection[str]) -> list[str]:
         NetlinkError: the kernel refused.
     """
     with RouteSocket() as netlink:
-        found = list_addresses(netlink, in_networks=True)
-        fit = [each for each in found if _is_fit(each, in_use)]
-        used = {each.index for each in found if str(each.address.ip) in in_use}
-        uplinks = _uplinks()
-        indexes = {each.index for each in fit}
-        ranks = {index: _rank(netlink, index, used, uplinks) for index in indexes}
+        fit, ranks = _ranked(netlink, in_use)
     chosen: list[str] = []
     for family in Family:
         ranked = [
@@ -58,6 +55,43 @@ def underlay_addresses(in_use: Collection[str]) -> list[str]:
         best = min(ranked, default=(0, ""))[0]
         chosen += [ip for rank, ip in ranked if rank == best][:ADDRESSES_MAX]
     return chosen
+
+
+def fit_addresses(in_use: Collection[str], bridge: str) -> list[str]:
+    """Return all addresses at which other hosts may reach this one. This blocks.
+
+    One of each interface and family comes first, by their ranks. A bridge counts if it has a NIC,
+    unless it is the overlay's ``bridge``.
+
+    Raises:
+        NetlinkError: the kernel refused.
+    """
+    with RouteSocket() as netlink:
+        fit, ranks = _ranked(netlink, in_use)
+        lans = {link.bridge for link in _links(netlink) if link.kind not in _VIRTUAL}
+    lans.discard(index_of(bridge))
+    counts: Counter[tuple[int, int]] = Counter()
+    ordered = []
+    for each in sorted(fit, key=lambda one: str(one.address.ip) not in in_use):
+        if (rank := ranks[each.index]) is not None or each.index in lans:
+            counts[place := (each.index, each.address.version)] += 1
+            ordered.append((counts[place], rank or _LAST_RANK, place[1], str(each.address.ip)))
+    return list(dict.fromkeys(each[-1] for each in sorted(ordered)))
+
+
+def _ranked(
+    netlink: RouteSocket, in_use: Collection[str]
+) -> tuple[list[LinkAddress], dict[int, int | None]]:
+    """Return the fit addresses, and the rank of each one's interface."""
+    found = list_addresses(netlink, in_networks=True)
+    fit = [each for each in found if _is_fit(each, in_use)]
+    used = {each.index for each in found if str(each.address.ip) in in_use}
+    uplinks, indexes = _uplinks(), {each.index for each in fit}
+    return fit, {index: _rank(netlink, index, used, uplinks) for index in indexes}
+
+
+def _links(netlink: RouteSocket) -> Iterator[Link]:
+    return map(read_link, netlink.one(req.list_links()).found)
 
 
 def _is_fit(found: LinkAddress, in_use: Collection[str]) -> bool:
@@ -100,8 +134,7 @@ def is_recursive(bridge: str, addr: str, source: str = "") -> bool:
     if index not in map(_interface_to, _ELSEWHERE):
         return True
     with suppress(PlatformError), RouteSocket() as host:
-        links = map(read_link, host.one(req.list_links()).found)
-        return all(link.kind in _VIRTUAL for link in links if link.bridge == index)
+        return all(link.kind in _VIRTUAL for link in _links(host) if link.bridge == index)
     return True
 
 

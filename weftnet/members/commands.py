@@ -6,8 +6,10 @@ Source of truth: docs/guides/members.md.
 from __future__ import annotations
 
 import logging
+import re
 import time
 from collections.abc import Sequence
+from ipaddress import ip_address, ip_network
 from typing import Final
 
 import anyio
@@ -17,41 +19,66 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
-from weftnet.contract.members import Invite, Outcome
+from weftnet.contract.members import (
+    TOKEN_SHOWN_LEN,
+    Invite,
+    Joined,
+    Outcome,
+    TokenState,
+)
 from weftnet.crypto.host_key import PrivateKey
 from weftnet.members import status, storage
+from weftnet.members.invitations import TTL_MAX_S, Invitation
 from weftnet.members.member_list import Change
 from weftnet.members.records import SIGNED_MAX, Admit, Host, Revoke
 from weftnet.members.replication import Check
 from weftnet.members.roster import SignedRoster, found_network
 from weftnet.members.service import MemberService
 from weftnet.members.storage import Stored
-from weftnet.members.tokens import ADDRESSES_MAX, Token, TokenError
+from weftnet.members.tokens import ADDRESSES_MAX, NAMES_LEN_MAX, NETWORK_LEN, Token, TokenError
 from weftnet.mesh.connection.key_handshake import Keyless
-from weftnet.mesh.lookup import resolve
+from weftnet.mesh.dialer import parse_peer_text
+from weftnet.mesh.endpoints import split_addr
+from weftnet.mesh.lookup import UnresolvedError, resolve
 from weftnet.state import key_files
 
-TTL_MAX_S: Final = 366 * 24 * 3600.0
 #: The time for which the first invitation waits for the keys of the hosts with the password.
 _KEYS_WAIT_S: Final = 3.0
 _SHOWN_MAX: Final = 20
+#: Most addresses of other members in a token.
+_RELAYS_MAX: Final = 2
+_PRIVATE: Final = tuple(
+    map(ip_network, ("10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "fc00::/7"))
+)
+_HOST_NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
 
 log = logging.getLogger(__name__)
 
 
 class MemberCommands:
-    """The commands of one node. ``shared`` are its options that a new host needs, too."""
+    """The commands of one node. ``shared`` are its options that a host of release 0.4 needs."""
 
     def __init__(self, service: MemberService, shared: Sequence[str] = ()) -> None:
         self._service = service
         self._mesh = service.node.mesh
         self._shared = tuple(shared)
-        self.join = service.join
+        self.leave = service.leave
 
     @property
     def _roster(self) -> SignedRoster:
         if (roster := self._service.roster) is None:
-            raise ConfigError("this network has no host keys; 'weft invite' begins to use them")
+            raise ConfigError(
+                str(self._service.outsider() or "")
+                or "this network has no host keys; 'weft invite' begins to use them"
+            )
+        return roster
+
+    @property
+    def _as_admin(self) -> SignedRoster:
+        if not (roster := self._roster).since:
+            has_root = self._service.files.root(roster.list.network).exists()
+            way = status.way_to_admin(roster, self._mesh, has_root=has_root)
+            raise ConfigError(f"this host is not an admin; {way}")
         return roster
 
     # --- tokens ----------------------------------------------------------------------------------
@@ -62,44 +89,114 @@ class MemberCommands:
             raise ConfigError(f"--uses: {uses} is not between 1 and {SIGNED_MAX}")
         if not 0 < ttl_s <= TTL_MAX_S:
             raise ConfigError("--ttl: a token lasts for at most a year")
-        found = await self._addresses(addresses)
+        names, found, shown = await self._addresses(addresses)
         service, root_file = self._service, ""
         async with service.lock:
+            if (outsider := service.outsider()) is not None:
+                raise ConfigError(
+                    f"{outsider}. For a separate network, run 'weft admin new-root' on this host"
+                )
             if service.roster is None:
                 root_file = await self._found(self._first_keyless())
-            roster = self._roster
-            roster.require_admin()
-            try:
-                invitations, secret = service.invitations.with_new(
-                    uses, ttl_s, time.time(), roster.since, roster.list.revocations
-                )
-            except TokenError as err:
-                raise ConfigError(str(err)) from err
+            roster = self._as_admin
+            invitations, secret = service.invitations.with_new(roster, uses, ttl_s, time.time())
+            network, stamp = roster.list.network[:NETWORK_LEN], roster.list.stamp
             await service.commit(None, invitations)
-        if root_file and roster.keyless is Keyless.PASSWORD:
+        needs_password = roster.keyless is Keyless.PASSWORD
+        if root_file and needs_password:
             await self._wait_for_keys(roster)
-        token = Token(roster.key.public, secret, found, is_reusable=uses > 1)
-        shown = tuple(join_host_port(*each) for each in found)
-        return Invite(token.encode(), self._shared, shown, root_file)
+        own = self._mesh.options.name
+        token = Token(roster.key.public, secret, found, uses > 1, network, stamp, own, names)
+        ident = token.id.hex()[:TOKEN_SHOWN_LEN]
+        return Invite(token.encode(), self._shared, shown, root_file, ident, needs_password)
 
-    async def cancel_tokens(self) -> int:
-        """Cancel all tokens of this host; return the number that were valid."""
+    async def join(self, text: str, peers: Sequence[str] = ()) -> Joined:
+        """Join by a token; ``peers`` are further ``HOST:PORT`` that may lead to its inviter."""
+        try:
+            token = Token.parse(text)
+        except TokenError as err:
+            raise ConfigError(f"--join: {err}") from err
+        return await self._service.join(token, peers)
+
+    async def tokens(self) -> list[TokenState]:
+        """List the tokens of this host, the oldest first."""
+        return [
+            TokenState(
+                each.id.hex()[:TOKEN_SHOWN_LEN],
+                each.uses + each.used,
+                each.used,
+                each.expires_at,
+                each.end or "valid",
+            )
+            for each in self._service.invitations.current(self._roster, time.time())
+        ]
+
+    async def cancel_tokens(self, texts: Sequence[str] = ()) -> int:
+        """Cancel these tokens of this host, or else all; return the number that were valid."""
         service, roster = self._service, self._roster
         async with service.lock:
-            valid = service.invitations.valid(time.time(), roster.since, roster.list.revocations)
-            await service.commit(None, service.invitations.cancelled())
+            chosen = list(map(self._token, texts)) or service.invitations.all
+            now, ids = time.time(), {each.id for each in chosen}
+            valid = [each.id for each in service.invitations.valid(roster, now) if each.id in ids]
+            settled = service.invitations.settled(roster, now)
+            unended = ids.intersection(each.id for each in settled.all if each.end is None)
+            await service.commit(roster.cancelling(valid), settled.cancelled(unended))
         return len(valid)
 
-    async def _addresses(self, given: Sequence[str]) -> tuple[tuple[str, int], ...]:
-        info = self._mesh.own_info()
-        port = (info and info.port) or self._mesh.options.port
-        found = [] if info is None or given else [(ip, port) for ip in info.ips]
-        for text in given:
-            peer = await resolve(text)
-            found += [(ip, peer.port or port) for ip in peer.ips]
+    def _token(self, text: str) -> Invitation:
+        """Find a token by its ID or by its text."""
+        try:
+            wanted = Token.parse(text).id.hex()[:TOKEN_SHOWN_LEN]
+        except TokenError:
+            wanted = text.strip().lower()
+        for each in self._service.invitations.all:
+            if wanted == each.id.hex()[:TOKEN_SHOWN_LEN]:
+                return each
+        raise ConfigError("this host has no such token; give an ID from 'weft invite --list'")
+
+    async def _addresses(
+        self, given: Sequence[str]
+    ) -> tuple[tuple[str, ...], tuple[tuple[str, int], ...], tuple[str, ...]]:
+        """Return a token's names and addresses, and those of them that the user is shown."""
+        port, names, found, resolved = self._mesh.port, [], [], []
+        for text in dict.fromkeys(given):
+            host, given_port = parse_peer_text(text)
+            try:
+                peer = await resolve(text)
+            except UnresolvedError:  # the new host may have another resolver
+                peer = None
+            if peer is not None and not peer.named:
+                found.append((peer.ip, given_port or port))
+                continue
+            if not _HOST_NAME.fullmatch(host):
+                raise ConfigError(f'--address: "{text}" is neither an address nor a host name')
+            names.append(join_host_port(host, given_port or port))
+            ips = () if peer is None else peer.ips
+            resolved += [(ip, given_port or port) for ip in ips if not ip_address(ip).is_loopback]
+        if len(found) > ADDRESSES_MAX or len(" ".join(names)) > NAMES_LEN_MAX:
+            raise ConfigError(
+                f"--address: a token holds {ADDRESSES_MAX} addresses, and names of "
+                f"{NAMES_LEN_MAX} characters in all"
+            )
+        shown = (*names, *(join_host_port(*each) for each in found))
+        found += resolved  # release 0.4 reads no names
+        if not found:
+            relays = self._relays()
+            own = [(ip, port) for ip in await self._service.node.addresses()]
+            found = [*own[: ADDRESSES_MAX - len(relays)], *relays]
         if not found:
             raise ConfigError("this host has no address that others could dial; give --address")
-        return tuple(dict.fromkeys(found))[:ADDRESSES_MAX]
+        found = list(dict.fromkeys(found))[:ADDRESSES_MAX]
+        return tuple(names), tuple(found), shown or tuple(join_host_port(*one) for one in found)
+
+    def _relays(self) -> list[tuple[str, int]]:
+        """List public addresses of other members, by which an outside host reaches this one."""
+        mesh = self._mesh
+        keyed = [each for each in mesh.connections() if each.peer_key]
+        found = [pair for one in keyed if one.outbound and (pair := split_addr(one.addr))]
+        infos = (mesh.peer_info(each.peer) for each in keyed)
+        found += [(ip, info.port) for info in infos if info and info.port for ip in info.ips]
+        return [each for each in dict.fromkeys(found) if _is_public(each[0])][:_RELAYS_MAX]
 
     def _first_keyless(self) -> Keyless:
         """Return who may connect to a new network's hosts: nobody else if this one is alone."""
@@ -115,7 +212,10 @@ class MemberCommands:
         key = await anyio.to_thread.run_sync(storage.load_key, files)
         await anyio.to_thread.run_sync(key_files.write, files.root(root.public), root.to_pem())
         admin = Host.of(options.name, options.nick, key.public)
-        await self._service.replace(Stored(key, found_network(root, admin, keyless)))
+        history, roster = self._service.history, self._service.roster
+        history = history if roster is None else history.with_network(roster.list.network)
+        members = found_network(root, admin, keyless)
+        await self._service.replace(Stored(key, members, history=history))
         log.info("root key made; this host is the network's admin")
         return str(files.root(root.public))
 
@@ -129,41 +229,42 @@ class MemberCommands:
     async def approve(self, texts: Sequence[str]) -> Outcome:
         """Admit hosts that have sent their keys on the password's authority."""
         async with self._service.lock:
-            roster = self._roster
-            roster.require_admin()
+            roster = self._as_admin
             waiting = status.waiting(roster, self._mesh)
             found = (status.find(text, [waiting], self._mesh, "waiting host") for text in texts)
             hosts = list({each.key: each for each in found}.values())
-            await self._service.commit(roster.signed(Admit, hosts))
+            await self._service.commit(roster.signed(Admit, hosts, time.time()))
         return Outcome(tuple(map(str, hosts)))
 
     async def revoke(self, texts: Sequence[str]) -> Outcome:
         """Revoke members, and wait for the confirmations of the others."""
-        roster = self._roster
+        roster = self._as_admin
         members = roster.list
-        roster.require_admin()
         if roster.keyless is not Keyless.NONE:
             raise ConfigError(
                 "the network is unlocked, so a revoked host could return without its key; run "
                 "'weft admin lock' first"
             )
-        groups = (members.members.values(), members.lapsed, members.revocations.values())
+        lapsed = (*members.lapsed, *(each for each, _ in members.void.values()))
+        ended = (members.revocations.values(), members.left.values())
+        groups = (members.members.values(), lapsed, *ended)
         hosts = list(dict.fromkeys(status.find(text, groups, self._mesh) for text in texts))
         for host in hosts:
             if members.admin(host.key) is not None:
+                where = "on another admin, " if host.key == roster.key.public else ""
                 raise ConfigError(
-                    f"{host} is an admin, which only the root key revokes; on another admin, run "
-                    f"'weft admin remove --revoke {host.peer}'"
+                    f"{host} is an admin, which only the root key revokes; {where}run "
+                    f"'weft admin remove --revoke {host.peer}', or without the root key "
+                    "'weft admin new-root'"
                 )
-        change = roster.signed(
-            Revoke, [each for each in hosts if each.key not in members.revocations]
-        )
-        self._service.apply(change)  # a full disk must not keep a host in
+        new = [Host(e.name, e.nick, e.key) for e in hosts if e.key not in members.revocations]
+        # a full disk must not keep a host in
+        self._service.apply(roster.signed(Revoke, new, time.time()))
         for host in hosts:
             log.info("host revoked", extra=kv(peer=host.peer, nick=host.nick))
         keys = {each.key for each in hosts}
-        records = (one for one, e in members.entries() if isinstance(e, Revoke) and e.key in keys)
-        return await self._outcome(hosts, Change(members.signed_admins, tuple(records)))
+        records = (one for one, entry in members.entries(Revoke) if entry.key in keys)
+        return await self._outcome(hosts, members.select(records))
 
     # --- with the root key -----------------------------------------------------------------------
 
@@ -174,8 +275,15 @@ class MemberCommands:
         if text:
             host = status.find(text, [roster.list.members.values()], self._mesh)
         async with self._service.lock:
-            change = roster.with_admin(root, host)
-            await self._service.commit(change)
+            state = self._service.state
+            if state is not None and state.members.has_ended(host.key):
+                key = PrivateKey.generate()  # the old one stays revoked
+                change = roster.with_admin(root, Host(host.name, host.nick, key.public))
+                state.members.merge(change)
+                await self._service.replace(Stored(key, state.members, history=state.history))
+            else:
+                change = roster.with_admin(root, host)
+                await self._service.commit(change)
         return await self._outcome([host], change)
 
     async def invited_by(self, text: str) -> Outcome:
@@ -186,7 +294,8 @@ class MemberCommands:
         self, root_pem: str, text: str, keep: Sequence[str] | None, *, revoke: bool
     ) -> Outcome:
         """Remove an admin. Of the hosts that it invited ``keep`` stay; with None all do."""
-        roster, root, admin = self._roster, await self._root(root_pem), self._admin(text)
+        root = await self._root(root_pem)
+        roster, admin = self._as_admin, self._admin(text)
         if revoke and roster.keyless is not Keyless.NONE:
             raise ConfigError("the network is unlocked; run 'weft admin lock' first")
         async with self._service.lock:
@@ -194,7 +303,8 @@ class MemberCommands:
             what = f"host that {admin} invited"
             kept = {status.find(each, [invited], self._mesh, what).key for each in keep or ()}
             dropped = [] if keep is None else [each for each in invited if each.key not in kept]
-            change = roster.without_admin(root, admin, {one.key for one in dropped}, revoke=revoke)
+            keys = {each.key for each in dropped}
+            change = roster.without_admin(root, admin, keys, time.time(), revoke=revoke)
             self._service.apply(change)
         log.info("admin removed", extra=kv(peer=admin.peer, nick=admin.nick))
         return await self._outcome([admin, *dropped], change)
@@ -233,7 +343,7 @@ class MemberCommands:
     async def new_root(self) -> str:
         """Leave the list for a new, locked one with only this host; return the root key's file."""
         async with self._service.lock:
-            if self._service.roster is None:
+            if self._service.roster is None and self._service.outsider() is None:
                 raise ConfigError("this network has no root key yet; 'weft invite' makes the first")
             return await self._found(Keyless.NONE)
 
@@ -255,7 +365,8 @@ class MemberCommands:
         content = pem.encode() if pem else await anyio.to_thread.run_sync(key_files.read, path)
         if content is None:
             raise ConfigError(
-                f"the root key is not on this host; give its file, {path.name}, with --root-key"
+                f"the root key is not on this host; give its file, {path.name}, with --root-key. "
+                "If it is lost, 'weft admin new-root' replaces it"
             )
         try:
             return PrivateKey.from_pem(content)
@@ -272,4 +383,14 @@ class MemberCommands:
                 "the root key has made another change at the same time, which has replaced this "
                 "one; see 'weft members', and repeat the command"
             )
-        return Outcome(tuple(map(str, hosts)), tuple(unconfirmed))
+        owners = members.revoked_names.intersection(self._service.node.owners())
+        return Outcome(
+            tuple(map(str, hosts)),
+            tuple(unconfirmed),
+            tuple(str(each.peer) for each in hosts if each.peer in owners),
+        )
+
+
+def _is_public(ip: str) -> bool:
+    """Return whether an address is outside the ranges of private networks and of carriers' NAT."""
+    return not any(ip_address(ip) in network for network in _PRIVATE)

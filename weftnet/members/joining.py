@@ -1,169 +1,171 @@
-"""The side of the host that joins by a token. Every function blocks.
+"""What a token means for the host that is given it. Sans-IO.
 
-It dials all of the inviter's addresses at once, and sends the secret only to an end that has proved
-the token's key. A host that is a member already gets its credentials again and uses up nothing, so
-a launch with a token can be repeated.
+The host decides by its own state. It applies a token once, and leaves a network with other members
+only for a new root key that one of them has made.
 
 Source of truth: docs/protocol/members.md#joining.
 """
 
 from __future__ import annotations
 
-import errno
-import os
-import selectors
-import socket
-import time
-from collections.abc import Generator
-from contextlib import closing
+import enum
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from weftnet.base.errors import ConfigError, NotAMemberError, RemoteProtocolError
-from weftnet.base.ip import Family, join_host_port
+from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
+from weftnet.base.text import list_some
+from weftnet.contract.members import Joined
 from weftnet.crypto.host_key import PrivateKey
-from weftnet.members import storage
 from weftnet.members.member_list import MemberList
 from weftnet.members.records import InvalidRecordError
 from weftnet.members.roster import CLONED, read_credentials
-from weftnet.members.storage import Stored
+from weftnet.members.storage import History, Stored
 from weftnet.members.tokens import Token
-from weftnet.mesh.connection.intro import HEADER_LEN, VERSION_KEYS, choose_version, encode_header
-from weftnet.mesh.connection.key_handshake import Hello, new_session
-from weftnet.mesh.listener import new_socket
-from weftnet.mesh.transport import error_text
-from weftnet.state.key_files import KeyFiles
+from weftnet.mesh.connection.key_handshake import Hello, Keyless
 
-#: The time for the dials, and that for the exchange with one address.
-TIMEOUT_S: Final = 10.0
-_VERSIONS: Final = VERSION_KEYS, VERSION_KEYS
-
-
-class InviterUnreachableError(ConfigError):
-    """A token whose inviter does not respond at any of its addresses."""
+_SHOWN_MAX: Final = 10
+DISTRUSTED: Final = (
+    "the token is ignored, since this host is a member of another network; to move the host, run "
+    "'weft reset' first"
+)
 
 
 class Newcomer(NamedTuple):
-    """The host that joins. ``source`` is the address to dial from, "" for any."""
+    """The host that is given a token.
+
+    ``addresses`` are its own, ``known`` the peers that it has or had lately, and ``connected`` the
+    texts of those that it reaches now.
+    """
 
     name: PeerName
     nick: str
-    source: str = ""
+    addresses: Collection[str] = ()
+    known: Collection[PeerName] = ()
+    connected: Collection[str] = ()
 
 
-def join(
-    token: Token, newcomer: Newcomer, files: KeyFiles, known: Stored | None
-) -> tuple[Stored, tuple[str, int]]:
-    """Join the inviter's network; return the new state, and the address that has responded.
+class Verdict(enum.Enum):
+    """What a host does with a token."""
 
-    ``known`` is the state so far. The key is stored, the list is not.
+    #: Nothing: it has had the token before, or is a member of the token's network.
+    IGNORE = enum.auto()
+    #: Nothing either: the token is of another network, but the host may have used it under 0.4.
+    DISTRUST = enum.auto()
+    #: It is a member by its own list, which may be behind the inviter's: ask, if that is reachable.
+    ASK = enum.auto()
+    JOIN = enum.auto()
+
+
+def judge(token: Token, host: Newcomer, known: Stored | None) -> Verdict:
+    """Decide about a token; ``known`` is the host's state.
 
     Raises:
-        InviterUnreachableError: no address leads to the inviter.
-        ConfigError: the inviter refuses, or the key cannot be stored.
+        ConfigError: the token would take the host out of its network, or the host is a clone.
     """
-    key = storage.load_key(files) if known is None else known.key
-    if key.public == token.inviter:
-        raise ConfigError(f"--join: this host is the inviter, or has its key, {CLONED}")
-    response, address = _request(token, newcomer, key)
-    if response.needs_new_key:
-        key = storage.replace_key(files)
-        response, address = _request(token, newcomer, key)
-    if response.refusal:
-        raise ConfigError(f"--join: {response.refusal}")
+    if known is not None and token.id in known.history.tokens:
+        return Verdict.IGNORE
+    if known is not None and token.inviter == known.key.public:
+        is_elsewhere = not any(ip in host.addresses for ip, _ in token.addresses)
+        is_unknown = known.invitations.find(token.secret) is None
+        if _is_of(token, known.members) and is_unknown and is_elsewhere:
+            raise ConfigError(f"--join: this host has the inviter's key, {CLONED}")
+        return Verdict.IGNORE
+    is_of_peer = token.peer is None or token.peer in host.known
+    if known is not None and known.members.admits(host.name, known.key.public):
+        return _judge_member(token, known, is_of_peer=is_of_peer)
+    if host.connected and not is_of_peer and not (known and _is_of(token, known.members)):
+        raise _would_leave(host.connected)
+    return Verdict.JOIN
+
+
+def _judge_member(token: Token, known: Stored, *, is_of_peer: bool) -> Verdict:
+    members = known.members
+    if _is_of(token, members):
+        return Verdict.IGNORE if token.stamp == members.stamp else Verdict.ASK
+    is_of_member = members.owner(token.inviter) is not None
+    # two root keys in one mesh: the first invitation has run on two hosts
+    is_rival = is_of_peer and members.admins.keyless is not Keyless.NONE
+    if not token.network:  # only the inviter can say whether it has made a new root key
+        if is_of_member:
+            return Verdict.ASK
+        if members.has_ended(token.inviter):
+            return Verdict.IGNORE
+        if known.history.is_partial and not is_rival:
+            return Verdict.DISTRUST
+    is_former = any(_begins(each, token) for each in known.history.networks)
+    if (others := other_members(known)) and not (is_rival or (is_of_member and not is_former)):
+        raise _would_leave(others)
+    return Verdict.JOIN
+
+
+def noted(token: Token, known: Stored) -> Stored:
+    """Return the state of a host that has had a token."""
+    if token.id in known.history.tokens:
+        return known
+    return known._replace(history=known.history.with_token(token.id))
+
+
+def conclude(
+    token: Token, name: PeerName, key: PrivateKey, known: Stored | None, response: Hello
+) -> Stored:
+    """Return the state after the inviter has admitted ``key``.
+
+    Raises:
+        ConfigError: the response is not valid, or this host knows that the admission has ended.
+    """
     try:
-        change = read_credentials(response.credentials)
+        change = read_credentials(response.credentials)._replace(extra=())
         members = MemberList(change.admins)
-        if known is not None and known.members.network == members.network:
+        is_same = known is not None and known.members.network == members.network
+        if known is not None and is_same:
             members = known.members.copy()
         members.merge(change)
     except InvalidRecordError as err:
         raise ConfigError(f"--join: the inviter's response is not valid: {err}") from err
-    if not members.admits(newcomer.name, key.public):
-        raise ConfigError("--join: the token has lapsed, since its inviter was removed as an admin")
-    if known is not None and (known.key, known.members.network) == (key, members.network):
-        return known._replace(members=members), address
-    return Stored(key, members), address
+    if token.network and not _is_of(token, members):
+        raise ConfigError("--join: the inviter has another root key by now; make a new token")
+    if not members.admits(name, key.public):
+        raise ConfigError(
+            "--join: the token has ended, which its inviter has not learned yet; make a new one "
+            "on an admin that is connected"
+        )
+    if known is None:
+        return Stored(key, members, history=History((token.id,)))
+    known = noted(token, known)
+    if is_same:
+        return known._replace(key=key, members=members)
+    if not token.network and members.network in known.history.networks and other_members(known):
+        return known  # an old token, whose inviter has remained in the former network
+    return Stored(key, members, history=known.history.with_network(known.members.network))
 
 
-def _request(token: Token, newcomer: Newcomer, key: PrivateKey) -> tuple[Hello, tuple[str, int]]:
-    request = Hello(newcomer.name.octets, secret=token.secret, nick=newcomer.nick)
-    errors = dict.fromkeys(token.addresses, "timed out")
-    with closing(_dial_all(token.addresses, newcomer.source, errors)) as connected:
-        for address, raw in connected:
-            try:
-                return _exchange(raw, key, token.inviter, request), address
-            except OSError as err:
-                errors[address] = error_text(err)
-            except NotAMemberError:
-                errors[address] = "the node there has no host key"
-            except RemoteProtocolError as err:
-                errors[address] = str(err)
-    tried = "; ".join(f"{join_host_port(*address)}: {text}" for address, text in errors.items())
-    raise InviterUnreachableError(
-        f"--join: the inviter is unreachable ({tried}); check that its node runs and its port is "
-        "open, or make a token with 'weft invite --address HOST'"
+def outcome(name: PeerName, known: Stored | None, stored: Stored) -> Joined:
+    """Return what :func:`conclude` has changed."""
+    if known is None:
+        return Joined(applied=True)
+    is_member = known.members.admits(name, known.key.public)
+    if known.members.network != stored.members.network:
+        return Joined(applied=True, left=tuple(other_members(known)) if is_member else ())
+    return Joined(applied=not is_member or known.key.public != stored.key.public)
+
+
+def other_members(known: Stored) -> list[str]:
+    """List the members besides this host."""
+    members = known.members.members.values()
+    return sorted(str(each) for each in members if each.key != known.key.public)
+
+
+def _is_of(token: Token, members: MemberList) -> bool:
+    return _begins(members.network, token)
+
+
+def _begins(network: bytes, token: Token) -> bool:
+    return bool(token.network) and network.startswith(token.network)
+
+
+def _would_leave(others: Collection[str]) -> ConfigError:
+    return ConfigError(
+        "--join: the token is of another network, so this host would leave "
+        f"{list_some(sorted(others), _SHOWN_MAX)}; if it should, run 'weft reset' first"
     )
-
-
-def _dial_all(
-    addresses: tuple[tuple[str, int], ...], source: str, errors: dict[tuple[str, int], str]
-) -> Generator[tuple[tuple[str, int], socket.socket], None, None]:
-    """Yield each connection as it is made; note in ``errors`` why the others are not."""
-    sockets: list[socket.socket] = []
-    deadline = time.monotonic() + TIMEOUT_S
-    try:
-        with selectors.DefaultSelector() as waiting:
-            for address in dict.fromkeys(addresses):
-                try:
-                    sockets.append(raw := new_socket(Family.of(address[0])))
-                    if source:
-                        raw.bind((source, 0))
-                    if (code := raw.connect_ex(address)) not in (0, errno.EINPROGRESS):
-                        raise OSError(code, os.strerror(code))
-                    waiting.register(raw, selectors.EVENT_WRITE, (address, raw))
-                except OSError as err:
-                    errors[address] = error_text(err)
-            while waiting.get_map() and (ready := waiting.select(deadline - time.monotonic())):
-                address, raw = ready[0][0].data
-                waiting.unregister(raw)
-                if code := raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                    errors[address] = os.strerror(code).lower()
-                else:
-                    yield address, raw
-    finally:
-        for each in sockets:
-            each.close()
-
-
-def _exchange(raw: socket.socket, key: PrivateKey, inviter: bytes, request: Hello) -> Hello:
-    """Send the request to the inviter, and return its response.
-
-    Raises:
-        OSError, RemoteProtocolError: the other end does not respond, or is not the inviter.
-    """
-    buffer, deadline = bytearray(), time.monotonic() + TIMEOUT_S
-
-    def send_and_receive(data: bytes) -> None:
-        raw.settimeout(max(0.001, deadline - time.monotonic()))
-        raw.sendall(data)
-        if not (received := raw.recv(65536)):
-            raise RemoteProtocolError("the connection was closed")
-        buffer.extend(received)
-
-    send_and_receive(encode_header(*_VERSIONS))
-    while len(buffer) < HEADER_LEN:
-        send_and_receive(b"")
-    choose_version(_VERSIONS, bytes(buffer[:HEADER_LEN]))
-    del buffer[:HEADER_LEN]
-    tls, has_asked = new_session(key, client=True), False
-    while True:
-        send_and_receive(tls.bytes_to_send())
-        response = tls.receive(buffer)
-        if tls.peer_key not in (b"", inviter):
-            raise RemoteProtocolError("the node there is not the inviter: it has another key")
-        if response is not None:
-            return Hello.decode(response)
-        if tls.peer_key and not has_asked:
-            has_asked = True
-            tls.send(request.encode())

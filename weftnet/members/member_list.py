@@ -2,10 +2,16 @@
 
 The same records give the same members, in whatever order they are merged:
 
-- Of the root key's records, that with the highest epoch counts; then that with the highest ID.
-- An admission or a revocation counts while its signer is an admin, and is dropped afterwards.
+- Of the root key's records, that with the highest epoch, then the highest ID, names the admins. The
+  others stay, so that the root key on an old list undoes no revocation and no lock.
+- An admission counts while its signer is an admin. A revocation counts if its signer ever was one.
+- An admission is void if a revocation came between the making of its token and its use.
 - Of more than SIGNED_MAX records of one kind and one signer, those with the lowest IDs count.
-- Admins are members. Any other host is one if its key is admitted and not revoked.
+- Admins are members, and so is any other host whose key is admitted and not revoked, until it
+  leaves.
+
+Release 0.4 refuses a message with a record that it does not know, and drops those of former admins.
+So these are *extra* records, which messages and digests keep apart.
 
 Source of truth: docs/protocol/members.md#records.
 """
@@ -14,36 +20,50 @@ from __future__ import annotations
 
 import copy
 import hashlib
-from collections import defaultdict
+from bisect import bisect_right
+from collections import Counter, defaultdict
 from collections.abc import Container, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from weftnet.base.names import PeerName
 from weftnet.members.records import (
     SIGNED_MAX,
+    TIME_MAX,
     Admin,
+    Admins,
     Admit,
+    Cancel,
     Host,
     InvalidRecordError,
+    Leave,
+    Record,
     Revoke,
     Signed,
     read_admins,
     read_entry,
+    read_record,
 )
+from weftnet.mesh.connection.key_handshake import Keyless
 
 _LAPSED_MAX: Final = 2 * SIGNED_MAX
+_Kind = TypeVar("_Kind", bound=Record)
+#: An admin's key, and the epoch of its appointment.
+_Term = tuple[bytes, int]
 
 
 class Change(NamedTuple):
-    """Records that belong together: those of admins, and the root key's that appoints them."""
+    """Records that belong together: the root key's latest, those of its admins, and extra ones."""
 
     admins: Signed
     records: tuple[Signed, ...] = ()
+    extra: tuple[Signed, ...] = ()
 
 
 class _Record(NamedTuple):
     signed: Signed
-    entry: Admit | Revoke
+    entry: Record
 
 
 class MemberList:
@@ -55,18 +75,36 @@ class MemberList:
 
     def __init__(self, admins: Signed) -> None:
         self.signed_admins = admins
-        self.admins = read_admins(admins)
-        self.network = self.admins.network
+        self._latest = read_admins(admins)
+        self.network = self._latest.network
         self._records: dict[bytes, _Record] = {}
-        #: The records of former admins that nobody has signed again. Only this node has them.
+        #: Admissions that have ended with their admin, and revocations that the root key has
+        #: overridden. Only this node has them.
         self.lapsed: tuple[Admit | Revoke, ...] = ()
+        #: The root key's latest record, corrected by its others.
+        self.admins = self._latest
         #: Members by name and key, each as an :class:`Admin` or an :class:`Admit`.
         self.members: dict[tuple[bytes, bytes], Host] = {}
         #: The revocations by key, except those of admins.
         self.revocations: dict[bytes, Revoke] = {}
+        #: The keys that only a new key brings back: revoked by the root key, or left.
+        self.barred: frozenset[bytes] = frozenset()
+        #: The hosts that have left, by key.
+        self.left: dict[bytes, Leave] = {}
+        #: By key, the hosts that have joined by an ended token, with the revocation that ended it.
+        self.void: dict[bytes, tuple[Admit, Revoke]] = {}
         #: The names of former members, except those that have returned with a new key.
+        self.former_names: frozenset[PeerName] = frozenset()
+        #: The same without the hosts that have left by themselves.
         self.revoked_names: frozenset[PeerName] = frozenset()
-        self.digest = b""
+        #: The admissions of each token, and the tokens that are cancelled.
+        self.token_uses: Counter[bytes] = Counter()
+        self.cancelled: frozenset[bytes] = frozenset()
+        self.digest = self.extra_digest = b""
+        #: A digest that changes with each further key that is revoked.
+        self.revoked_digest = b""
+        self._time = 0
+        self._extra: set[bytes] = set()
         self._names: set[bytes] = set()
         self._by_key: dict[bytes, Host] = {}
         self._index()
@@ -80,6 +118,7 @@ class MemberList:
         """
         restored = cls(stored.admins)
         restored._records = {each.id: _Record(each, read_entry(each)) for each in stored.records}
+        restored._records |= _read_extra(stored.extra)
         restored.lapsed = tuple(lapsed)
         restored._index()
         return restored
@@ -95,9 +134,22 @@ class MemberList:
         """The order of two lists' admins: the higher one replaces the other."""
         return self.admins.epoch, self.signed_admins.id
 
+    @property
+    def stamp(self) -> bytes:
+        """A digest of all that ends a membership: a list with the same has missed none of it."""
+        return _digest((self.signed_admins.id, self.revoked_digest, *self.left))[:4]
+
+    def time(self, now: float) -> int:
+        """Return the time for a new record or token; ``now`` is Unix time."""
+        return min(max(int(1000 * now), self._time + 1), TIME_MAX)
+
     def admin(self, key: bytes) -> Admin | None:
-        """Return the admin with this key; None if there is none."""
+        """Return the admin with this key, even if it has left; None if there is none."""
         return next((each for each in self.admins.admins if each.key == key), None)
+
+    def active_admins(self) -> list[Admin]:
+        """List the admins that have not left."""
+        return [each for each in self.admins.admins if each.key not in self.left]
 
     def admits(self, name: PeerName, key: bytes) -> bool:
         """Return whether a key is listed with this name."""
@@ -111,22 +163,32 @@ class MemberList:
         """Return the member with this key; None if there is none."""
         return self._by_key.get(key)
 
-    def ids(self) -> list[bytes]:
-        """List the IDs of admissions and revocations."""
-        return list(self._records)
+    def has_ended(self, key: bytes) -> bool:
+        """Return whether a key is revoked or has left, so that no admission brings it back."""
+        return key in self.revocations or key in self.left
+
+    def ids(self, *, extra: bool = False) -> list[bytes]:
+        """List the IDs of the present admins' admissions and revocations, or else of the rest."""
+        return [ident for ident in self._records if (ident in self._extra) is extra]
 
     def has_record(self, ident: bytes) -> bool:
-        """Return whether the list has the admission or revocation with this ID."""
+        """Return whether the list has the record with this ID."""
         return ident in self._records
 
     def without(self, known: Container[bytes] = ()) -> Change:
         """Return the list, less the records with the ``known`` IDs."""
-        records = (each.signed for ident, each in self._records.items() if ident not in known)
-        return Change(self.signed_admins, tuple(records))
+        return self.select(each.signed for key, each in self._records.items() if key not in known)
 
-    def entries(self) -> Iterator[tuple[Signed, Admit | Revoke]]:
-        """Yield all admissions and revocations."""
-        return iter(self._records.values())
+    def select(self, records: Iterable[Signed]) -> Change:
+        """Return some of the list's records as a change."""
+        parts: tuple[list[Signed], list[Signed]] = [], []
+        for each in records:
+            parts[each.id in self._extra].append(each)
+        return Change(self.signed_admins, *map(tuple, parts))
+
+    def entries(self, kind: type[_Kind]) -> Iterator[tuple[Signed, _Kind]]:
+        """Yield the records of one kind."""
+        return ((one, entry) for one, entry in self._records.values() if isinstance(entry, kind))
 
     # --- changes ---------------------------------------------------------------------------------
 
@@ -146,69 +208,174 @@ class MemberList:
     def merge(self, change: Change) -> Change | None:
         """Add records, all or none; return the new ones, or None if nothing has changed.
 
+        Only a member may supply ``change.extra``, since a former admin's key can sign those.
+
         Raises:
             InvalidRecordError: a record is malformed, forged, or of another network.
         """
         is_newer = self.is_replaced_by(change.admins)
-        admins = read_admins(change.admins) if is_newer else self.admins
-        signers = {(each.key, each.since) for each in admins.admins}
-        new: dict[bytes, _Record] = {}
-        for signed in change.records:
-            if (ident := signed.id) in self._records or ident in new:
-                continue
-            entry = read_entry(signed)
-            if (entry.signer, entry.since) not in signers:
-                continue
-            if not signed.is_signed_by(entry.signer, self.network):
-                raise InvalidRecordError(f"the record about {entry} has a wrong signature")
-            new[ident] = _Record(signed, entry)
-        if not new and not is_newer:
+        top = change.admins if is_newer else self.signed_admins
+        offered = (self.signed_admins, change.admins, *change.extra)
+        extra = _read_extra(one for one in offered if one != top and one.id not in self._records)
+        fresh = [each for each in change.records if each.id not in self._records]
+        if not (extra or fresh):
             return None
-        groups: defaultdict[tuple[type, bytes], list[bytes]] = defaultdict(list)
-        lapsed = []
-        known = self._records | new
-        for ident, (_, entry) in known.items():
-            if (entry.signer, entry.since) in signers:
-                groups[type(entry), entry.signer].append(ident)
-            else:
-                lapsed.append(entry)
-        kept = {ident for group in groups.values() for ident in sorted(group)[:SIGNED_MAX]}
-        added = tuple(record.signed for ident, record in new.items() if ident in kept)
+        latest = read_admins(top) if is_newer else self._latest
+        new = self._verified(
+            (ident, each)
+            for ident, each in extra.items()
+            if isinstance(each.entry, Admins) and (each.entry.epoch, ident) < (latest.epoch, top.id)
+        )
+        roots = [latest, *_of_kind(Admins, (self._records | new).values())]
+        signers, terms = _terms([_corrected(roots)]), _terms(roots)
+        entries = ((signed, read_entry(signed)) for signed in fresh)
+        new |= self._verified(
+            (signed.id, _Record(signed, entry))
+            for signed, entry in entries
+            if (entry.signer, entry.since) in signers
+        )
+        others = {key: each for key, each in extra.items() if not isinstance(each.entry, Admins)}
+        kept = _counting(self._records | new | others, signers, terms)
+        new |= self._verified(each for each in others.items() if each[0] in kept)
+        added = [each.signed for ident, each in new.items() if ident in kept]
         if not added and not is_newer:
             return None
-        self._records = {ident: record for ident, record in known.items() if ident in kept}
-        if is_newer:
-            # an admin has no admission of its own that could lapse
-            former = (each for each in self.admins.admins if (each.key, each.since) not in signers)
-            lapsed += (Admit(one.name, one.nick, one.key, one.key, one.since) for one in former)
-            self.signed_admins, self.admins = change.admins, admins
-        self.lapsed = (*self.lapsed, *lapsed)[-_LAPSED_MAX:]
+        self._replace(top, latest, kept)
+        return self.select(added)
+
+    def _verified(self, records: Iterable[tuple[bytes, _Record]]) -> dict[bytes, _Record]:
+        found = dict(records)
+        for signed, entry in found.values():
+            signer = self.network if isinstance(entry, Admins) else entry.signer
+            if not signed.is_signed_by(signer, self.network):
+                about = f" about {entry}" if isinstance(entry, Host) else ""
+                raise InvalidRecordError(f"the record{about} has a wrong signature")
+        return found
+
+    def _replace(self, top: Signed, latest: Admins, records: dict[bytes, _Record]) -> None:
+        members, revocations = self.members.values(), self.revocations
+        self.signed_admins, self._latest, self._records = top, latest, records
         self._index()
-        return Change(self.signed_admins, added)
+        lapsed: list[Admit | Revoke] = [
+            # an admin has no admission of its own
+            one if isinstance(one, Admit) else Admit(one.name, one.nick, one.key, one.key, 1)
+            for one in members
+            if one.key not in self._by_key and one.key not in self.void
+        ]
+        lapsed += (each for key, each in revocations.items() if key in self._by_key)
+        self.lapsed = (*self.lapsed, *lapsed)[-_LAPSED_MAX:]
+        self._index_former()
 
     def _index(self) -> None:
         # by ID, so that the order of arrival decides nothing
-        entries = [self._records[ident].entry for ident in sorted(self._records)]
-        admins = {each.key for each in self.admins.admins}
-        self.revocations = {
-            each.key: each
-            for each in entries
-            if isinstance(each, Revoke) and each.key not in admins
+        records = [self._records[ident] for ident in sorted(self._records)]
+        roots = [self._latest, *_of_kind(Admins, records)]
+        admits, revokes = _of_kind(Admit, records), _of_kind(Revoke, records)
+        self.admins = _corrected(roots)
+        signers = _terms([self.admins])
+        self._extra = {
+            ident
+            for ident, (_, entry) in self._records.items()
+            if not (isinstance(entry, Admit | Revoke) and (entry.signer, entry.since) in signers)
         }
-        admitted = (e for e in entries if isinstance(e, Admit) and e.key not in self.revocations)
-        self.members = {(each.name, each.key): each for each in (*admitted, *self.admins.admins)}
+        self.digest = _digest((self.signed_admins.id, *sorted(self.ids())))
+        self.extra_digest = _digest(sorted(self._extra))
+        self._time = max((each.at for each in (*admits, *revokes)), default=0)
+        self.token_uses = Counter(each.token for each in admits)
+        self.cancelled = frozenset(each.token for each in _of_kind(Cancel, records))
+
+        by_root = [each.revoked for each in roots if each.revoked is not None]
+        first = {one.key: Revoke(one.name, one.nick, one.key, self.network, 1) for one in by_root}
+        first |= {each.key: each for each in sorted(revokes, key=lambda one: -one.at)}
+        admins = {key for key, _ in signers}
+        self.revoked_digest = _digest(sorted(first))[:8]
+        self.revocations = {key: each for key, each in first.items() if key not in admins}
+        self.left = {each.key: each for each in _of_kind(Leave, records)}
+        self.barred = frozenset((*self.left, *(each.key for each in by_root)))
+        self._index_members(admits, sorted(first.values(), key=lambda one: one.at))
+        self._index_former()
+
+    def _index_members(self, admits: Iterable[Admit], revokes: list[Revoke]) -> None:
+        times = [each.at for each in revokes]
+        valid, void = [], []
+        for each in admits:
+            if self.has_ended(each.key):
+                continue
+            following = bisect_right(times, each.invited)
+            if each.invited and following < len(times) and times[following] <= each.at:
+                void.append((each, revokes[following]))
+            else:
+                valid.append(each)
+        self.members = {(each.name, each.key): each for each in (*valid, *self.active_admins())}
         self._by_key = {each.key: each for each in self.members.values()}
         self._names = {name for name, _ in self.members}
+        self.void = {pair[0].key: pair for pair in void if pair[0].name not in self._names}
+
+    def _index_former(self) -> None:
         self.lapsed = tuple(filter(self._is_unsettled, self.lapsed))
-        former = {each.name for each in (*entries, *self.lapsed)} - self._names
-        self.revoked_names = frozenset(map(PeerName, former))
-        hashed = b"".join((self.signed_admins.id, *sorted(self._records)))
-        self.digest = hashlib.sha256(hashed).digest()[:16]
+        shut_out = (*self.revocations.values(), *self.lapsed, *(a for a, _ in self.void.values()))
+        revoked = {each.name for each in shut_out} - self._names
+        left = {each.name for each in self.left.values()} - self._names
+        self.revoked_names = frozenset(map(PeerName, revoked))
+        self.former_names = self.revoked_names.union(map(PeerName, left))
 
     def _is_unsettled(self, lapsed: Admit | Revoke) -> bool:
-        """Return whether no present admin has decided about the host of a lapsed record."""
-        if lapsed.key in self.revocations:
+        """Return whether nobody has decided about the host of a lapsed record."""
+        if self.has_ended(lapsed.key):
             return False
-        if isinstance(lapsed, Revoke):
-            return self.admin(lapsed.key) is None
-        return lapsed.name not in self._names
+        return isinstance(lapsed, Revoke) or lapsed.name not in self._names
+
+
+def _read_extra(records: Iterable[Signed]) -> dict[bytes, _Record]:
+    return {one.id: _Record(one, entry) for one in records if (entry := read_record(one))}
+
+
+def _of_kind(kind: type[_Kind], records: Iterable[_Record]) -> list[_Kind]:
+    return [each.entry for each in records if isinstance(each.entry, kind)]
+
+
+def _terms(roots: Iterable[Admins]) -> set[_Term]:
+    return {(each.key, each.since) for root in roots for each in root.admins}
+
+
+def _corrected(roots: list[Admins]) -> Admins:
+    """Return the first record without the admins that any has revoked, and with the last lock."""
+    revoked = {each.revoked.key for each in roots if each.revoked is not None}
+    order = list(Keyless)
+    # of two at the same time, the stricter one
+    last = max(roots, key=lambda one: (one.keyless_since or one.epoch, -order.index(one.keyless)))
+    return replace(
+        roots[0],
+        admins=tuple(each for each in roots[0].admins if each.key not in revoked),
+        keyless=last.keyless,
+        keyless_since=last.keyless_since or last.epoch,
+    )
+
+
+def _counting(
+    records: dict[bytes, _Record], signers: set[_Term], terms: set[_Term]
+) -> dict[bytes, _Record]:
+    """Return the records that count; ``signers`` are the present admins, ``terms`` all so far."""
+    admins = {key for key, _ in signers}
+    groups: defaultdict[tuple[type, bytes], list[bytes]] = defaultdict(list)
+    groups[Admins, b""] = []  # first, since the others depend on them in a split message
+    leaves: dict[bytes, bytes] = {}
+    for ident in sorted(records):
+        entry = records[ident].entry
+        if isinstance(entry, Admins):
+            groups[Admins, b""].append(ident)
+        elif isinstance(entry, Leave):
+            leaves.setdefault(entry.key, ident)
+        elif (term := (entry.signer, entry.since)) in signers or (
+            # what a stolen admin has signed against another must not outlast that one's term
+            isinstance(entry, Revoke) and term in terms and entry.key not in admins
+        ):
+            groups[type(entry), entry.signer].append(ident)
+    kept = {ident: records[ident] for group in groups.values() for ident in group[:SIGNED_MAX]}
+    listed = admins.union(each.key for each in _of_kind(Admit, kept.values()))
+    kept |= {ident: records[ident] for key, ident in leaves.items() if key in listed}
+    return kept
+
+
+def _digest(parts: Iterable[bytes]) -> bytes:
+    return hashlib.sha256(b"".join(parts)).digest()[:16]

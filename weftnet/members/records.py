@@ -1,4 +1,4 @@
-"""The three signed records of a member list, and their limits. Sans-IO.
+"""The signed records of a member list, and their limits. Sans-IO.
 
 A record is passed on in its signer's bytes, so fields of later releases cross this node. A
 signature covers the record's kind, the network and the content. The network is named by its public
@@ -24,6 +24,8 @@ SIGNED_MAX: Final = 8192
 #: A longer nickname is shortened in a record.
 NICK_LEN_MAX: Final = 64
 ID_LEN: Final = 12
+TOKEN_ID_LEN: Final = 8
+TIME_MAX: Final = 1 << 62
 _ADMINS_LEN_MAX: Final = 4096
 _ENTRY_LEN_MAX: Final = 448
 _LABEL: Final = b"weftnet members 1"
@@ -31,9 +33,12 @@ _LABEL: Final = b"weftnet members 1"
 Key = Annotated[bytes, msgspec.Meta(min_length=KEY_LEN, max_length=KEY_LEN)]
 Name = Annotated[bytes, msgspec.Meta(min_length=NAME_LEN, max_length=NAME_LEN)]
 Epoch = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+#: Milliseconds of Unix time, but later than all records that the signer knows; 0 from release 0.4.
+Time = Annotated[int, msgspec.Meta(ge=0, le=TIME_MAX)]
+TokenId = Annotated[bytes, msgspec.Meta(max_length=TOKEN_ID_LEN)]
 
 
-class Host(msgspec.Struct, frozen=True):
+class Host(msgspec.Struct, frozen=True, omit_defaults=True):
     """A peer name with a public key. ``nick`` is the host's nickname when it was admitted."""
 
     name: Name
@@ -60,13 +65,19 @@ class Admin(Host, frozen=True):
     since: Epoch
 
 
-class Admins(msgspec.Struct, frozen=True, tag="admins"):
-    """The record that the root key signs."""
+class Admins(msgspec.Struct, frozen=True, omit_defaults=True, tag="admins"):
+    """The record that the root key signs.
+
+    ``keyless_since`` is the epoch that has set ``keyless``, 0 for this one. ``revoked`` is an admin
+    that this record removes and revokes.
+    """
 
     network: Key
     epoch: Epoch
     admins: Annotated[tuple[Admin, ...], msgspec.Meta(min_length=1, max_length=ADMINS_MAX)]
     keyless: Keyless
+    keyless_since: Annotated[int, msgspec.Meta(ge=0)] = 0
+    revoked: Host | None = None
 
 
 class Entry(Host, frozen=True):
@@ -74,14 +85,38 @@ class Entry(Host, frozen=True):
 
     signer: Key
     since: Epoch
+    at: Time = 0
 
 
 class Admit(Entry, frozen=True, tag="admit"):
-    """The admission of a key with a name."""
+    """The admission of a key with a name; by a ``token``, if any, that was made at ``invited``."""
+
+    token: TokenId = b""
+    invited: Time = 0
 
 
 class Revoke(Entry, frozen=True, tag="revoke"):
     """The revocation of a key, under any name."""
+
+
+class Leave(Host, frozen=True, tag="leave"):
+    """The end of a key's membership, signed by that key itself."""
+
+    @property
+    def signer(self) -> bytes:
+        """The key that has signed the record."""
+        return self.key
+
+
+class Cancel(msgspec.Struct, frozen=True, tag="cancel"):
+    """The end of a token, which its inviter learns again if it is restored from a backup."""
+
+    token: TokenId
+    signer: Key
+    since: Epoch
+
+
+Record = Admins | Admit | Revoke | Leave | Cancel
 
 
 class Signed(msgspec.Struct, frozen=True, array_like=True):
@@ -106,10 +141,11 @@ class InvalidRecordError(ValueError):
 
 _ADMINS: Final = msgspec.msgpack.Decoder(Admins)
 _ENTRY: Final = msgspec.msgpack.Decoder(Admit | Revoke)
+_RECORD: Final = msgspec.msgpack.Decoder(Record)
 _UNREADABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 
-def sign(record: Admins | Admit | Revoke, key: PrivateKey, network: bytes) -> Signed:
+def sign(record: Record, key: PrivateKey, network: bytes) -> Signed:
     """Sign a record for a network."""
     body = msgspec.msgpack.encode(record)
     return Signed(body, key.sign(_LABEL + network + body))
@@ -143,3 +179,12 @@ def read_entry(signed: Signed) -> Admit | Revoke:
     except _UNREADABLE as err:
         raise InvalidRecordError(f"malformed record: {err}") from err
     return found
+
+
+def read_record(signed: Signed) -> Record | None:
+    """Decode any record, without a check of its signature; None if it is malformed or unknown."""
+    try:
+        found: Record = _RECORD.decode(signed.body)
+    except _UNREADABLE:
+        return None
+    return found if isinstance(found, Admins) or len(signed.body) <= _ENTRY_LEN_MAX else None

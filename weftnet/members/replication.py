@@ -42,16 +42,22 @@ RECORDS_MAX: Final = 2 * SIGNED_MAX
 CHECKED_MAX: Final = 64
 _PEERS_MAX: Final = 16_384
 _Id = Annotated[bytes, msgspec.Meta(max_length=ID_LEN)]
+_Ids = Annotated[bytes, msgspec.Meta(max_length=ID_LEN * (1 + RECORDS_MAX * ADMINS_MAX))]
+_Records = Annotated[tuple[Signed, ...], msgspec.Meta(max_length=RECORDS_MAX)]
 
 log = logging.getLogger(__name__)
 
 
 class Digest(msgspec.Struct, frozen=True, tag="digest"):
-    """The digest of the list of the peer ``source``. It is also the channel's periodic gossip."""
+    """The digests of the list of the peer ``source``. It is also the channel's periodic gossip.
+
+    ``extra`` is that of the extra records; release 0.4 has none.
+    """
 
     source: Name
     network: Key
     digest: Annotated[bytes, msgspec.Meta(max_length=32)]
+    extra: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
 
     def encode(self) -> list[bytes]:
         """Return the one payload."""
@@ -63,11 +69,15 @@ class Digest(msgspec.Struct, frozen=True, tag="digest"):
 
 
 class Have(msgspec.Struct, frozen=True, tag="have"):
-    """A request for the records whose IDs are not in ``ids``. ``last``: it gets no such request."""
+    """A request for the records whose IDs are not in ``ids``. ``last``: it gets no such request.
+
+    ``extra`` are the IDs of the extra records; None asks for none of them.
+    """
 
     network: Key
-    ids: Annotated[bytes, msgspec.Meta(max_length=ID_LEN * (1 + RECORDS_MAX * ADMINS_MAX))] = b""
+    ids: _Ids = b""
     last: bool = False
+    extra: _Ids | None = None
 
 
 class Update(msgspec.Struct, frozen=True, tag="update"):
@@ -78,7 +88,8 @@ class Update(msgspec.Struct, frozen=True, tag="update"):
     """
 
     admins: Signed
-    records: Annotated[tuple[Signed, ...], msgspec.Meta(max_length=RECORDS_MAX)] = ()
+    records: _Records = ()
+    extra: _Records = ()
     base: _Id = b""
 
 
@@ -91,7 +102,8 @@ class Check(msgspec.Struct, frozen=True, tag="check"):
     @classmethod
     def of(cls, epoch: int, change: Change) -> Check:
         """Make the check of a change. Its records travel together, so the first stand for all."""
-        return cls(epoch, b"".join(each.id for each in change.records[:CHECKED_MAX]))
+        records = change.records or change.extra
+        return cls(epoch, b"".join(each.id for each in records[:CHECKED_MAX]))
 
 
 class Confirm(msgspec.Struct, frozen=True, tag="confirm"):
@@ -137,7 +149,20 @@ class Replication(UnicastOnly):
             self._send_digest(neighbour)
 
     def _queue(self, base: bytes, change: Change) -> None:
-        self._unsent.append((self._source, Update(*change, base)))
+        source = self._source
+        if self.roster is not None and source in self.roster.former:
+            source = None  # a host that leaves waits for this echo
+        self._unsent.append((source, Update(*change, base)))
+
+    def propose(self, change: Change) -> None:
+        """Send records that this node has not merged to its neighbours, and to the admins.
+
+        A neighbour of release 0.4 would not pass extra records on.
+        """
+        assert self.roster is not None
+        admins = (each.peer for each in self.roster.list.active_admins())
+        for peer in {*self._mesh.peers.ourself.neighbours, *admins} - {self._mesh.options.name}:
+            self._send(peer, Update(*change, change.admins.id))
 
     def flood(self) -> None:
         """Send the list's new records to all neighbours."""
@@ -181,8 +206,8 @@ class Replication(UnicastOnly):
         """Return the digest of the list; None without one."""
         if self.roster is None:
             return None
-        members = self.roster.list
-        return Digest(self._mesh.options.name.octets, members.network, members.digest)
+        members, name = self.roster.list, self._mesh.options.name
+        return Digest(name.octets, members.network, members.digest, members.extra_digest)
 
     def on_gossip(self, data: bytes, now: float) -> None:
         """Handle a digest, which old routers forward to peers that are no neighbours."""
@@ -220,7 +245,8 @@ class Replication(UnicastOnly):
             differs = self._mesh.options.password is not None
         else:
             ours = self.roster.list
-            differs = digest.network == ours.network and digest.digest != ours.digest
+            is_same = digest.digest == ours.digest and digest.extra in (b"", ours.extra_digest)
+            differs = digest.network == ours.network and not is_same
         if differs and PeerName(digest.source) in self._mesh.peers:
             self._ask(PeerName(digest.source), digest.network, now)
 
@@ -228,22 +254,25 @@ class Replication(UnicastOnly):
         if self._limits.allow(str(peer), now):
             ours = None if self.roster is None else self.roster.list
             ids = () if ours is None else (ours.signed_admins.id, *ours.ids())
-            self._send(peer, Have(network, b"".join(ids), last))
+            extra = () if ours is None else ours.ids(extra=True)
+            self._send(peer, Have(network, b"".join(ids), last, b"".join(extra)))
 
     def _respond(self, peer: PeerName, have: Have, now: float) -> None:
         if self.roster is None or (ours := self.roster.list).network != have.network:
             return
         if not self._limits.allow(str(peer), now):
             return
-        known = _split(have.ids)
-        admins, records = ours.without(known)
-        if records or admins.id not in known:
-            self._send(peer, Update(admins, records[:RECORDS_MAX]))
-        if not have.last and known.difference(ours.ids(), [admins.id]):
+        known = _split(have.ids) | _split(have.extra or b"")
+        admins, records, extra = ours.without(known)
+        records = records[:RECORDS_MAX]
+        extra = () if have.extra is None else extra[: RECORDS_MAX - len(records)]
+        if records or extra or admins.id not in known:
+            self._send(peer, Update(admins, records, extra))
+        if not have.last and not all(map(ours.has_record, known - {admins.id})):
             self._ask(peer, ours.network, now, last=True)
 
     def _merge(self, source: PeerName, update: Update, now: float) -> None:
-        change = Change(update.admins, update.records)
+        change = Change(update.admins, update.records, update.extra)
         if (roster := self.roster) is None:
             if self._mesh.options.password is not None:
                 members = MemberList(update.admins)
@@ -255,9 +284,15 @@ class Replication(UnicastOnly):
         if update.base not in (b"", ours.signed_admins.id) and ours.is_replaced_by(update.admins):
             self._ask(source, ours.network, now)
             return
-        before = ours.digest
+        before = ours.digest, ours.extra_digest
+        if not ours.has_name(source):  # in an unlocked network it may be any host
+            change = change._replace(extra=())
+        elif not update.base and update.admins != ours.signed_admins:
+            # the source may not know yet that the signer of a revocation was removed
+            change = change._replace(extra=(*update.extra, *update.records))
         roster.merge(change)
-        if len(update.records) == RECORDS_MAX and ours.digest != before:
+        is_full = len(update.records) + len(update.extra) == RECORDS_MAX
+        if is_full and (ours.digest, ours.extra_digest) != before:
             self._ask(source, ours.network, now)
 
     def _send_digest(self, peer: PeerName) -> None:

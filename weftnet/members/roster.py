@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Annotated, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
@@ -27,10 +28,13 @@ from weftnet.members.records import (
     Admin,
     Admins,
     Admit,
+    Cancel,
     Host,
     InvalidRecordError,
+    Leave,
     Revoke,
     Signed,
+    read_admins,
     sign,
 )
 from weftnet.mesh.connection.key_handshake import Keyless
@@ -38,9 +42,10 @@ from weftnet.mesh.connection.key_handshake import Keyless
 CLONED: Final = f"{CLONE_CAUSE}; {CLONE_REMEDY}"
 
 
-class _Credentials(msgspec.Struct, frozen=True):
+class _Credentials(msgspec.Struct, frozen=True, omit_defaults=True):
     admins: Signed
     records: Annotated[tuple[Signed, ...], msgspec.Meta(max_length=1)] = ()
+    extra: Annotated[tuple[Signed, ...], msgspec.Meta(max_length=2)] = ()
 
 
 def read_credentials(data: bytes) -> Change:
@@ -49,7 +54,7 @@ def read_credentials(data: bytes) -> Change:
         found = msgspec.msgpack.decode(data, type=_Credentials)
     except (msgspec.DecodeError, ValueError, RecursionError) as err:
         raise InvalidRecordError(f"malformed credentials: {err}") from err
-    return Change(found.admins, found.records)
+    return Change(found.admins, found.records, found.extra)
 
 
 def found_network(root: PrivateKey, admin: Host, keyless: Keyless) -> MemberList:
@@ -89,6 +94,11 @@ class SignedRoster:
         """The names of former members, except those that have returned with a new key."""
         return self.list.revoked_names
 
+    @property
+    def former(self) -> frozenset[PeerName]:
+        """The same with the names of the hosts that have left by themselves."""
+        return self.list.former_names
+
     def has_key(self, name: PeerName) -> bool:
         """Return whether a key is listed with this name."""
         return self.list.has_name(name)
@@ -96,13 +106,21 @@ class SignedRoster:
     def refusal(self, name: PeerName, key: bytes) -> str:
         """Return why a peer with this name and key is no member; "" if it is one."""
         members, newer = self.list, self._newer
-        revocation = members.revocations.get(key)
         if members.admits(name, key):
             return ""
-        if newer is not None and newer.admits(name, key) and (not revocation or newer.admin(key)):
-            return ""
-        if revocation is not None:
+        is_out = key in members.revocations or key in members.void
+        if newer is not None and key not in members.barred and newer.admits(name, key):
+            return "" if newer.admin(key) or not is_out else self._reason(name, key)
+        return self._reason(name, key)
+
+    def _reason(self, name: PeerName, key: bytes) -> str:
+        members = self.list
+        if (revocation := members.revocations.get(key)) is not None:
             return f"the key of {revocation} is revoked"
+        if key in members.left:
+            return f"{members.left[key]} has left the network with this key"
+        if key in members.void:
+            return ended_token(*members.void[key])
         if (owner := members.owner(key)) is not None:
             return f"{name} has the key of the member {owner}, {CLONED}"
         return f"{name} with the key {fingerprint(key)} is not a member of this network"
@@ -110,35 +128,59 @@ class SignedRoster:
     def credentials(self, peer_key: bytes, *, refused: bool) -> bytes:
         """Return the admins with this host's admission.
 
-        A refused peer learns only what explains or ends its refusal: its revocation, or an unlock.
+        A refused peer learns only what explains or ends its refusal: the record that has ended its
+        membership, or an unlock.
         """
-        if refused:
-            is_concerned = peer_key in self.list.revocations or self.keyless is not Keyless.NONE
-            return self.credentials_of(peer_key, Revoke) if is_concerned else b""
-        if self._own[0] != self.list.digest:
-            self._own = self.list.digest, self.credentials_of(self.key.public)
-        return self._own[1]
+        if not refused:
+            if self._own[0] != self.list.digest:
+                self._own = self.list.digest, self.credentials_of(self.key.public)
+            return self._own[1]
+        members = self.list
+        _, ending = members.void.get(peer_key, (None, members.revocations.get(peer_key)))
+        if ending is None and peer_key not in members.left and self.keyless is Keyless.NONE:
+            return b""
+        found = [one for one, entry in members.entries(Revoke) if entry == ending][:1]
+        found += (one for one, entry in members.entries(Leave) if entry.key == peer_key)
+        return msgspec.msgpack.encode(_Credentials(*members.select(found)))
 
-    def credentials_of(self, key: bytes, kind: type[Admit | Revoke] = Admit) -> bytes:
-        """Return the admins, with a record of this kind about a key if there is one."""
-        found = (
-            one for one, entry in self.list.entries() if type(entry) is kind and entry.key == key
-        )
-        return msgspec.msgpack.encode(_Credentials(self.list.signed_admins, tuple(found)[:1]))
+    def credentials_of(self, key: bytes) -> bytes:
+        """Return the admins, with the admission of a member that is none of them."""
+        member = self.list.owner(key)
+        found = [one for one, entry in self.list.entries(Admit) if entry is member]
+        return msgspec.msgpack.encode(_Credentials(self.list.signed_admins, tuple(found)))
 
-    def learn(self, credentials: bytes) -> None:
-        """Accept a peer's credentials if they are valid."""
+    def learn(self, credentials: bytes, name: PeerName, key: bytes) -> str:
+        """Accept what is valid in a peer's credentials; return a refusal for another root key."""
         with suppress(InvalidRecordError):
             change = read_credentials(credentials)
-            if not self.list.is_replaced_by(change.admins):
-                self.merge(change)
-                return
-            newer = self._newer or MemberList(change.admins)
-            newer.merge(change)
-            self._newer = newer
-            # no member will send the rest of the list to a host that is none
-            if self.key.public in newer.revocations or not self.list.owner(self.key.public):
-                self.merge(newer.without())
+            ours, is_same = self.list.network, change.admins == self.list.signed_admins
+            if not is_same and (theirs := read_admins(change.admins).network) != ours:
+                return (
+                    f"{name} is not a member of this network: its root key is "
+                    f"{fingerprint(theirs)}, not {fingerprint(ours)}"
+                )
+            self._learn(change if self.list.admits(name, key) else change._replace(extra=()))
+        return ""
+
+    def _learn(self, change: Change) -> None:
+        if not self.list.is_replaced_by(change.admins):
+            self.merge(change)
+            return
+        newer, own = self._newer or MemberList(change.admins), self.key.public
+        newer.merge(change)
+        self._newer = newer
+        trial = self.list.copy()
+        trial.merge(change)
+        # no member will send the rest of the list to a host that is none
+        if trial.has_ended(own) or own in trial.void or not self.list.owner(own):
+            self.merge(newer.without())
+            self.merge(change)
+
+    def leave(self, name: PeerName, nick: str) -> Change:
+        """Return the record by which this host leaves the network; it is not merged."""
+        own = Host.of(name, nick, self.key.public)
+        signed = sign(Leave(own.name, own.nick, own.key), self.key, self.list.network)
+        return Change(self.list.signed_admins, extra=(signed,))
 
     # --- as an admin -----------------------------------------------------------------------------
 
@@ -146,45 +188,59 @@ class SignedRoster:
     def since(self) -> int:
         """The epoch since which this host is an admin; 0 if it is none."""
         admin = self.list.admin(self.key.public)
-        return 0 if admin is None else admin.since
+        return 0 if admin is None or admin.key in self.list.left else admin.since
 
-    def require_admin(self) -> None:
-        """Raise ConfigError unless this host is an admin."""
-        if not self.since:
-            admins = ", ".join(map(str, self.list.admins.admins))
-            raise ConfigError(
-                f"this host is not an admin; run the command on {admins}, or appoint this host "
-                "with the root key: weft admin add --root-key FILE"
-            )
+    def signed(self, kind: type[Admit | Revoke], hosts: Sequence[Host], now: float) -> Change:
+        """Return admissions or revocations, which are not merged yet; ``now`` is Unix time.
 
-    def signed(self, kind: type[Admit | Revoke], hosts: Sequence[Host]) -> Change:
-        """Return the admissions or revocations of some hosts; they are not merged yet.
+        The admissions and revocations among ``hosts`` are signed again, and keep their times.
 
         Raises:
             ConfigError: this host is no admin, or has signed too many records.
         """
-        self.require_admin()
+        if not self.since:
+            raise ConfigError("this host is not an admin")
         if len(hosts) > self._room(kind):
             what = "admissions" if kind is Admit else "revocations"
             raise ConfigError(
                 f"this admin has signed its limit of {SIGNED_MAX} {what}; appoint another one with "
                 "'weft admin add', and use that"
             )
-        return Change(self.list.signed_admins, self._sign(kind, hosts))
+        return Change(self.list.signed_admins, self._sign(kind, hosts, now))
 
-    def _room(self, kind: type[Admit | Revoke]) -> int:
-        entries = (entry for _, entry in self.list.entries() if type(entry) is kind)
+    def admitting(self, host: Host, token: bytes, invited: int, now: float) -> Change:
+        """Return the admission of a host by a token. Raises as :meth:`signed`."""
+        at = max(self.list.time(now), invited)
+        entry = Admit(host.name, host.nick, host.key, self.key.public, 1, at, token, invited)
+        return self.signed(Admit, [entry], now)
+
+    def cancelling(self, tokens: Sequence[bytes]) -> Change:
+        """Return the records that end tokens, as far as the limit allows."""
+        entries = [Cancel(each, self.key.public, self.since) for each in tokens]
+        extra = (sign(each, self.key, self.list.network) for each in entries[: self._room(Cancel)])
+        return Change(self.list.signed_admins, extra=tuple(extra))
+
+    def _room(self, kind: type[Admit | Revoke | Cancel]) -> int:
+        entries = (entry for _, entry in self.list.entries(kind))
         return SIGNED_MAX - sum(entry.signer == self.key.public for entry in entries)
 
-    def _sign(self, kind: type[Admit | Revoke], hosts: Iterable[Host]) -> tuple[Signed, ...]:
-        entries = (kind(one.name, one.nick, one.key, self.key.public, self.since) for one in hosts)
+    def _sign(
+        self, kind: type[Admit | Revoke], hosts: Iterable[Host], now: float
+    ) -> tuple[Signed, ...]:
+        signer, since, at = self.key.public, self.since, self.list.time(now)
+        entries = (
+            replace(one, signer=signer, since=since)
+            if isinstance(one, kind)
+            else kind(one.name, one.nick, one.key, signer, since, at)
+            for one in hosts
+        )
         return tuple(sign(entry, self.key, self.list.network) for entry in entries)
 
     # --- with the root key -----------------------------------------------------------------------
 
     def with_keyless(self, root: PrivateKey, keyless: Keyless) -> Change:
         """Return the change that locks or unlocks the network. Raises ConfigError."""
-        return Change(self._next_epoch(root, self.list.admins.admins, keyless))
+        return Change(self._next_epoch(root, keyless=keyless, keyless_since=0))
 
     def with_admin(self, root: PrivateKey, host: Host) -> Change:
         """Return the change that appoints an admin. Raises ConfigError."""
@@ -193,20 +249,21 @@ class SignedRoster:
             return Change(self.list.signed_admins)
         if len(admins.admins) >= ADMINS_MAX:
             raise ConfigError(
-                f"a network has at most {ADMINS_MAX} admins; remove one with 'weft admin remove'"
+                f"a network has at most {ADMINS_MAX} admins; remove one with 'weft admin remove': "
+                + ", ".join(map(str, admins.admins))
             )
         new = Admin(host.name, host.nick, host.key, admins.epoch + 1)
-        return Change(self._next_epoch(root, (*admins.admins, new), admins.keyless))
+        return Change(self._next_epoch(root, admins=(*admins.admins, new)))
 
     def invited_by(self, admin: Host) -> list[Host]:
         """List the members that depend on one admin's signature."""
-        admits = [entry for _, entry in self.list.entries() if isinstance(entry, Admit)]
+        admits = (entry for _, entry in self.list.entries(Admit))
         others = {(each.name, each.key) for each in admits if each.signer != admin.key}
         members = self.list.members.items()
         return [each for pair, each in members if isinstance(each, Admit) and pair not in others]
 
     def without_admin(
-        self, root: PrivateKey, admin: Host, dropped: Collection[bytes], *, revoke: bool
+        self, root: PrivateKey, admin: Host, dropped: Collection[bytes], now: float, *, revoke: bool
     ) -> Change:
         """Return the change that removes another admin, with its records signed again by this one.
 
@@ -216,33 +273,47 @@ class SignedRoster:
         Raises:
             ConfigError: this host is no admin or that admin itself, or has signed too many records.
         """
-        self.require_admin()
         if admin.key == self.key.public:
             raise ConfigError(
                 "an admin cannot remove itself, since another has to sign its records again; "
                 "run the command on another admin"
             )
-        entries = [entry for _, entry in self.list.entries()]
-        invited = self.invited_by(admin)
-        kept = [each for each in invited if each.key not in dropped] + ([] if revoke else [admin])
+        members, invited = self.list, self.invited_by(admin)
+        kept = [each for each in invited if each.key not in dropped]
+        kept += [] if revoke or admin.key in members.left else [admin]
+        # release 0.4 drops the revocations of a former admin
+        gone = [e for _, e in members.entries(Revoke) if e.signer == admin.key]
+        gone = [each for each in gone if each.key in members.revocations]  # not of an admin
         # the revocation of a key that no other admin has admitted only documents it
-        admitted = {e.key for e in entries if isinstance(e, Admit) and e.signer != admin.key}
-        gone = [e for e in entries if isinstance(e, Revoke) and e.signer == admin.key]
-        gone = [each for each in gone if each.key in self.list.revocations]  # not of an admin
+        admitted = {e.key for _, e in members.entries(Admit) if e.signer != admin.key}
         revoked = ([admin] if revoke else []) + [each for each in gone if each.key in admitted]
         documented = [each for each in invited if each.key in dropped]
         documented += [each for each in gone if each.key not in admitted]
-        records = self.signed(Admit, kept).records + self.signed(Revoke, revoked).records
+        records = self.signed(Admit, kept, now).records + self.signed(Revoke, revoked, now).records
         # a stolen admin may have filled its limit, which must not use up ours
-        records += self._sign(Revoke, documented[: (self._room(Revoke) - len(revoked)) // 2])
-        rest = tuple(each for each in self.list.admins.admins if each.key != admin.key)
-        return Change(self._next_epoch(root, rest, self.keyless), records)
+        records += self._sign(Revoke, documented[: (self._room(Revoke) - len(revoked)) // 2], now)
+        rest = tuple(each for each in members.admins.admins if each.key != admin.key)
+        by_root = Host(admin.name, admin.nick, admin.key) if revoke else None
+        return Change(self._next_epoch(root, admins=rest, revoked=by_root), records)
 
-    def _next_epoch(self, root: PrivateKey, admins: tuple[Admin, ...], keyless: Keyless) -> Signed:
-        network = self.list.network
+    def _next_epoch(self, root: PrivateKey, **changes: object) -> Signed:
+        network, admins = self.list.network, self.list.admins
         if root.public != network:
             raise ConfigError(
                 f"--root-key: this is the key {fingerprint(root.public)}, but the network's root "
                 f"key is {fingerprint(network)}"
             )
-        return sign(Admins(network, self.list.admins.epoch + 1, admins, keyless), root, network)
+        following = replace(replace(admins, epoch=admins.epoch + 1, revoked=None), **changes)
+        if not following.admins:
+            raise ConfigError("the network has no admin; first run 'weft admin add'")
+        return sign(following, root, network)
+
+
+def ended_token(admission: Admit, revocation: Revoke) -> str:
+    """Return why an admission is void."""
+    return f"{admission} has joined by a token that the revocation of {revocation} had ended"
+
+
+def revoking(members: MemberList, key: bytes) -> str:
+    """Return the command that revokes a member."""
+    return f"weft {'admin remove --revoke' if members.admin(key) else 'revoke'} {fingerprint(key)}"

@@ -10,97 +10,93 @@ Source of truth: docs/protocol/members.md.
 from __future__ import annotations
 
 import logging
+import math
+import random
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import ExitStack
-from typing import Final, NamedTuple
+from collections.abc import Awaitable, Callable, Collection, Container, Sequence
+from contextlib import ExitStack, suppress
+from typing import Final, NamedTuple, Protocol
 
 import anyio
 import anyio.to_thread
 
-from weftnet.base.errors import ConfigError, StartRefusedError
-from weftnet.base.log import kv
+from weftnet.base.errors import ConfigError, RemoteProtocolError, StartRefusedError
+from weftnet.base.log import UNLIMITED, kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
-from weftnet.contract.members import MembersView
+from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined, MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.members import admission, status, storage
-from weftnet.members.joining import InviterUnreachableError, Newcomer, join
+from weftnet.members import admission, joining, status, storage
+from weftnet.members.invitations import Invitations
+from weftnet.members.join_client import Admitted, Exchange, JoinClient, Routes
+from weftnet.members.joining import Newcomer, Verdict
 from weftnet.members.member_list import Change, MemberList
+from weftnet.members.records import Admit
+from weftnet.members.relay import Flight, Relay, Request
 from weftnet.members.replication import Check, Replication
 from weftnet.members.roster import SignedRoster
-from weftnet.members.storage import Stored
-from weftnet.members.tokens import Invitations, Token, TokenError
+from weftnet.members.storage import History, Stored
+from weftnet.members.tokens import Token
 from weftnet.mesh import events
 from weftnet.mesh.connection.key_handshake import Hello, Keyless, Roster
-from weftnet.mesh.interface import Mesh
-from weftnet.state import key_files
+from weftnet.mesh.endpoints import host_of
+from weftnet.mesh.node import MeshNode
+from weftnet.mesh.timers import RateLimits
 from weftnet.state.key_files import KeyFiles
 
 #: The time in which members have to confirm a change.
 CONFIRM_S: Final = 5.0
 _RETRY_S: Final = 1.0
 _POLL_S: Final = 0.02
+#: The time for which a refusal by a peer counts; a lost neighbour is dialled at least as often.
+_REFUSED_S: Final = 120.0
+_REFUSING_MAX: Final = 16
 
 log = logging.getLogger(__name__)
+
+
+class Targets(Protocol):
+    """The node's configured peers."""
+
+    async def set_inviter(self, peer: str) -> None:
+        """Keep the node connected to ``HOST:PORT``, or for "" to no inviter. Raises ConfigError."""
+
+    def set_former(self, former: Container[PeerName]) -> None:
+        """Stop dialling the addresses of these former members."""
 
 
 class Node(NamedTuple):
     """What the member list needs of its node.
 
     ``enforce`` gives the mesh and the router a new or changed list, and ``until_enforced`` returns
-    once the router has applied that. ``owners`` returns the peers that own addresses.
-    ``connect_inviter`` keeps the node connected to an address. ``source`` is that of ``--host``.
+    once the router has applied that. ``owners`` returns the peers that own addresses, and
+    ``addresses`` those at which the node may be dialled. ``settings`` are its options that all
+    hosts share, and ``check`` refuses another network's by a ConfigError.
     """
 
-    mesh: Mesh
+    mesh: MeshNode
     enforce: Callable[[Roster], None]
     until_enforced: Callable[[], Awaitable[None]]
     owners: Callable[[], Collection[PeerName]]
-    connect_inviter: Callable[[tuple[str, int]], Awaitable[None]]
-    source: str = ""
+    targets: Targets
+    addresses: Callable[[], Awaitable[list[str]]]
+    settings: dict[str, str]
+    check: Callable[[dict[str, str]], object]
 
 
-def open_list(files: KeyFiles, newcomer: Newcomer) -> tuple[Stored | None, tuple[str, int] | None]:
-    """Read the stored list, after joining by the token that ``weft launch`` may have left. Blocks.
-
-    Returns the state, None for a host without a list, and the inviter's address after a join.
+def open_list(files: KeyFiles, name: PeerName) -> Stored | None:
+    """Read the stored list of the host ``name``; None if it has none. Blocks.
 
     Raises:
-        ConfigError: a file is damaged, the join has failed, or the key is another host's.
+        ConfigError: a file is damaged, or the key is another host's.
     """
-    stored, inviter = storage.load(files), None
-    if (text := key_files.read(files.token)) is not None:
-        try:
-            stored, inviter = _join_at_start(Token.parse(text.decode()), newcomer, files, stored)
-        except (ConfigError, ValueError) as err:
-            # a service that tried again, now without the token, would start on its own
-            raise StartRefusedError(str(err)) from err
-        finally:
-            key_files.remove(files.token)
-    if stored is not None and stored.members.owner(stored.key.public) is not None:
-        roster = SignedRoster(stored.key, stored.members)
-        if refusal := roster.refusal(newcomer.name, stored.key.public):
-            raise StartRefusedError(f"--name: {refusal}")
-    return stored, inviter
-
-
-def _join_at_start(
-    token: Token, newcomer: Newcomer, files: KeyFiles, known: Stored | None
-) -> tuple[Stored, tuple[str, int] | None]:
-    try:
-        stored, inviter = join(token, newcomer, files, known)
-    except InviterUnreachableError as err:
-        # a container or a service may get the same token at every start
-        if known is None or not known.members.admits(newcomer.name, known.key.public):
-            raise
-        if not (known.members.owner(token.inviter) or token.inviter in known.members.revocations):
-            raise
-        log.warning("token not used; this host is a member already", extra=kv(reason=str(err)))
-        return known, None
-    storage.save(files, stored.members, stored.invitations)
-    return stored, inviter
+    stored = storage.load(files)
+    if stored is None or stored.members.owner(stored.key.public) is None:
+        return stored
+    if refusal := SignedRoster(stored.key, stored.members).refusal(name, stored.key.public):
+        raise StartRefusedError(f"--name: {refusal}")
+    return stored
 
 
 class MemberService:
@@ -110,11 +106,18 @@ class MemberService:
         self.node = node
         self.files = files
         self.invitations = Invitations()
+        self.history = History()
         #: Held while the list or the tokens are changed and stored.
         self.lock = anyio.Lock()
+        self._joining = anyio.Lock()
         self._replication = Replication(node.mesh, self._offer)
+        self._relay = Relay(node.mesh, lambda: self.roster, self._submit)
         self._offered: MemberList | None = None
-        self._requests: deque[events.JoinRequested] = deque()
+        self._requests: deque[Request] = deque()
+        self._refusal_limits = RateLimits(burst=32, interval_s=1.0, sources_max=1024)
+        #: The hosts that have refused this one for its lack of a key, with the last time.
+        self._refusing: dict[str, float] = {}
+        self._collided_at = -math.inf
         self._requested = Trigger()
         self._changed = Trigger()
         self._unstored = Trigger()
@@ -128,6 +131,13 @@ class MemberService:
         """This host's key with the list; None without one."""
         return self._replication.roster
 
+    @property
+    def state(self) -> Stored | None:
+        """A copy of the present state; None without a list."""
+        if (roster := self.roster) is None:
+            return None
+        return Stored(roster.key, roster.list.copy(), self.invitations, self.history)
+
     async def run(self) -> None:
         """Serve until cancelled."""
         async with anyio.create_task_group() as tasks:
@@ -138,22 +148,40 @@ class MemberService:
                 self._enforce()
 
     def handle_mesh_event(self, event: events.Event) -> None:
-        """Follow new connections and requests to join."""
+        """Follow new connections, requests to join, and refusals."""
         self._replication.handle_mesh_event(event)
-        if isinstance(event, events.JoinRequested):
-            self._requests.append(event)
-            self._requested.set()
+        now = self.node.mesh.now()
+        match event:
+            case events.JoinRequested():
+                self._relay.handle(event)
+            case events.KeyRefused(addr=addr, by_peer=True) if self.roster is None:
+                others = [each for each in self._refusing.items() if each[0] != host_of(addr)]
+                self._refusing = dict([*others, (host_of(addr), now)][-_REFUSING_MAX:])
+            case events.NameCollision():
+                self._collided_at = now
+            case _:
+                pass
+
+    def outsider(self) -> NodeWarning | None:
+        """Return a warning if this host has no list, and hosts with one have lately refused it."""
+        since = self.node.mesh.now() - _REFUSED_S
+        hosts = [host for host, at in self._refusing.items() if at > since]
+        return status.outsider(hosts) if hosts and self.roster is None else None
 
     def view(self) -> MembersView | None:
         """Return the list for status; None without one."""
         if (roster := self.roster) is None:
             return None
-        tokens = self.invitations.valid(time.time(), roster.since, roster.list.revocations)
+        tokens = self.invitations.valid(roster, time.time())
         return status.view(roster, self.node.mesh, self.node.owners(), len(tokens))
 
     def warnings(self) -> list[NodeWarning]:
         """Return the warnings about the list."""
-        found = [] if self.roster is None else list(status.warnings(self.roster, self.node.mesh))
+        mesh = self.node.mesh
+        found = [] if self.roster is None else list(status.warnings(self.roster, mesh))
+        # any stranger can pose as a host with a key
+        if not mesh.connection_count and (outsider := self.outsider()):
+            found.append(outsider)
         if self._write_error:
             found.append(
                 NodeWarning(WarningCode.STATE_NOT_WRITABLE, self._write_error, "check the disk")
@@ -164,19 +192,20 @@ class MemberService:
 
     async def replace(self, stored: Stored) -> None:
         """Store another key or another network's list, and use it. Raises ConfigError."""
-        await self._save(stored.members, stored.invitations)
+        await anyio.to_thread.run_sync(storage.save_with_key, self.files, stored)
+        self._write_error = ""
         self._use(stored)
 
     async def commit(self, change: Change | None, invitations: Invitations | None = None) -> None:
         """Store records and tokens, and only then use them. Raises ConfigError."""
-        assert self.roster is not None
-        members = self.roster.list.copy()
+        state = self.state
+        assert state is not None
         if change is not None:
-            members.merge(change)
-        await self._save(members, invitations or self.invitations)
-        self.invitations = invitations or self.invitations
+            state.members.merge(change)
+        await self._save(state._replace(invitations=invitations or self.invitations))
         if change is not None:
             self.apply(change)
+        self._unstored.set()  # a new token may expire first
 
     def apply(self, change: Change) -> None:
         """Enforce and forward records, without waiting for the disk."""
@@ -186,26 +215,95 @@ class MemberService:
 
     # --- commands --------------------------------------------------------------------------------
 
-    async def join(self, text: str) -> None:
-        """Join by a token while the node runs. Raises ConfigError."""
-        try:
-            token = Token.parse(text)
-        except TokenError as err:
-            raise ConfigError(f"--join: {err}") from err
-        options = self.node.mesh.options
-        newcomer = Newcomer(options.name, options.nick, self.node.source)
+    async def join(self, token: Token, peers: Sequence[str] = ()) -> Joined:
+        """Join by a token while the node runs; ``peers`` are ``HOST:PORT``. Raises ConfigError."""
+        async with self._joining:
+            host = await self._as_newcomer()
+            verdict = joining.judge(token, host, self.state)
+            if verdict is Verdict.DISTRUST:
+                return Joined(applied=False, warning=joining.DISTRUSTED)
+            if verdict is Verdict.IGNORE:
+                with suppress(ConfigError):  # a full disk is reported elsewhere
+                    await self._note(token)
+                return Joined(applied=False)
+            async with self.lock:
+                key = await anyio.to_thread.run_sync(storage.load_joining_key, self.files)
+            mesh = self.node.mesh
+            routes = Routes(peers, mesh.host, mesh.divert, self._through_mesh(token.peer))
+            client = JoinClient(token, host, self.files, routes, self.node.check)
+            admitted = await client.run(key, patient=verdict is Verdict.JOIN)
+            return Joined(applied=False) if admitted is None else await self._join(token, admitted)
+
+    async def _as_newcomer(self) -> Newcomer:
+        mesh = self.node.mesh
+        others = mesh.peers.reachable() - {mesh.options.name}
+        return Newcomer(
+            mesh.options.name,
+            mesh.options.nick,
+            await self.node.addresses(),
+            {*others, *mesh.cached_addresses(), *self.node.owners()},
+            [status.describe(mesh, name) for name in others],
+        )
+
+    def _through_mesh(self, inviter: PeerName | None) -> Callable[[], Exchange] | None:
+        """Return the way to an inviter that is a peer already, as in an open network."""
+        if inviter is None or inviter not in self.node.mesh.peers:
+            return None
+
+        def begin() -> Exchange:
+            session = random.getrandbits(63)
+
+            async def exchange(records: bytes) -> bytes:
+                responses, arrived = [], anyio.Event()
+
+                def take(response: bytes) -> None:
+                    responses.append(response)
+                    arrived.set()
+
+                if not self._relay.send(inviter, Flight(session, records), take):
+                    raise RemoteProtocolError("the inviter has left the mesh")
+                await arrived.wait()
+                return responses[0]
+
+            return exchange
+
+        return begin
+
+    async def _note(self, token: Token) -> None:
         async with self.lock:
-            roster = self.roster
-            known = (
-                None if roster is None else Stored(roster.key, roster.list.copy(), self.invitations)
-            )
-            stored, inviter = await anyio.to_thread.run_sync(
-                join, token, newcomer, self.files, known
-            )
-            if roster is not None and roster.list.network == stored.members.network:
-                stored.members.merge(roster.list.without())  # what has arrived meanwhile
-            await self.replace(stored)
-        await self.node.connect_inviter(inviter)
+            if (state := self.state) and (noted := joining.noted(token, state)) is not state:
+                await self._save(noted)
+
+    async def _join(self, token: Token, admitted: Admitted) -> Joined:
+        name = self.node.mesh.options.name
+        async with self.lock:
+            known = self.state
+            stored = joining.conclude(token, name, admitted.key, known, admitted.response)
+            if (joined := joining.outcome(name, known, stored)).applied:
+                await self.replace(stored)
+                log.info("joined by a token", extra=kv(left=list(joined.left) or None))
+        if joined.applied:
+            await self.node.targets.set_inviter(admitted.peer)
+        else:
+            await self._note(token)
+        return joined
+
+    async def leave(self) -> bool:
+        """End this host's membership; return whether another member has taken the record."""
+        roster, mesh = self.roster, self.node.mesh
+        if roster is not None and roster.key.public in roster.list.left:
+            return True
+        # a clone would end the membership of its original
+        if roster is None or not mesh.is_member or mesh.now() < self._collided_at + _REFUSED_S:
+            return False
+        change = roster.leave(mesh.options.name, mesh.options.nick)
+        with anyio.move_on_after(CONFIRM_S):
+            while mesh.is_member and mesh.connection_count:
+                self._replication.propose(change)
+                with anyio.move_on_after(_RETRY_S):
+                    while mesh.is_member:  # noqa: ASYNC110
+                        await anyio.sleep(_POLL_S)
+        return not mesh.is_member
 
     async def unconfirmed(self, check: Check) -> list[str]:
         """Wait for all members to confirm a change; list those that have not in CONFIRM_S."""
@@ -231,7 +329,8 @@ class MemberService:
 
     def _use(self, stored: Stored) -> None:
         roster = SignedRoster(stored.key, stored.members)
-        self.invitations, self._stored = stored.invitations, stored.members.copy()
+        self.invitations, self.history = stored.invitations, stored.history
+        self._stored = stored.members.copy()
         roster.changed.connect(lambda *_: self._changed.set())
         self._replication.use(roster)
         self._enforce()
@@ -246,21 +345,27 @@ class MemberService:
             return
         # first, so that a revoked neighbour gets its revocation before the connection is closed
         self._replication.flood()
-        self.node.enforce(roster)
         mesh, is_unlocked = self.node.mesh, roster.keyless is not Keyless.NONE
+        own = roster.list.owner(roster.key.public)
+        mesh.is_invited = isinstance(own, Admit) and bool(own.token)
+        self.node.targets.set_former(roster.former)
+        self.node.enforce(roster)
         mesh.describe(
             root=roster.list.network if is_unlocked else b"",
             key=roster.key.public if is_unlocked and not mesh.is_member else b"",
         )
         self._unstored.set()
 
-    async def _save(self, members: MemberList, invitations: Invitations) -> None:
-        await anyio.to_thread.run_sync(storage.save, self.files, members, invitations)
-        self._stored, self._write_error = members, ""
+    async def _save(self, state: Stored) -> None:
+        await anyio.to_thread.run_sync(storage.save, self.files, state)
+        self.invitations, self.history = state.invitations, state.history
+        self._stored, self._write_error = state.members, ""
 
     async def _store_changes(self) -> None:
         while True:
-            await self._unstored.wait()
+            now = time.time()
+            expiries = [each.expires_at - now for each in self.invitations.all if each.end is None]
+            await self._unstored.wait(max(min(expiries), _RETRY_S) if expiries else None)
             try:
                 async with self.lock:
                     members = await self._store()
@@ -278,7 +383,7 @@ class MemberService:
                 self._replication.enforced(members)
 
     async def _store(self) -> MemberList | None:
-        """Store the list if it has changed, or the first one that a peer has sent; return it."""
+        """Store a changed list, ended tokens, or the first list that a peer sent; return that."""
         if self.roster is None and self._offered is not None:
             key = await anyio.to_thread.run_sync(storage.load_key, self.files)
             await self.replace(Stored(key, self._offered))
@@ -288,10 +393,18 @@ class MemberService:
             return None
         if self._changed.is_set():
             self._enforce()
-        members = self.roster.list.copy()
-        if self._stored is None or self._stored.digest != members.digest:
-            await self._save(members, self.invitations)
+        members, settled = (
+            self.roster.list.copy(),
+            self.invitations.settled(self.roster, time.time()),
+        )
+        is_stored = self._stored is not None and _digests(self._stored) == _digests(members)
+        if not is_stored or settled.all != self.invitations.all:
+            await self._save(Stored(self.roster.key, members, settled, self.history))
         return members
+
+    def _submit(self, request: Request) -> None:
+        self._requests.append(request)
+        self._requested.set()
 
     async def _serve_requests(self) -> None:
         while True:
@@ -300,23 +413,35 @@ class MemberService:
                 request = self._requests.popleft()
                 async with self.lock:
                     response = await self._decide(request)
-                self.node.mesh.respond_to_join(request.conn, response)
+                request.respond(response)
 
-    async def _decide(self, event: events.JoinRequested) -> Hello:
-        roster, own = self.roster, self.node.mesh.options.name.octets
+    async def _decide(self, request: Request) -> Hello:
+        roster, hello = self.roster, request.hello
         assert roster is not None
-        decision = admission.decide(roster, self.invitations, event.request, event.key, time.time())
-        extra = kv(
-            peer=PeerName(event.request.name), addr=event.addr, reason=decision.refusal or None
-        )
-        if decision.refusal:
-            # strangers decide how often this happens
-            log.debug("request to join refused", extra=extra)
-            return Hello(own, refusal=decision.refusal, needs_new_key=decision.needs_new_key)
+        decision = admission.decide(roster, self.invitations, hello, request.key, time.time())
         if decision.change is not None:
             try:
                 await self.commit(decision.change, decision.invitations)
             except ConfigError as err:
-                return Hello(own, refusal=f"the inviter cannot store the admission: {err}"[:400])
-            log.info("host admitted", extra=extra)
-        return Hello(own, roster.credentials_of(event.key))
+                decision = admission.Decision(f"the inviter cannot store the admission: {err}")
+        token = self.invitations.find(hello.secret)
+        extra = kv(
+            peer=PeerName(hello.name),
+            nick=hello.nick or None,
+            addr=request.addr or None,
+            via=request.via,
+            token=token and token.id.hex()[:TOKEN_SHOWN_LEN],
+            reason=decision.refusal or None,
+        )
+        if decision.change is not None:
+            log.info("host admitted", extra=extra | UNLIMITED)
+        elif decision.refusal and not decision.needs_new_key:
+            # strangers must not hide the second use of a token, which is the sign of a theft
+            is_shown = token and self._refusal_limits.allow(token.id.hex(), self.node.mesh.now())
+            log.warning("token refused", extra=extra | (UNLIMITED if is_shown else {}))
+        own = self.node.mesh.options.name
+        return decision.response(roster, own, request.key, self.node.settings)
+
+
+def _digests(members: MemberList) -> tuple[bytes, bytes]:
+    return members.digest, members.extra_digest

@@ -8,16 +8,18 @@ from typing import Final
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
-from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.members import LOST_ADMIN_REMEDY, Member, MembersView, Role
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.crypto.host_key import fingerprint
 from weftnet.members.records import Admin, Admit, Entry, Host, Revoke
-from weftnet.members.roster import SignedRoster
+from weftnet.members.roster import SignedRoster, ended_token, revoking
 from weftnet.mesh.connection.key_handshake import Keyless
 from weftnet.mesh.interface import Mesh
 
 #: The shortest beginning of a key in hex that names a host.
 _KEY_PREFIX_MIN: Final = 8
+#: Most replaced members with a warning each.
+_REPLACED_MAX: Final = 3
 
 
 def waiting(roster: SignedRoster, mesh: Mesh) -> list[Host]:
@@ -31,7 +33,7 @@ def waiting(roster: SignedRoster, mesh: Mesh) -> list[Host]:
         if info.root == members.network
         and len(info.key) == len(members.network)
         and not (members.has_name(name) or members.owner(info.key))
-        and info.key not in members.revocations
+        and not members.has_ended(info.key)
     ]
 
 
@@ -46,6 +48,39 @@ def rivals(roster: SignedRoster, mesh: Mesh) -> list[str]:
     infos, network = mesh.peer_infos(), roster.list.network
     names = sorted(name for name, info in infos.items() if info.root not in (b"", network))
     return [describe(mesh, name) for name in names]
+
+
+def replaced(roster: SignedRoster, mesh: Mesh) -> list[Host]:
+    """List the unreachable members whose nickname a later, reachable member has."""
+    members, reachable = roster.list.members.values(), mesh.peers.reachable()
+    admitted = {entry.key: entry.at for _, entry in roster.list.entries(Admit)}
+    latest: dict[str, int] = {}
+    for each in members:
+        if each.peer in reachable and each.nick and each.key in admitted:
+            latest[each.nick] = max(latest.get(each.nick, 0), admitted[each.key])
+    return [
+        each
+        for each in members
+        if each.peer not in reachable and latest.get(each.nick, -1) >= admitted.get(each.key, 0)
+    ]
+
+
+def way_to_admin(roster: SignedRoster, mesh: Mesh, *, has_root: bool) -> str:
+    """Return how to run an admin's command, for a host that is none."""
+    admins, reachable = roster.list.active_admins(), mesh.peers.reachable()
+    if has_root:
+        return "it has the root key, so 'weft admin add' makes it one"
+    if not admins:
+        return f"all admins have left; {LOST_ADMIN_REMEDY}"
+    if near := [str(each) for each in admins if each.peer in reachable]:
+        return (
+            f"run the command on {list_some(near)}, or appoint this host with the root key: "
+            "weft admin add --root-key FILE"
+        )
+    return (
+        f"run the command on {list_some(list(map(str, admins)))}, which this host does not reach; "
+        f"if that is lost, {LOST_ADMIN_REMEDY}"
+    )
 
 
 def describe(mesh: Mesh, name: PeerName) -> str:
@@ -66,11 +101,13 @@ def view(
     members = roster.list
     admins = {each.key: each.nick for each in members.admins.admins}
     reachable = mesh.peers.reachable()
+    old = {each.key for each in replaced(roster, mesh)}
 
     def row(host: Host, role: Role) -> Member:
         signer = admins.get(host.signer, "") if isinstance(host, Entry) else ""
         is_reachable = role not in (Role.REVOKED, Role.LAPSED) and host.peer in reachable
-        return Member(str(host.peer), host.nick, host.key.hex(), role, is_reachable, signer)
+        name, key = str(host.peer), host.key.hex()
+        return Member(name, host.nick, key, role, is_reachable, signer, host.key in old)
 
     rows = [
         row(each, Role.ADMIN if isinstance(each, Admin) else Role.MEMBER)
@@ -79,6 +116,7 @@ def view(
     applicants = waiting(roster, mesh)
     rows += (row(each, Role.WAITING) for each in applicants)
     rows += (row(each, Role.LAPSED) for each in lapsed_admissions(roster))
+    rows += (row(each, Role.LAPSED) for each, _ in members.void.values())
     rows += (row(each, Role.REVOKED) for each in members.revocations.values())
     if roster.keyless is not Keyless.NONE:
         others = set(keyless(roster, mesh, owners)).difference(each.peer for each in applicants)
@@ -117,6 +155,21 @@ def warnings(roster: SignedRoster, mesh: Mesh) -> Iterator[NodeWarning]:
             f"the network is unlocked: {who} may still join without a key",
             "when 'weft members' lists all hosts as members, run 'weft admin lock'",
         )
+    lacks_password = roster.keyless is Keyless.PASSWORD and not mesh.accepts_keyless
+    if lacks_password and (others := [describe(mesh, one) for one in keyless(roster, mesh, ())]):
+        yield NodeWarning(
+            WarningCode.PASSWORD_MISMATCH,
+            f"this host reaches hosts without a key only through others: {list_some(others)}",
+            "until the network is locked, give it the network's password with --password-file",
+        )
+    for each in replaced(roster, mesh)[:_REPLACED_MAX]:
+        yield NodeWarning(
+            WarningCode.MEMBER_REPLACED,
+            f"{each} is unreachable, and a later member has its nickname",
+            f"if it is that host's entry from before a reinstallation, run "
+            f"'{revoking(members, each.key)}' on an admin",
+            str(each.peer),
+        )
     if others := rivals(roster, mesh):
         yield NodeWarning(
             WarningCode.RIVAL_ROOT_KEY,
@@ -130,13 +183,18 @@ def warnings(roster: SignedRoster, mesh: Mesh) -> Iterator[NodeWarning]:
             f"the admission of these hosts has ended with their admin: {list_some(lost)}",
             "join them with new tokens, or revoke them",
         )
+    if late := [ended_token(*each) for each in members.void.values()]:
+        yield NodeWarning(
+            WarningCode.RECORDS_LAPSED,
+            list_some(late, separator="; "),
+            "give them new tokens if they are yours, or revoke them",
+        )
     revocations = (each for each in members.lapsed if isinstance(each, Revoke))
     if back := [str(each) for each in revocations if members.owner(each.key)]:
         yield NodeWarning(
             WarningCode.RECORDS_LAPSED,
-            "these hosts are members again, since the admin that revoked them was removed: "
-            f"{list_some(back)}",
-            "revoke them again",
+            f"these revoked hosts are members again, by the root key: {list_some(back)}",
+            "revoke them again; an admin with 'weft admin remove --revoke'",
         )
 
 
@@ -145,6 +203,8 @@ def _not_a_member(roster: SignedRoster, mesh: Mesh) -> NodeWarning:
     rejoin = "run 'weft invite' on an admin, and its command here"
     if key in roster.list.revocations:
         return NodeWarning(WarningCode.NOT_A_MEMBER, "this host is revoked", rejoin)
+    if key in roster.list.left or key in roster.list.void:
+        return NodeWarning(WarningCode.NOT_A_MEMBER, roster.refusal(mesh.options.name, key), rejoin)
     if roster.list.owner(key) is not None:
         return NodeWarning(WarningCode.NOT_A_MEMBER, roster.refusal(mesh.options.name, key))
     if roster.keyless is Keyless.PASSWORD and mesh.accepts_keyless:
@@ -154,6 +214,16 @@ def _not_a_member(roster: SignedRoster, mesh: Mesh) -> NodeWarning:
         )
     text = f"this host's key {fingerprint(key)} is not in the member list"
     return NodeWarning(WarningCode.NOT_A_MEMBER, text, rejoin)
+
+
+def outsider(hosts: Collection[str]) -> NodeWarning:
+    """Return the warning of a node without a list, which these hosts refuse for that."""
+    return NodeWarning(
+        WarningCode.NOT_A_MEMBER,
+        f"this host is no member of the network of {list_some(sorted(hosts))}, which has host keys",
+        "to join, run 'weft invite' on an admin, and its command here; if this host was the only "
+        f"admin, first {LOST_ADMIN_REMEDY}",
+    )
 
 
 def find(text: str, groups: Sequence[Iterable[Host]], mesh: Mesh, what: str = "member") -> Host:
@@ -179,6 +249,11 @@ def find(text: str, groups: Sequence[Iterable[Host]], mesh: Mesh, what: str = "m
             if len(found) == 1:
                 return found[0]
             if found:
-                keys = [f"{each} with the key {fingerprint(each.key)}" for each in found]
+                reachable = mesh.peers.reachable()
+                keys = [
+                    f"{each} with the key {fingerprint(each.key)} is "
+                    + ("reachable" if each.peer in reachable else "unreachable")
+                    for each in found
+                ]
                 raise ConfigError(f'"{text}" is ambiguous: {list_some(keys)}; give the key')
     raise ConfigError(f"no {what} is called \"{text}\"; see 'weft members'")

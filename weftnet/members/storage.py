@@ -5,26 +5,48 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.crypto.host_key import PrivateKey
+from weftnet.members.invitations import TTL_MAX_S, End, Invitation, Invitations
 from weftnet.members.member_list import Change, MemberList
 from weftnet.members.records import Admit, Revoke, Signed
-from weftnet.members.tokens import Invitation, Invitations
 from weftnet.state import key_files
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 
 FORMAT: Final = 1
+_HISTORY_MAX: Final = 1024
 _REJOIN: Final = "move it away, and launch with --join and a new token"
 
 
+class History(msgspec.Struct, frozen=True):
+    """The IDs of the tokens that a host was given, and the public root keys that it has left.
+
+    ``is_partial``: the host has had its list under release 0.4, which kept neither.
+    """
+
+    tokens: tuple[bytes, ...] = ()
+    networks: tuple[bytes, ...] = ()
+    is_partial: bool = False
+
+    def with_token(self, token: bytes) -> History:
+        """Return the history with a further token."""
+        return replace(self, tokens=(*self.tokens, token)[-_HISTORY_MAX:])
+
+    def with_network(self, network: bytes) -> History:
+        """Return the history with a further root key."""
+        return replace(self, networks=(*self.networks, network)[-_HISTORY_MAX:])
+
+
 class Stored(NamedTuple):
-    """A host's key, its member list, and the tokens that it has made."""
+    """A host's key, its member list, the tokens that it has made, and its history."""
 
     key: PrivateKey
     members: MemberList
     invitations: Invitations = Invitations()
+    history: History = History()
 
 
 class _Head(msgspec.Struct):
@@ -36,6 +58,18 @@ class _File(_Head):
     records: tuple[Signed, ...]
     lapsed: tuple[Admit | Revoke, ...]
     invitations: tuple[Invitation, ...]
+    extra: tuple[Signed, ...] = ()
+    history: History = History(is_partial=True)
+
+
+class _Users(msgspec.Struct):
+    keys: tuple[bytes, ...] = ()
+
+
+class _OldFile(msgspec.Struct):
+    """What only release 0.4 has stored: the keys that have used each token."""
+
+    invitations: tuple[_Users, ...]
 
 
 def load_key(files: KeyFiles) -> PrivateKey:
@@ -55,6 +89,21 @@ def replace_key(files: KeyFiles) -> PrivateKey:
     return key
 
 
+def make_next_key(files: KeyFiles) -> PrivateKey:
+    """Make the key that replaces a revoked one once it is admitted. Raises ConfigError."""
+    key = PrivateKey.generate()
+    key_files.write(files.next_key, key.to_pem())  # the inviter's response may be lost
+    return key
+
+
+def load_joining_key(files: KeyFiles) -> PrivateKey:
+    """Return the key of a join that has not ended, or else this host's. Raises ConfigError."""
+    try:
+        return PrivateKey.from_pem(key_files.read(files.next_key) or b"")
+    except ValueError:
+        return load_key(files)
+
+
 def load(files: KeyFiles) -> Stored | None:
     """Read the files; return None if the host has no member list. Raises ConfigError."""
     if (content := key_files.read(files.members)) is None:
@@ -66,20 +115,49 @@ def load(files: KeyFiles) -> Stored | None:
                 "use the release that wrote it"
             )
         file = msgspec.json.decode(content, type=_File)
-        members = MemberList.restore(Change(file.admins, file.records), file.lapsed)
+        members = MemberList.restore(Change(file.admins, file.records, file.extra), file.lapsed)
+        users = msgspec.json.decode(content, type=_OldFile).invitations
     except (msgspec.DecodeError, ValueError, RecursionError) as err:
         raise StartRefusedError(
             f"--db-prefix: {files.members} is damaged ({err}); {_REJOIN}"
         ) from err
-    return Stored(load_key(files), members, Invitations(file.invitations))
+    pairs = zip(file.invitations, users, strict=True)
+    invitations = Invitations(_converted(each, used.keys, members) for each, used in pairs)
+    return Stored(load_key(files), members, invitations, file.history)
 
 
-def save(files: KeyFiles, members: MemberList, invitations: Invitations) -> None:
-    """Store the list and the tokens; from then on the node never starts unencrypted by mistake.
+def _converted(found: Invitation, keys: tuple[bytes, ...], members: MemberList) -> Invitation:
+    """Convert a token of release 0.4, which ended only with a revoked host that had used it."""
+    if found.revoked_digest:
+        return found
+    end = End.REVOKED if any(key in members.revocations for key in keys) else None
+    end = End.CANCELLED if found.is_cancelled else end
+    return replace(
+        found,
+        uses=found.uses - len(keys),
+        used=len(keys),
+        made_at=found.expires_at - TTL_MAX_S,
+        invited=members.time(0),
+        revoked_digest=members.revoked_digest,
+        is_cancelled=end is not None,
+        end=end,
+    )
+
+
+def save(files: KeyFiles, stored: Stored) -> None:
+    """Store all but the key; from then on the node never starts unencrypted by mistake.
 
     Raises:
         ConfigError: the disk refuses the write.
     """
-    file = _File(FORMAT, *members.without(), members.lapsed, invitations.all)
+    (admins, records, extra), lapsed = stored.members.without(), stored.members.lapsed
+    file = _File(FORMAT, admins, records, lapsed, stored.invitations.all, extra, stored.history)
     PasswordRecord(files.db_prefix).save(True)
     key_files.write(files.members, msgspec.json.encode(file))
+
+
+def save_with_key(files: KeyFiles, stored: Stored) -> None:
+    """Store a state whose key may be a new one. Raises ConfigError."""
+    key_files.write(files.key, stored.key.to_pem())
+    save(files, stored)
+    key_files.remove(files.next_key)

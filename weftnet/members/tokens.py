@@ -1,13 +1,11 @@
-"""Tokens, by which a host joins: their text, and the inviter's table of them. Sans-IO.
+"""The text of a token, by which a host joins. Sans-IO.
 
-    "weft1" base32( length (1) | flags (1) | inviter's key (32) | secret (16) | addresses | check
-    (4) )
+    "weft1" base32( block( flags (1) | inviter's key (32) | secret (16) | addresses ) )
+            base32( block( network (8) | stamp (4) | inviter's name (6) | host names ) )
 
-An address is its length (1), its bytes and a port (2). Base32 has no character that a shell or a
-chat program treats specially, and the length shows where a token ends in other text.
-
-Only the inviter knows a token, by the hash of its secret. So one clock and one counter decide
-whether it is valid. No message here quotes a token.
+A block is its length (1), its content and a check (4). Release 0.4 writes and reads only the first.
+Base32 has no character that a shell or a chat program treats specially, and the lengths show where
+a token ends in other text. No message here quotes a token.
 
 Source of truth: docs/protocol/members.md#tokens.
 """
@@ -17,27 +15,31 @@ from __future__ import annotations
 import base64
 import hashlib
 import re
-import secrets
 import unicodedata
-from collections.abc import Container, Iterable
 from ipaddress import ip_address
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
+from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.crypto.host_key import KEY_LEN
+from weftnet.members.records import TOKEN_ID_LEN
 
 PREFIX: Final = "weft1"
 ADDRESSES_MAX: Final = 8
 #: Longest text in which a token is looked for.
 TEXT_LEN_MAX: Final = 64 * 1024
-#: Most tokens that an inviter remembers, valid or not.
-INVITATIONS_MAX: Final = 1024
-_SECRET_LEN: Final = 16
+SECRET_LEN: Final = 16
+NETWORK_LEN: Final = 8
+_STAMP_LEN: Final = 4
 _CHECK_LEN: Final = 4
 _REUSABLE: Final = 0x01
-_HEAD_LEN: Final = 2 + KEY_LEN + _SECRET_LEN
+_EXTENDED: Final = 0x02
+_HEAD_LEN: Final = 1 + KEY_LEN + SECRET_LEN
+_ORIGIN_LEN: Final = NETWORK_LEN + _STAMP_LEN + NAME_LEN
+#: Most characters of all host names, each with its port and a separator.
+NAMES_LEN_MAX: Final = 255 - 1 - _ORIGIN_LEN - _CHECK_LEN
 _DAMAGED: Final = "the token is damaged or incomplete; copy it again, with all its lines"
 
 
@@ -50,24 +52,40 @@ class TruncatedTokenError(TokenError):
 
 
 class Token(msgspec.Struct, frozen=True):
-    """A token. ``addresses`` are the inviter's, each with its port."""
+    """A token. ``addresses`` lead to the inviter or to other members, each with its port.
+
+    ``network`` begins the public root key, and ``stamp`` is that of the inviter's list. ``peer`` is
+    the inviter's name, and ``names`` are ``HOST:PORT``. A token of release 0.4 has none of these.
+    """
 
     inviter: bytes
     secret: bytes
     addresses: tuple[tuple[str, int], ...]
     is_reusable: bool = False
+    network: bytes = b""
+    stamp: bytes = b""
+    peer: PeerName | None = None
+    names: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         return f"Token({self.addresses})"
 
+    @property
+    def id(self) -> bytes:
+        """The beginning of the secret's hash, which is public."""
+        return hashlib.sha256(self.secret).digest()[:TOKEN_ID_LEN]
+
     def encode(self) -> str:
         """Return the token's text."""
-        body = bytes((_REUSABLE if self.is_reusable else 0,)) + self.inviter + self.secret
+        flags = (_REUSABLE if self.is_reusable else 0) | (0 if self.peer is None else _EXTENDED)
+        content = bytes((flags,)) + self.inviter + self.secret
         for ip, port in self.addresses[:ADDRESSES_MAX]:
             packed = ip_address(ip).packed
-            body += bytes((len(packed),)) + packed + port.to_bytes(2, "big")
-        body = bytes((1 + len(body) + _CHECK_LEN,)) + body
-        return PREFIX + base64.b32encode(body + _check(body)).decode().lower().rstrip("=")
+            content += bytes((len(packed),)) + packed + port.to_bytes(2, "big")
+        if self.peer is None:
+            return PREFIX + _block(content)
+        origin = self.network + self.stamp + self.peer.octets + " ".join(self.names).encode()
+        return PREFIX + _block(content) + _block(origin)
 
     @classmethod
     def parse(cls, text: str) -> Token:
@@ -94,21 +112,8 @@ class Token(msgspec.Struct, frozen=True):
 
     @classmethod
     def _decode(cls, letters: str) -> Token:
-        if len(letters) < 2:
-            raise TruncatedTokenError("the token is truncated after its first characters")
-        length = _from_base32(letters[:2])[0]
-        if length < _HEAD_LEN + _CHECK_LEN:
-            raise TokenError(_DAMAGED)
-        if len(letters) < (needed := (8 * length + 4) // 5):
-            raise TruncatedTokenError(
-                f"the token is truncated: it has {len(PREFIX) + len(letters)} of "
-                f"{len(PREFIX) + needed} characters; copy all its lines, and put it in quotes"
-            )
-        data = _from_base32(letters[:needed])
-        body, check = data[:-_CHECK_LEN], data[-_CHECK_LEN:]
-        if check != _check(body):
-            raise TokenError(_DAMAGED)
-        addresses, rest = [], body[_HEAD_LEN:]
+        content, end = _read_block(letters, 0, _HEAD_LEN)
+        addresses, rest = [], content[_HEAD_LEN:]
         while rest:
             size = rest[0]
             if size not in (4, 16) or len(rest) < size + 3:
@@ -118,8 +123,44 @@ class Token(msgspec.Struct, frozen=True):
             rest = rest[3 + size :]
         if not 0 < len(addresses) <= ADDRESSES_MAX:
             raise TokenError(_DAMAGED)
-        inviter, secret = body[2 : 2 + KEY_LEN], body[2 + KEY_LEN : _HEAD_LEN]
-        return cls(inviter, secret, tuple(addresses), bool(body[1] & _REUSABLE))
+        inviter, secret = content[1 : 1 + KEY_LEN], content[1 + KEY_LEN : _HEAD_LEN]
+        token = cls(inviter, secret, tuple(addresses), bool(content[0] & _REUSABLE))
+        if not content[0] & _EXTENDED:
+            return token
+        origin, _ = _read_block(letters, end, _ORIGIN_LEN)
+        if not (names := origin[_ORIGIN_LEN:]).isascii():
+            raise TokenError(_DAMAGED)
+        return replace(
+            token,
+            network=origin[:NETWORK_LEN],
+            stamp=origin[NETWORK_LEN : NETWORK_LEN + _STAMP_LEN],
+            peer=PeerName(origin[NETWORK_LEN + _STAMP_LEN : _ORIGIN_LEN]),
+            names=tuple(names.decode().split()),
+        )
+
+
+def _block(content: bytes) -> str:
+    body = bytes((1 + len(content) + _CHECK_LEN,)) + content
+    return base64.b32encode(body + _check(body)).decode().lower().rstrip("=")
+
+
+def _read_block(letters: str, begin: int, least: int) -> tuple[bytes, int]:
+    """Return the content of the block at ``begin``, of ``least`` bytes or more, and its end."""
+    end = begin + 2
+    if len(letters) >= end:
+        length = _from_base32(letters[begin:end])[0]
+        if length < 1 + least + _CHECK_LEN:
+            raise TokenError(_DAMAGED)
+        end = begin + (8 * length + 4) // 5
+    if len(letters) < end:
+        raise TruncatedTokenError(
+            f"the token is truncated after {len(PREFIX) + len(letters)} characters; copy all its "
+            "lines, and put it in quotes"
+        )
+    data = _from_base32(letters[begin:end])
+    if data[-_CHECK_LEN:] != _check(data[:-_CHECK_LEN]):
+        raise TokenError(_DAMAGED)
+    return data[1:-_CHECK_LEN], end
 
 
 def _check(body: bytes) -> bytes:
@@ -131,96 +172,3 @@ def _from_base32(letters: str) -> bytes:
         return base64.b32decode(letters.upper() + "=" * (-len(letters) % 8))
     except ValueError:
         raise TokenError(_DAMAGED) from None
-
-
-class Invitation(msgspec.Struct, frozen=True):
-    """What the inviter stores of a token. ``keys`` are those of the hosts that have used it.
-
-    ``expires_at`` is Unix time. ``since`` is that of the inviter's term as an admin.
-    """
-
-    hash: bytes
-    expires_at: float
-    uses: int
-    since: int
-    keys: tuple[bytes, ...] = ()
-    is_cancelled: bool = False
-
-
-class Invitations:
-    """The tokens of one inviter. A change returns a new table, so that it can be stored first.
-
-    ``revoked`` are revoked keys: a token ends with any host that has used it, which may still have
-    it. ``since`` is the inviter's present term as an admin, 0 if it is none.
-    """
-
-    def __init__(self, invitations: Iterable[Invitation] = ()) -> None:
-        self.all = tuple(invitations)
-
-    def refusal(self, secret: bytes, now: float, since: int, revoked: Container[bytes]) -> str:
-        """Return why a secret admits no further host; "" if it does."""
-        hashed = hashlib.sha256(secret).digest()
-        found = next((each for each in self.all if each.hash == hashed), None)
-        if found is None:
-            return "the inviter does not know this token"
-        return _refusal(found, now, since, revoked)
-
-    def valid(self, now: float, since: int, revoked: Container[bytes]) -> list[Invitation]:
-        """List the tokens that admit a further host."""
-        return [each for each in self.all if not _refusal(each, now, since, revoked)]
-
-    def with_new(
-        self, uses: int, ttl_s: float, now: float, since: int, revoked: Container[bytes]
-    ) -> tuple[Invitations, bytes]:
-        """Return the table with a new token, and that token's secret.
-
-        Raises:
-            TokenError: too many tokens are valid.
-        """
-        kept = list(self.all)
-        if len(kept) >= INVITATIONS_MAX:
-            ended = next((each for each in kept if _refusal(each, now, since, revoked)), None)
-            if ended is None:
-                raise TokenError(
-                    f"{INVITATIONS_MAX} tokens of this host are valid; run 'weft invite --cancel', "
-                    "and use --uses for many hosts"
-                )
-            kept.remove(ended)
-        secret = secrets.token_bytes(_SECRET_LEN)
-        new = Invitation(hashlib.sha256(secret).digest(), now + ttl_s, uses, since)
-        return Invitations((*kept, new)), secret
-
-    def with_use(self, secret: bytes, key: bytes) -> Invitations:
-        """Return the table in which the host with ``key`` has used a token."""
-        hashed = hashlib.sha256(secret).digest()
-        return Invitations(
-            replace(each, keys=(*each.keys, key)) if each.hash == hashed else each
-            for each in self.all
-        )
-
-    def cancelled(self) -> Invitations:
-        """Return the table in which no token is valid."""
-        return Invitations(replace(each, is_cancelled=True) for each in self.all)
-
-
-def _refusal(found: Invitation, now: float, since: int, revoked: Container[bytes]) -> str:
-    if len(found.keys) >= found.uses:
-        return "the token is used" if found.uses == 1 else f"the token's {found.uses} uses are used"
-    if now >= found.expires_at:
-        return (
-            f"the token has expired, {_duration(now - found.expires_at)} ago by the inviter's clock"
-        )
-    if found.is_cancelled:
-        return "the token was cancelled"
-    if found.since != since:
-        return "the token has lapsed, since its inviter was removed as an admin"
-    if any(key in revoked for key in found.keys):
-        return "the token was cancelled, since a host that used it is revoked"
-    return ""
-
-
-def _duration(seconds: float) -> str:
-    for unit, length in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f} {unit}"
-    return f"{seconds:.0f} s"

@@ -24,7 +24,7 @@ import math
 import random
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from weftnet.base.errors import CryptoError, NotAMemberError, PasswordMismatchError, ProtocolError
 from weftnet.base.ip import Family, join_host_port
@@ -70,6 +70,8 @@ from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import RouteTable
 from weftnet.mesh.topology.silent_links import SilentLinks
 from weftnet.mesh.topology.topology import shared_name
+
+_OTHER_LIST: Final = "the host has changed its root key or its own key"
 
 
 class MeshCore:
@@ -255,18 +257,27 @@ class MeshCore:
 
     def set_roster(self, roster: Roster, now: float) -> None:
         """Use a new or changed member list, and close the connections that it does not allow."""
+        is_other = self.keys.roster not in (None, roster)
         self.keys.roster = roster
         self._outgoing.retry(self.keys.roster_changed(), now)
-        self.address_cache.forget_peers(roster.revoked)
+        self.address_cache.forget_peers(roster.former)
         for connection in self.connections():
-            if (peer := connection.peer) and (closure := self.keys.refusal(connection, peer.name)):
+            peer = connection.peer
+            # both lists may have the peer's key, but it has proved only the former root key
+            if is_other and (peer is None or connection.speaks_keys):
+                self._close(connection, Closure(CloseReason.NOT_A_MEMBER, _OTHER_LIST), now)
+            elif peer and (closure := self.keys.refusal(connection, peer.name)):
                 self._close(connection, closure, now)
         self._outgoing.upgrade_soon(now)
 
     def respond_to_join(self, ident: int, response: Hello, now: float) -> None:
         """Handle the result of a ``JoinRequested`` event."""
-        if (connection := self._connections.get(ident)) is not None:
-            connection.respond_to_join(response)
+        if (connection := self._connections.get(ident)) is None:
+            return
+        connection.respond_to_join(response)
+        if response.is_dry_run or response.records:
+            self._ready.add(ident)
+        else:
             self._close(connection, Closure(CloseReason.JOIN_ANSWERED), now)
 
     # --- the overlay's side of a connection ------------------------------------------------------

@@ -77,6 +77,8 @@ class Mesh:
         self.options = core.options
         self.peers = core.peers
         self.routes = core.routes
+        #: True for a host that was invited, and so has a network even without a configured peer.
+        self.is_invited = False
 
     def channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
         """Register the receiver of a channel, before the first connection; return its sender."""
@@ -136,7 +138,7 @@ class Mesh:
         self._flush()
 
     def respond_to_join(self, conn: int, response: Hello) -> None:
-        """Send the response to a request to join, and close its connection."""
+        """Send the response to a request to join; a final one closes the connection."""
         self._core.respond_to_join(conn, response, self.now())
         self._flush()
 
@@ -177,12 +179,16 @@ class Mesh:
         self._core.forget(texts, self.now())
         self._flush()
 
+    def configured(self) -> list[ConfiguredPeer]:
+        """Return the configured peers, with their present addresses."""
+        return list(self._core.dialer.configured.values())
+
     def configured_peers(self) -> tuple[str, ...]:
         """Return the configured peers as the user gave them."""
         return tuple(self._core.dialer.configured)
 
     def count_other_configured_peers(self) -> int:
-        """Count the configured peers, except those that turned out to be this node."""
+        """Count the configured peers, or the inviter, except those that are this node."""
         dialer = self._core.dialer
 
         def may_be_another(addr: str) -> bool:
@@ -190,7 +196,8 @@ class Mesh:
             return target is None or target.last_error is not CloseReason.OURSELF
 
         addrs = map(dialer.addrs, dialer.configured.values())
-        return sum(not each or any(map(may_be_another, each)) for each in addrs)
+        count = sum(not each or any(map(may_be_another, each)) for each in addrs)
+        return max(count, int(self.is_invited))
 
     def is_configured(self, ip: str) -> bool:
         """Return whether a configured peer has this IP address."""
@@ -300,6 +307,10 @@ class Mesh:
     def configured_addresses(self) -> dict[str, tuple[str, ...]]:
         """Return the IP addresses of each configured peer, by its text as the user gave it."""
         return {text: tuple(each.ips) for text, each in self._core.dialer.configured.items()}
+
+    def targets_of(self, peer: ConfiguredPeer) -> list[str]:
+        """Return every ``IP:port`` that is dialled for a configured peer."""
+        return self._core.dialer.addrs(peer)
 
     def connections(self) -> list[ConnectionStatus]:
         """List the connections to neighbours, ordered by address."""

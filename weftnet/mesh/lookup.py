@@ -27,7 +27,11 @@ AAAA_WAIT_S: Final = 0.3
 log = logging.getLogger(__name__)
 
 
-class TemporaryLookupError(ConfigError):
+class UnresolvedError(ConfigError):
+    """A name without an address."""
+
+
+class TemporaryLookupError(UnresolvedError):
     """A temporary failure of name resolution; a later lookup may succeed."""
 
 
@@ -44,7 +48,7 @@ async def resolve(text: str) -> ConfiguredPeer:
     results = await _look_up(host)
     found = [ip for family in Family for ip in results.get(family, ())]
     if not found:
-        kind = ConfigError if len(results) == len(Family) else TemporaryLookupError
+        kind = UnresolvedError if len(results) == len(Family) else TemporaryLookupError
         raise kind(f'peer "{text}": "{host}" has no address; check the name, or give an address')
     first, *more = dict.fromkeys(found)
     return ConfiguredPeer(text, first, port, tuple(more), named=True)

@@ -34,6 +34,7 @@ from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.connection.intro import HEADER_LEN, MAGIC, VERSION_KEYS
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, split_addr
@@ -58,6 +59,7 @@ DIAL_TIMEOUT_S: Final = 5.0
 ACK_POLL_S: Final = 0.05
 #: Time after which the writer lets other tasks run: it may seal megabytes for each neighbour.
 _WRITE_FOR_S: Final = 0.01
+_HEADER_WAIT_S: Final = 0.5
 
 Handler = Callable[[events.Event], None]
 
@@ -88,6 +90,7 @@ class MeshNode(Mesh):
         self.stream_arrived = Signal[[bytes, socket.socket]]()
         self._handler = handler
         self._gate: Gate | None = None
+        self._divert: Callable[[socket.socket], None] | None = None
         #: Number of connections closed at once because their address had opened too many.
         self.refused = 0
         self._limits = RateLimits(ACCEPT_BURST, ACCEPT_INTERVAL_S, _SOURCES_MAX)
@@ -112,6 +115,14 @@ class MeshNode(Mesh):
     def admits(self, ip: str) -> bool:
         """Return whether a host at this address may connect."""
         return self._gate is None or self._gate.admits(ip)
+
+    async def divert(self, take: Callable[[socket.socket], None]) -> None:
+        """Until cancelled, give ``take`` the socket of each inbound connection with host keys."""
+        self._divert = take
+        try:
+            await anyio.sleep_forever()
+        finally:
+            self._divert = None
 
     def refuse_recursion(self, is_recursive: Callable[[str, str], bool]) -> None:
         """Keep no connection whose remote and own address ``is_recursive`` holds for."""
@@ -211,8 +222,12 @@ class MeshNode(Mesh):
             refusal.callback(raw.close)
             if self._gate is not None and not await self._gate.accept(host_of(addr)):
                 return
+            is_diverted = self._divert is not None and await _offers_keys(raw)
             refusal.pop_all()
-        await self._serve_accepted(raw, addr)
+        if is_diverted and self._divert is not None:
+            self._divert(raw)
+        else:
+            await self._serve_accepted(raw, addr)
 
     async def _serve_accepted(self, raw: socket.socket, addr: str) -> None:
         """Serve a mesh connection, or pass on a stream. Until its ticket, the same limits apply."""
@@ -270,7 +285,7 @@ class MeshNode(Mesh):
         while sources and raw is None:
             try:
                 with anyio.move_on_after(DIAL_TIMEOUT_S):
-                    raw = await _connect(ip, port, sources.pop(0))
+                    raw = await connect(ip, port, sources.pop(0))
             except OSError as err:
                 reason = error_text(err)
         if raw is None:
@@ -332,7 +347,7 @@ async def dial_stream(addr: str, source: str, ticket: bytes) -> socket.socket:
     """
     ip, port = split_addr(addr) or ("", 0)
     with anyio.move_on_after(DIAL_TIMEOUT_S), ExitStack() as on_failure:
-        raw = on_failure.enter_context(await _connect(ip, port, source))
+        raw = on_failure.enter_context(await connect(ip, port, source))
         set_options(raw)
         await present_ticket(raw, ticket)
         on_failure.pop_all()
@@ -340,7 +355,16 @@ async def dial_stream(addr: str, source: str, ticket: bytes) -> socket.socket:
     raise OSError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
 
 
-async def _connect(ip: str, port: int, local_host: str) -> socket.socket:
+async def _offers_keys(raw: socket.socket) -> bool:
+    """Return whether a dialer's header has version 3. That of a stream waits for ours."""
+    with anyio.move_on_after(_HEADER_WAIT_S), suppress(OSError):
+        await anyio.wait_readable(raw)
+        header = raw.recv(HEADER_LEN, socket.MSG_PEEK)
+        return header.startswith(MAGIC) and header[HEADER_LEN - 1 :] == bytes((VERSION_KEYS,))
+    return False
+
+
+async def connect(ip: str, port: int, local_host: str) -> socket.socket:
     """Open a connection from ``local_host``, or from any address if that is empty.
 
     Raises:

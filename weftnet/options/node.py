@@ -656,7 +656,8 @@ class LaunchOptions(RouterOptions, ControlOptions):
         "--join",
         None,
         'Join the network of the host on which weft invite has printed this token; "-" reads it '
-        "from standard input. A node that runs already joins without a restart.",
+        "from standard input. A node that runs already joins without a restart. A token is applied "
+        "once, so the launch can be repeated.",
         metavar="TOKEN",
         show_default="none",
     )

@@ -3,7 +3,8 @@
     <db-prefix>host.key        this host's private key
     <db-prefix>members         the signed member list, and this host's tokens by their hashes
     <db-prefix>root-ID.key     a network's root key, on the host that made it, until it is moved
-    <db-prefix>join            a token, from ``weft launch --join`` until control has used it
+    <db-prefix>next.key        the key that replaces a revoked one, while this host joins again
+    <db-prefix>shared          the options that this host has taken from its inviter
 
 They are not part of the state file, so that a node on standby can read them, and an older release
 opens the state after a rollback.
@@ -28,7 +29,8 @@ class KeyFiles:
         self.db_prefix = db_prefix
         self.key = Path(f"{db_prefix}host.key")
         self.members = Path(f"{db_prefix}members")
-        self.token = Path(f"{db_prefix}join")
+        self.next_key = Path(f"{db_prefix}next.key")
+        self.shared = Path(f"{db_prefix}shared")
 
     def root(self, network: bytes) -> Path:
         """Return the path of the root key with this public key."""
@@ -42,12 +44,13 @@ class KeyFiles:
 
     @property
     def has_list(self) -> bool:
-        """True if the host has a member list, or is about to get one by a token."""
-        return os.path.lexists(self.members) or os.path.lexists(self.token)
+        """True if the host has a member list."""
+        return os.path.lexists(self.members)
 
     def remove(self) -> None:
-        """Remove all but the root keys, which other hosts may need. Raises ConfigError."""
-        for path in (self.token, self.members, self.key):
+        """Remove list and host key; other hosts may need the root keys. Raises ConfigError."""
+        # release 0.4 may have left a token
+        for path in (Path(f"{self.db_prefix}join"), self.next_key, self.members, self.key):
             remove(path)
 
 

@@ -87,6 +87,9 @@ SET_SETTING: Final = (
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 )
 
+#: The setting of a file that a command has made for a node that has not run yet.
+_NEW: Final = "new"
+
 
 class StateInUseError(ConfigError):
     """A state file that another process has open."""
@@ -110,7 +113,7 @@ class StateStore:
         self._disk = DiskWatch(path)
         self._file = file
         self.path = path
-        #: Whether :meth:`open` has created the file.
+        #: Whether no node has run on the file yet.
         self.is_new = False
 
     @classmethod
@@ -148,9 +151,9 @@ class StateStore:
             reason = err.strerror if isinstance(err, OSError) else str(err)
             raise ConfigError(f"--db-prefix: cannot open {path}: {reason}") from err
         store = cls(connection, path, file)
-        store.is_new = is_new
         try:
             store._prepare()
+            store.is_new = is_new or store.setting(_NEW) is not None
         except BaseException:
             connection.close()
             raise
@@ -165,6 +168,13 @@ class StateStore:
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+    def set_new(self, *, is_new: bool) -> None:
+        """Set whether a new file is still new at the next :meth:`open`. Raises ConfigError."""
+        if self.is_new and is_new:
+            self.set_setting(_NEW, "")
+        elif self.is_new:
+            self.forget_setting(_NEW)
 
     # --- identity --------------------------------------------------------------------------------
 
@@ -202,12 +212,7 @@ class StateStore:
 
     def neighbours(self) -> dict[PeerName, str]:
         """Return the last addresses of this node's neighbours, as ``IP:port``."""
-        found: dict[PeerName, str] = {}
-        for line in (self.setting("neighbours") or "").splitlines():
-            name, _, addr = line.partition(" ")
-            with suppress(ValueError):  # a damaged line is skipped: the node can start without it
-                found[PeerName.parse(name)] = addr
-        return found
+        return dict(self._named_addresses("neighbours"))
 
     def set_neighbours(self, addrs: Mapping[PeerName, str]) -> None:
         """Store the addresses of this node's neighbours.
@@ -216,6 +221,20 @@ class StateStore:
             ConfigError: the disk refuses the write; nothing was changed.
         """
         self.set_setting("neighbours", "\n".join(f"{name} {addr}" for name, addr in addrs.items()))
+
+    def peer_addresses(self, key: str) -> dict[str, PeerName]:
+        """Return a setting that has the peer at each of some ``IP:port``."""
+        return {addr: name for name, addr in self._named_addresses(key)}
+
+    def set_peer_addresses(self, key: str, peers: Mapping[str, PeerName]) -> None:
+        """Store the peer at each of some ``IP:port``. Raises ConfigError."""
+        self.set_setting(key, "\n".join(f"{name} {addr}" for addr, name in peers.items()))
+
+    def _named_addresses(self, key: str) -> Iterator[tuple[PeerName, str]]:
+        for line in (self.setting(key) or "").splitlines():
+            name, _, addr = line.partition(" ")
+            with suppress(ValueError):  # a damaged line is skipped: the node can start without it
+                yield PeerName.parse(name), addr
 
     # --- restart marker --------------------------------------------------------------------------
 

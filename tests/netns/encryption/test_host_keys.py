@@ -54,7 +54,6 @@ async def refusal(host: Host, *options: str, stdin: bytes = b"") -> str:
     assert done.returncode in (1, 78), done.stderr
     (line,) = (each for each in done.stderr.splitlines() if each.startswith("weft: "))
     assert "weft1" not in done.stderr.replace('"weft1"', "")
-    assert not (host.run_path / "weft-join").exists()
     return line
 
 
@@ -82,7 +81,7 @@ async def test_two_commands_encrypt_a_network():
         assert not has_tls_library(first)
         invited = await weft(first, "invite")
         *words, token = invited.stdout.split()
-        assert words == ["weft", "launch", "--detach", "--ipalloc-range=10.40.0.0/16", "--join"]
+        assert words == ["weft", "launch", "--detach", "--join"]
         (root_key,) = first.run_path.glob("weft-root-*.key")
         assert root_key.name in invited.stderr
         await second.start_weft(*words[3:], token, peers=[])
@@ -117,10 +116,11 @@ async def test_two_commands_encrypt_a_network():
                 assert token.encode() not in path.read_bytes()
                 assert path.stat().st_mode & 0o077 == 0
 
-        # the inviter stays a configured peer, so a start needs neither token nor address
+        # the inviter stays a configured peer, so a start needs no token, address or range
         await second.stop_weft()
-        await second.start_weft(words[3], peers=[])
+        await second.start_weft(peers=[])
         await lab.wait_connected()
+        assert (await second.addresses())["Range"] == "10.40.0.0/16"
         assert await second.weft_status("targets") == f"{first.address}\n"
 
 
@@ -136,8 +136,6 @@ async def test_tokens_that_fail_and_a_cloned_disk():
 
         reusable = await inviter.invite("--uses=5")
         assert "several uses" in await refusal(other, "--join", reusable)
-        elsewhere = await inviter.invite("--address", member.address)
-        assert "is not the inviter" in await refusal(other, "--join", elsewhere)
         taken = await refusal(
             other, "--join=-", "--name", member.peer_name, stdin=reusable.encode()
         )

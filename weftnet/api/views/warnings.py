@@ -37,7 +37,8 @@ def warnings(view: NodeView) -> list[NodeWarning]:
         if part is not None:
             found += (_with_nicks(each, view) for each in part.warnings)
     order = list(Severity)
-    return sorted(map(view.remedies.adapt, found), key=lambda each: order.index(each.code.severity))
+    shown = map(view.remedies.adapt, filter(view.remedies.applies, found))
+    return sorted(shown, key=lambda each: order.index(each.code.severity))
 
 
 def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:

@@ -6,7 +6,8 @@ import typer
 
 from weftnet.base import log
 from weftnet.cli.commands.launch import LegacyCommand, print_only
-from weftnet.cli.launch.control import run_control
+from weftnet.cli.launch.control import run_control, with_shared
+from weftnet.cli.launch.stored import explicit
 from weftnet.cli.options import takes
 from weftnet.cli.processes import replace_process, router_argv
 from weftnet.options.node import ControlOptions, RouterOptions
@@ -38,11 +39,12 @@ Examples:
 
 @app.command(help=_CONTROL, cls=LegacyCommand)
 @takes(ControlOptions)
-def control(options: ControlOptions) -> None:
+def control(options: ControlOptions, context: typer.Context) -> None:
     """Run the control process."""
     log.setup(options.log_level, options.log_format)
     if not print_only(options):
-        run_control(options)
+        # the router is another service, which would not take the network's port
+        run_control(with_shared(options, explicit(context) | {"port"}))
 
 
 @app.command(help=_ROUTER)

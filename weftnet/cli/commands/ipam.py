@@ -16,6 +16,7 @@ from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
 from weftnet.cli.waiting import reporting_waits
+from weftnet.contract.members import Role
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 app = typer.Typer()
@@ -115,6 +116,9 @@ def rmpeer(
             sys.stdout.write(text)
             if text.startswith("0 "):
                 print(f"weft: no peer {peer} owns addresses; see weft status ipam", file=sys.stderr)
+            if name := _listed_member(http_addr, peer):
+                remedy = f"run 'weft revoke {name}' on an admin"
+                print(f"weft: the key of {peer} is still valid; {remedy}", file=sys.stderr)
             for target in _failing_targets(http_addr):
                 print(
                     f"{target} is unreachable, but this node keeps retrying; if that was {peer}, "
@@ -125,6 +129,19 @@ def rmpeer(
             print(f"weft: {error}", file=sys.stderr)
     if failed:
         raise typer.Exit(1)
+
+
+def _listed_member(http_addr: str, peer: str) -> str:
+    """Return the name of an unreachable peer whose key a signed member list has; "" otherwise."""
+    try:
+        listed = client.call_json(http_addr, "GET", "/members")
+    except WeftError:
+        return ""
+    for each in listed["Members"] if listed["Network"] and listed["Locked"] else ():
+        is_dead = each["Role"] in (Role.ADMIN, Role.MEMBER) and not each["Reachable"]
+        if is_dead and peer in (each["Name"], each["NickName"]):
+            return str(each["Name"])
+    return ""
 
 
 def _failing_targets(http_addr: str) -> list[str]:

@@ -5,14 +5,11 @@ Source of truth: docs/reference/commands.md#weft-launch, docs/protocol/node.md#s
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
 import sys
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import anyio
 import typer
@@ -21,13 +18,19 @@ from typer.core import TyperCommand
 from weftnet.base import log
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.cli.commands.about import print_version
-from weftnet.cli.launch.control import check_static
+from weftnet.cli.hints import refuse_tokens
+from weftnet.cli.launch import running
+from weftnet.cli.launch.control import check_static, with_shared
+from weftnet.cli.launch.stored import Launch, Stored, explicit, notify, typed_in
 from weftnet.cli.legacy import strip_legacy, variable_warnings
 from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, router_argv
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.options.node import ControlOptions, LaunchOptions
+
+if TYPE_CHECKING:
+    from weftnet.members.tokens import Token
 
 logger = logging.getLogger(__name__)
 
@@ -42,7 +45,7 @@ joins encrypted. Without a token, one peer is enough to join a network, and all 
 password, or none. The node restarts its own processes if they fail, and runs until weft stop.
 
 --detach stores the options and peers in /etc/weft/weft.env, and prints what changes. A launch
-without any uses the stored ones.
+without any uses the stored ones. If the node runs with the same options, nothing happens.
 
 Examples:
 
@@ -90,58 +93,81 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     log.setup(options.log_level, options.log_format)
     if print_only(options):
         return
-    if options.join is None and options.join_file is None:
-        _launch(options, context, lambda _: contextlib.nullcontext())
-        return
-    from weftnet.cli.launch import joining
-    from weftnet.control.run_lock import RunLock
+    refuse_tokens(options.peers or ())
+    token = None
+    if options.join is not None or options.join_file is not None:
+        from weftnet.cli.launch import joining
 
-    options, token = joining.take_token(options)
-    if token and not options.standby and RunLock(options.control_socket).holder() is not None:
-        joining.join_running(options, token)
+        options, token = joining.take_token(options)
+    # an additional node has its own socket; a service or pod has got its settings already
+    has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
+    if token is not None and not options.standby and running.is_running(options):
+        joining.join_running(options, context, token)
+    elif options.detach:
+        _detach(options, Launch(context, options, Stored()) if has_stored else None, context, token)
+    elif not has_stored or options.no_stored_options or _is_managed(options, context):
+        _supervise(options, explicit(context), context, token)
     else:
-        _launch(options, context, partial(joining.offering, token))
+        planned = Launch(context, options, Stored())
+        options = _with_stored(options, planned)
+        log.setup(options.log_level, options.log_format)
+        _supervise(options, planned.explicit(), context, token)
 
 
-def _launch(
-    options: LaunchOptions,
-    context: typer.Context,
-    offering: Callable[[str], contextlib.AbstractContextManager[None]],
+def _is_managed(options: LaunchOptions, context: typer.Context) -> bool:
+    return options.kubernetes or context.obj == AS_SERVICE
+
+
+def _detach(
+    options: LaunchOptions, planned: Launch | None, context: typer.Context, token: Token | None
 ) -> None:
-    """Start a node. ``offering`` keeps a token ready for the control with a ``--db-prefix``."""
+    """Start a node in the background. An additional node has no ``planned`` options to store."""
+    from weftnet.cli.launch import joining
+    from weftnet.cli.launch.detached import detach
+    from weftnet.doctor.weave_docker import find_dependents
+
+    _check_mtu(options)
+    _take_password(options)
+    for line in variable_warnings(os.environ, in_pod=False):
+        notify(line)
+    own = options if planned is None else planned.options()
+    given = explicit(context) if planned is None else planned.explicit()
+    if not options.standby and running.is_repeated(own, given, planned):
+        notify("the node is already running with these options; see weft status")
+        return
+    joined = None
+    if token is not None and not options.standby:
+        joined = joining.join_stopped(own, given, token)
+    detach(options, planned)
+    for line in find_dependents(options):  # the node logs them, where nobody looks now
+        notify(line)
+    if joined is not None or own.peers:
+        joining.check_connected(own, joined)
+
+
+def _supervise(
+    options: LaunchOptions, given: frozenset[str], context: typer.Context, token: Token | None
+) -> None:
+    """Run a node in the foreground; ``given`` are the fields of the user's options."""
     from weftnet.cli.launch.supervisor import Supervisor
     from weftnet.control.node_lock import NodeLock
     from weftnet.migration.conflicts import check_devices
 
-    # an additional node has its own socket; a service or pod has got its settings already
-    has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
-    is_managed = options.kubernetes or context.obj == AS_SERVICE
-    if has_stored and not (options.detach or options.no_stored_options or is_managed):
-        options = _with_stored(options, context)
-        log.setup(options.log_level, options.log_format)
     _check_mtu(options)
     _take_password(options)
-    if options.detach:
-        from weftnet.cli.launch.detached import detach
-        from weftnet.cli.launch.stored import Launch, Stored
-        from weftnet.doctor.weave_docker import find_dependents
-
-        for line in variable_warnings(os.environ, in_pod=False):
-            typer.echo(f"weft: {line}", err=True)
-        planned = Launch(context, options, Stored()) if has_stored else None
-        with offering((options if planned is None else planned.options()).db_prefix):
-            detach(options, planned)
-        for line in find_dependents(options):  # the node logs them, where nobody looks now
-            typer.echo(f"weft: {line}", err=True)
-        return
     check_static(options)
     if not options.adopt:
         check_devices(options.capture, options.bridge)
+    if token is not None:
+        from weftnet.cli.launch import joining
+
+        joining.join_before_start(options, given, token)
+    options = with_shared(options, given)
     replaces = (options.host, options.port) if options.adopt else None
-    with (
-        NodeLock(options.control_socket, standby=options.standby, replaces=replaces) as lock,
-        offering(options.db_prefix),
-    ):
+    note = running.describe(options, typed_in(context))
+    with NodeLock(
+        options.control_socket, standby=options.standby, replaces=replaces, note=note
+    ) as lock:
         supervisor = Supervisor(
             control_argv(options),
             router_argv(options),
@@ -152,12 +178,10 @@ def _launch(
         raise typer.Exit(anyio.run(supervisor.run))
 
 
-def _with_stored(options: LaunchOptions, context: typer.Context) -> LaunchOptions:
+def _with_stored(options: LaunchOptions, planned: Launch) -> LaunchOptions:
     """Return the options of a launch in the foreground, which changes no stored ones."""
-    from weftnet.cli.launch.stored import Launch, Stored, notify
     from weftnet.control.password import VARIABLE, forgotten_password, uses_host_keys
 
-    planned = Launch(context, options, Stored())
     file = planned.stored.file
     for message in planned.describe(is_stored=False):
         notify(message)

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.text import list_some
 from weftnet.cli import client, pod
 from weftnet.cli import options as opt
 from weftnet.cli.client import running_bridge
@@ -57,9 +59,10 @@ Examples:
 """
 
 _RESET = """
-Remove this host from the network permanently. Hands its addresses over to a peer, stops the node,
-and removes its state and everything that it created on the host. Containers lose their connection,
-so on a terminal you are asked to confirm.
+Remove this host from the network permanently. Hands its addresses over to a peer, takes its key
+out of the member list, stops the node, and removes its state and everything that it created on the
+host. On a terminal you are asked to confirm if containers lose their connection, or the network its
+only admin.
 
 If the node is not running, --force is needed. Its addresses then stay reserved until you run weft
 rmpeer on another host. On a host without any trace of a node, nothing happens.
@@ -155,7 +158,7 @@ def reset(
 ) -> None:
     """Remove this host from the network permanently."""
     from weftnet.cli.commands.stop import require_stoppable
-    from weftnet.cli.removal import Removal
+    from weftnet.cli.removal import Membership, Removal
     from weftnet.cni.install import plugin_directory
     from weftnet.control.reset import Keep
     from weftnet.host.files import HostFiles
@@ -165,8 +168,11 @@ def reset(
     pod.refuse_in_pod("reset", f"to remove this host, drain and delete its Node; {pod.UNINSTALL}")
     node = Removal("reset", db_prefix, control_socket)
     require_stoppable("reset", control_socket, force=force)
+    membership = Membership(db_prefix)
+    if last_admin := membership.last_admin():
+        node.warn(last_admin)
     if not yes and sys.stdin is not None and sys.stdin.isatty():
-        _confirm(http_addr)
+        _confirm(http_addr, always=bool(last_admin))
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
     handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or DEFAULT_BRIDGE))
     try:
@@ -184,6 +190,8 @@ def reset(
         node.remove_plugins(plugin_directory(plugin_dir), config_dir)
     if handed_over:
         time.sleep(GOSSIP_S)
+    if remains := membership.leave(http_addr):
+        node.warn(remains)
     node.stop()
     # a node without a router does not report its bridge
     bridge = bridge or last_bridge(db_prefix) or DEFAULT_BRIDGE
@@ -283,23 +291,19 @@ def hand_back(
     print(f"Start Weave Net with its previous options: {settings}weave launch PEER...")
 
 
-def _confirm(http_addr: str) -> None:
+def _confirm(http_addr: str, *, always: bool) -> None:
     """List the containers that would lose their connection, and ask the user to confirm.
 
     Raises:
         ConfigError: the user declines.
     """
-    try:
+    rows = []
+    with suppress(WeftError):  # only a running node knows them
         found = client.call_json(http_addr, "GET", "/attach")
-    except WeftError:  # only a running node knows them
-        return
-    rows = found["Attachments"] + [row for row in found.get("Stopped", ()) if row["Lasting"]]
-    if not rows:
-        return
-    names = [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    _eprint(f"These containers will lose their connection: {', '.join(names[:_NAMES_MAX])}{more}")
-    if not typer.confirm("Remove this host from the network?", err=True):
+        rows = found["Attachments"] + [row for row in found.get("Stopped", ()) if row["Lasting"]]
+    if names := [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]:
+        _eprint(f"These containers will lose their connection: {list_some(names, _NAMES_MAX)}")
+    if (names or always) and not typer.confirm("Remove this host from the network?", err=True):
         raise ConfigError("reset: nothing was done")
 
 

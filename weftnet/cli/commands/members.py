@@ -6,8 +6,10 @@ Source of truth: docs/guides/encryption.md, docs/guides/members.md.
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import sys
+import time
 from http import HTTPStatus
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -23,6 +25,7 @@ from weftnet.cli import options as opt
 from weftnet.cli.secret_input import read_secret
 from weftnet.cli.terminal import table
 from weftnet.contract.members import KEY_SHOWN_LEN, Role
+from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 app = typer.Typer()
@@ -35,6 +38,10 @@ app.add_typer(
 )
 
 _SHOWN_MAX: Final = 20
+_TOKENS_ENDED: Final = (
+    "all tokens from before the revocation have ended, on every admin; make new ones with "
+    "'weft invite'"
+)
 
 _INVITE = """
 Print the command by which another host joins this network. All traffic between the hosts is then
@@ -42,7 +49,7 @@ encrypted.
 
 The first invitation makes this host the network's admin. The token admits one host within 15
 minutes, and this node has to run until then. A token with several uses is printed alone, for weft
-launch --join-file.
+launch --join-file. Any revocation ends all older tokens.
 
 Examples:
 
@@ -52,7 +59,9 @@ Examples:
 
   weft invite --address gateway.example.org:16783
 
-  weft invite --cancel
+  weft invite --list
+
+  weft invite --cancel 3fa1c09e55d2
 """
 
 _MEMBERS = """
@@ -70,7 +79,8 @@ Shut hosts out of the network, at once and for good. Run it on an admin.
 
 HOST is a nickname, a peer name or the beginning of a key, as in weft members. The command fails if
 some members have not confirmed within 5 s; they learn of the revocation when they connect again.
-A revoked host can return only with a new token. weft rmpeer frees its addresses.
+All older tokens end, so a revoked host can return only with a new one. No host dials it any more,
+and on a terminal you are asked whether to free its addresses.
 
 Examples:
 
@@ -135,7 +145,8 @@ Examples:
 
 _NEW_ROOT = """
 Replace a root key that is stolen or lost. This host leaves all others, and becomes the only member
-of a new list. Join each other host again with a token; addresses and containers stay.
+of a new list. Join each other host again with a token; addresses and containers stay. On a host
+that another network refuses, it founds a separate one.
 
 Examples:
 
@@ -160,45 +171,70 @@ class UnconfirmedError(WeftError):
 
 @app.command(help=_INVITE)
 def invite(
+    tokens: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[ID]...", help="With --cancel: the tokens.", show_default="all"),
+    ] = None,
     *,
     uses: Annotated[
         int, typer.Option("--uses", metavar="N", min=1, help="Number of hosts that may join.")
     ] = 1,
     ttl: Annotated[
-        str, typer.Option("--ttl", metavar="DURATION", help="Lifetime of the token, such as 2h.")
+        str,
+        typer.Option("--ttl", metavar="DURATION", help="Lifetime of the token, such as 2h or 7d."),
     ] = "15m",
     address: Annotated[
         list[str] | None,
         typer.Option(
             "--address",
             metavar="HOST[:PORT]",
-            help="Address at which the new host reaches this one, as behind NAT. Repeatable.",
-            show_default="this host's own",
+            help="Address or DNS name at which the new host reaches this one or another member. "
+            "Repeatable.",
+            show_default="all of this host's, and public ones of members",
         ),
     ] = None,
     cancel: Annotated[
-        bool, typer.Option("--cancel", help="Cancel all tokens of this host instead.")
+        bool, typer.Option("--cancel", help="Cancel tokens of this host instead.")
+    ] = False,
+    list_them: Annotated[
+        bool, typer.Option("--list", help="List the tokens of this host instead.")
     ] = False,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Make a token."""
+    if tokens and not cancel:
+        raise ConfigError("invite: only --cancel takes arguments; see 'weft invite --help'")
+    if list_them and cancel:
+        raise OptionError("--list", "cannot be combined with --cancel; omit one of them")
+    if list_them:
+        _list_tokens(http_addr, as_json=as_json)
+        return
     if cancel:
-        count = _post(http_addr, "cancel")
+        count = _post(http_addr, "cancel", **({"Tokens": tokens} if tokens else {}))
         print(json.dumps({"Cancelled": count}) if as_json else f"tokens cancelled: {count}")
         return
-    if (ttl_s := parse_duration(ttl)) is None:
-        raise OptionError("--ttl", f'"{ttl}" is not a duration; write it as 90s, 15m or 48h')
+    in_hours = re.sub(r"^([0-9]{1,6}(\.[0-9]+)?)d", lambda days: f"{24 * float(days[1]):f}h", ttl)
+    if (ttl_s := parse_duration(in_hours)) is None:
+        raise OptionError("--ttl", f'"{ttl}" is not a duration; write it as 90s, 15m, 48h or 7d')
     made = _post(http_addr, "invite", Uses=uses, TtlSeconds=ttl_s, Addresses=address or [])
     how = ["--join", made["Token"]] if uses == 1 else ["--join-file", "FILE"]
-    command = shlex.join(["weft", "launch", "--detach", *made["Options"], *how])
+    is_old = "Id" not in made  # a node of release 0.4 sends no settings
+    command = shlex.join(["weft", "launch", "--detach", *(made["Options"] if is_old else ()), *how])
     if made["RootKeyFile"]:
         _note(
             "this host is now the network's admin. To replace it if it is lost, you need the root "
             f"key: move {made['RootKeyFile']} to a safe place"
         )
         _explain_migration(http_addr, asks=not as_json)
-    where = list_some(made["Addresses"])
+    if made.get("NeedsPassword"):
+        _note(
+            "the network is unlocked: to connect to its hosts without a key, the new host needs "
+            "the password too; add --password-file FILE"
+        )
+    if made["Options"] and not is_old:
+        _note(f"a host of release 0.4 also needs: {shlex.join(made['Options'])}")
+    where = list_some(made["Addresses"], separator=" or ")
     if as_json:
         print(json.dumps({**made, "Command": command}, indent=4))
     elif uses == 1:
@@ -209,6 +245,23 @@ def invite(
             f"save the token in a FILE, and run this within {ttl} on up to {uses} hosts: {command}"
         )
         print(made["Token"])
+
+
+def _list_tokens(http_addr: str, *, as_json: bool) -> None:
+    found = _post(http_addr, "tokens")
+    if as_json:
+        print(json.dumps(found, indent=4))
+        return
+    rows = [
+        (
+            each["Id"],
+            f"{each['Used']} of {each['Uses']}",
+            time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(each["ExpiresAt"])),
+            each["State"],
+        )
+        for each in found
+    ]
+    sys.stdout.write(table(("ID", "USED", "EXPIRES", "STATE"), rows))
 
 
 def _explain_migration(http_addr: str, *, asks: bool) -> None:
@@ -245,7 +298,9 @@ def members(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_
         print(json.dumps(listed, indent=4))
         return
     if not listed["Key"]:
-        _note("this network has no host keys; 'weft invite' begins to use them")
+        found = from_report(client.report(http_addr)[1])
+        refused = (str(each) for each in found if each.code is WarningCode.NOT_A_MEMBER)
+        _note(next(refused, "this network has no host keys; 'weft invite' begins to use them"))
         return
 
     def state(each: dict[str, Any]) -> str:
@@ -253,6 +308,8 @@ def members(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_
             return "this host"
         if each["Role"] in (Role.REVOKED, Role.LAPSED):
             return "-"
+        if each.get("Replaced"):
+            return "unreachable, replaced by a reinstallation?"
         return "reachable" if each["Reachable"] else "unreachable"
 
     rows = [
@@ -284,7 +341,20 @@ def revoke(
         print(json.dumps(outcome, indent=4))
     else:
         sys.stdout.writelines(f"{printable(each)} is revoked\n" for each in outcome["Hosts"])
-    _require_confirmed(outcome, "accept a revoked host")
+    _note(_TOKENS_ENDED)
+    _offer_addresses(http_addr, outcome, asks=not as_json)
+    _require_confirmed(http_addr, outcome, "accept a revoked host")
+
+
+def _offer_addresses(http_addr: str, outcome: dict[str, Any], *, asks: bool) -> None:
+    """Free the addresses of revoked hosts if the user agrees, or else name the command."""
+    for name in outcome.get("Owners", ()):
+        host = printable(next(each for each in outcome["Hosts"] if each.startswith(name)))
+        question = f"Free the addresses of {host}? Only if its containers never come back"
+        if asks and _is_interactive() and typer.confirm(question, err=True):
+            sys.stdout.write(client.call(http_addr, "DELETE", f"/peer/{name}"))
+        else:
+            _note(f"{host} still owns addresses; if it never comes back, run 'weft rmpeer {name}'")
 
 
 @admin.command(help=_APPROVE)
@@ -312,7 +382,7 @@ def add(
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Appoint an admin."""
-    outcome = _post(http_addr, "admin/add", RootKey=_read_root(root_key), Host=host)
+    outcome = _post(http_addr, "admin/add", RootKey=_read_root(root_key, http_addr), Host=host)
     print(f"{printable(outcome['Hosts'][0])} is an admin")
     _note_unconfirmed(outcome)
 
@@ -337,7 +407,7 @@ def remove(
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Remove an admin."""
-    root = _read_root(root_key)
+    root = _read_root(root_key, http_addr)
     invited = _post(http_addr, "admin/invited", Host=host)["Hosts"]
     if keep is None and revoke:
         keep = _ask_which(invited)
@@ -347,7 +417,10 @@ def remove(
     print(f"{removed} is revoked" if revoke else f"{removed} is no admin any more")
     for each in map(printable, invited):
         print(f"{each} is revoked" if each in dropped else f"{each} stays a member")
-    _require_confirmed(outcome, "accept the removed admin's records")
+    if revoke or dropped:
+        _note(_TOKENS_ENDED)
+    _offer_addresses(http_addr, outcome, asks=True)
+    _require_confirmed(http_addr, outcome, "accept the removed admin's records")
 
 
 def _ask_which(invited: list[str]) -> list[str]:
@@ -370,11 +443,11 @@ def lock(
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Lock the network."""
-    outcome = _post(http_addr, "admin/lock", RootKey=_read_root(root_key), Force=force)
+    outcome = _post(http_addr, "admin/lock", RootKey=_read_root(root_key, http_addr), Force=force)
     print("the network is locked: only hosts with a listed key connect")
     if force and outcome["Hosts"]:
         _note(f"locked out: {list_some(outcome['Hosts'], _SHOWN_MAX)}")
-    _require_confirmed(outcome, "accept hosts without a key")
+    _require_confirmed(http_addr, outcome, "accept hosts without a key")
 
 
 @admin.command(help=_UNLOCK)
@@ -386,7 +459,7 @@ def unlock(
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Unlock the network."""
-    root = _read_root(root_key)
+    root = _read_root(root_key, http_addr)
     outcome = _post(http_addr, "admin/unlock", RootKey=root, NoPassword=no_password)
     who = "all hosts" if no_password else "hosts with the password"
     print(f"the network is unlocked: {who} connect")
@@ -403,16 +476,30 @@ def new_root(yes: _Yes = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> 
     _note("join each other host again, with a token from 'weft invite'")
 
 
-def _read_root(file: Path | None) -> str:
-    return "" if file is None else read_secret(file, "--root-key")
-
-
-def _require_confirmed(outcome: dict[str, Any], risk: str) -> None:
-    if missing := outcome["Unconfirmed"]:
-        raise UnconfirmedError(
-            f"not confirmed by {printable(list_some(missing, _SHOWN_MAX))}; until they connect to "
-            f"an informed member, they {risk}. Revoke those that are gone for good"
+def _read_root(file: Path | None, http_addr: str) -> str:
+    """Return the root key's text, "" for the node's own file; ask first if the list may be old."""
+    text = "" if file is None else read_secret(file, "--root-key")
+    listed = _list(http_addr)
+    members = _with_role(listed, Role.ADMIN) + _with_role(listed, Role.MEMBER)
+    others = [each for each in members if each["Key"] != listed["Key"]]
+    if others and not any(each["Reachable"] for each in others):
+        _note(
+            f"this host reaches no other member, so its list may be out of date: {_names(others)}"
         )
+        if _is_interactive() and not typer.confirm("Change it all the same?", err=True):
+            raise ConfigError("nothing was changed")
+    return text
+
+
+def _require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> None:
+    if not (missing := outcome["Unconfirmed"]):
+        return
+    old = {_names([each]) for each in _list(http_addr)["Members"] if each.get("Replaced")}
+    named = [f"{one} (replaced by a reinstallation?)" if one in old else one for one in missing]
+    raise UnconfirmedError(
+        f"not confirmed by {printable(list_some(named, _SHOWN_MAX))}; until they connect to "
+        f"an informed member, they {risk}. Revoke those that are gone for good"
+    )
 
 
 def _note_unconfirmed(outcome: dict[str, Any]) -> None:
@@ -434,7 +521,9 @@ def _call(http_addr: str, method: str, path: str, body: object = None) -> Any:
     except client.ApiError as err:
         if err.status != HTTPStatus.NOT_FOUND:
             raise
-        raise ConfigError("the running node is of a release without host keys; restart it") from err
+        raise ConfigError(
+            "the running node is of a release without this command; restart it"
+        ) from err
 
 
 def _with_role(listed: dict[str, Any], role: Role) -> list[Any]:

@@ -16,6 +16,7 @@ from weftnet.api.views.printable import printable
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
+from weftnet.cli.hints import refuse_tokens
 from weftnet.cli.terminal import highlight, is_terminal, table
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR
 
@@ -217,6 +218,7 @@ def connect(
     """Connect to more peers."""
     if not peers and not replace:
         raise ConfigError("connect: no peer; name at least one, as in: weft connect 192.0.2.11")
+    refuse_tokens(peers or ())
     form = [("peer", peer) for peer in peers or ()]
     client.call(http_addr, "POST", "/connect", [*form, ("replace", "true")] if replace else form)
 

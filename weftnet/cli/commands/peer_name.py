@@ -50,6 +50,7 @@ def _weave_net_state(options: ControlOptions, files: HostFiles) -> Path | None:
         return path
     try:
         with StateStore.open(options.db_prefix) as store:
+            store.set_new(is_new=True)
             if not may_take_over(store):
                 return None
     except StateInUseError:
@@ -68,6 +69,7 @@ def _stored_name(
     fresh = random_name if adopted is None else partial(weave_name, adopted)
     try:
         with StateStore.open(options.db_prefix) as store:
+            store.set_new(is_new=True)
             return str(assign_name(store, given, options.bridge, fresh))
     except StateInUseError:  # the running node knows its name
         return str(client.report(options.http_addr)[1]["Router"]["Name"])

@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import anyio
 
@@ -17,10 +17,14 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
 from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.cli.legacy import variable_warnings
+from weftnet.options import shared
 from weftnet.options.node import ControlOptions
+from weftnet.state.key_files import KeyFiles
 
 if TYPE_CHECKING:
     from weftnet.control.daemon import MakeControl
+
+_Options = TypeVar("_Options", bound=ControlOptions)
 
 logger = logging.getLogger(__name__)
 
@@ -72,6 +76,13 @@ def run_control(options: ControlOptions) -> None:
             )
             options = replace(options, ipalloc_range=resolved)
         anyio.run(run, options, kind, backend_options={"use_uvloop": True})
+
+
+def with_shared(options: _Options, given: Container[str]) -> _Options:
+    """Add the options that this host has taken from its inviter, unless they are ``given``."""
+    if options.kubernetes or options.static is not None:
+        return options
+    return shared.applied(options, given, shared.read(KeyFiles(options.db_prefix).shared))
 
 
 def _import_kind(options: ControlOptions) -> MakeControl:

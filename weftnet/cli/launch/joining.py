@@ -1,25 +1,48 @@
-"""``weft launch --join``: the token's way from the user to control.
+"""``weft launch --join``: a running node joins by itself; for any other the command does, first.
 
-A token never enters the stored options, or the command line of another process. A running node gets
-it over its socket. For a new one it waits in a private file, which control removes.
+A token never enters the stored options, a file, or the command line of another process.
+
+Source of truth: docs/guides/members.md#join.
 """
 
 from __future__ import annotations
 
 import os
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from typing import Any, Final
 
-from weftnet.base.errors import ConfigError, OptionError
+import msgspec
+import typer
+
+from weftnet.api.views.printable import printable
+from weftnet.base.errors import ConfigError, OptionError, StartRefusedError, WeftError
+from weftnet.base.ip import join_host_port, split_host_port
+from weftnet.base.text import list_some
+from weftnet.base.timer_scale import scaled
 from weftnet.cli import client
+from weftnet.cli.launch import running
 from weftnet.cli.launch.service import WARNING
-from weftnet.cli.launch.stored import notify
+from weftnet.cli.launch.stored import explicit, notify
 from weftnet.cli.secret_input import STANDARD_INPUT, read_secret
+from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined
+from weftnet.contract.warnings import WarningCode, from_report
+from weftnet.members import storage
 from weftnet.members.tokens import Token, TokenError, TruncatedTokenError
 from weftnet.options.node import LaunchOptions
-from weftnet.state import key_files
 from weftnet.state.key_files import KeyFiles
+
+#: The time for the first connection of a new member; also one over TCP, where UDP is blocked.
+CONNECT_S: Final = max(scaled(45.0), 20.0)
+_QUIET_S: Final = 7.0
+_POLL_S: Final = 0.1
+_REQUEST_S: Final = 180.0
+_SHOWN_MAX: Final = 20
+#: The warnings that a new member is shown.
+_OF_JOINING: Final = (WarningCode.MEMBER_REPLACED, WarningCode.PASSWORD_MISMATCH)
 
 
 def take_token(options: LaunchOptions) -> tuple[LaunchOptions, Token | None]:
@@ -29,14 +52,7 @@ def take_token(options: LaunchOptions) -> tuple[LaunchOptions, Token | None]:
         return options, None
     if given is not None and file is not None:
         raise OptionError("--join", "cannot be combined with --join-file; use only one of them")
-    for other, is_set in (
-        ("--static", options.static),
-        ("--kubernetes", options.kubernetes),
-        ("--no-host-keys", options.no_host_keys),
-        ("--members-kubeconfig", options.members_kubeconfig),
-    ):
-        if is_set:
-            raise OptionError("--join", f"cannot be combined with {other}; omit one of them")
+    _check_kind(options, "omit one of them")
     options = replace(options, join=None, join_file=None)
     if file is not None and not os.path.lexists(file) and KeyFiles(options.db_prefix).has_list:
         notify(f"{WARNING}--join-file: there is no {file}, but this host has joined before")
@@ -52,9 +68,21 @@ def take_token(options: LaunchOptions) -> tuple[LaunchOptions, Token | None]:
         raise OptionError(
             "--join",
             "this token has several uses, and every user can read a command line; cancel it with "
-            "'weft invite --cancel' on its inviter, and give a new one with --join-file",
+            f"'weft invite --cancel {token.id.hex()[:TOKEN_SHOWN_LEN]}' on its inviter, and give a "
+            "new one with --join-file",
         )
     return replace(options, peers=peers or None), token
+
+
+def _check_kind(options: LaunchOptions, remedy: str) -> None:
+    for other, is_set in (
+        ("--static", options.static),
+        ("--kubernetes", options.kubernetes),
+        ("--no-host-keys", options.no_host_keys),
+        ("--members-kubeconfig", options.members_kubeconfig),
+    ):
+        if is_set:
+            raise OptionError("--join", f"cannot be combined with {other}; {remedy}")
 
 
 def _parse_words(text: str, peers: list[str]) -> Token:
@@ -68,23 +96,127 @@ def _parse_words(text: str, peers: list[str]) -> Token:
             text += peers.pop(0)
 
 
-def join_running(options: LaunchOptions, token: Token) -> None:
-    """Have the running node join. Raises WeftError."""
-    sockets = client.sockets_of(options.http_addr)
-    client.call_json(sockets, "POST", "/members/join", {"Token": token.encode()})
-    notify("the running node has joined, and keeps its options; see weft members")
+def join_running(options: LaunchOptions, context: typer.Context, token: Token) -> None:
+    """Have the running node join, and wait for its connection. Raises WeftError."""
+    running.check_options(options, explicit(context) - {"peers"})
+    new_peers = running.new_peers(options)
+    joined = _ask_node(options, token)
+    if new_peers:
+        client.call(options.http_addr, "POST", "/connect", [("peer", one) for one in new_peers])
+    check_connected(options, joined)
+    done = "has joined" if joined.applied else "needs no token, and nothing has changed"
+    notify(f"the running node {done}; see weft members")
+
+
+def _ask_node(options: LaunchOptions, token: Token) -> Joined:
+    def post(**more: object) -> Any:
+        sockets, body = client.sockets_of(options.http_addr), {"Token": token.encode(), **more}
+        return client.call_json(sockets, "POST", "/members/join", body, timeout_s=_REQUEST_S)
+
+    # a node of release 0.4, which leaves no note, takes no peers and returns null
+    peers = _peers(options, token) if running.is_described(options) else []
+    with _explaining_wait():
+        found = post(Peers=peers) if peers else post()
+    return _announced(msgspec.convert(found or {"Applied": True}, Joined))
+
+
+def join_stopped(
+    options: LaunchOptions, given: frozenset[str], token: Token, *, insists: bool = True
+) -> Joined:
+    """Join before the node starts; ``given`` are the fields of the user's options.
+
+    Unless the command ``insists``, a member starts even if the inviter refuses the token.
+
+    Raises:
+        ConfigError: the join has failed.
+    """
+    _check_kind(options, "take it out of the stored options, or add --no-stored-options")
+    known = storage.load(KeyFiles(options.db_prefix))
+    if known is not None and token.id in known.history.tokens:
+        return Joined(applied=False)
+    from weftnet.cli.launch.first_join import FirstJoin  # a repeated launch needs no TLS
+
+    with _explaining_wait():
+        return _announced(FirstJoin(options, given, token).run(_peers(options, token), insists))
+
+
+def join_before_start(options: LaunchOptions, given: frozenset[str], token: Token) -> None:
+    """Join for a node in the foreground, which may stand by for another. Raises WeftError."""
+    if not (options.standby and running.is_running(options)):
+        try:
+            join_stopped(options, given, token, insists=False)
+        except ConfigError as err:  # a service would otherwise try again for ever
+            raise StartRefusedError(str(err)) from err
+    elif not KeyFiles(options.db_prefix).has_list:
+        _ask_node(options, token)
+
+
+def _peers(options: LaunchOptions, token: Token) -> list[str]:
+    """List the user's peers as ``HOST:PORT``; without a port, with the inviter's and our own."""
+    ports = dict.fromkeys((token.addresses[0][1], options.port))
+    split = map(split_host_port, options.peers or ())
+    return [
+        join_host_port(host, one) for host, port in split for one in ([port] if port else ports)
+    ]
+
+
+def _announced(joined: Joined) -> Joined:
+    if joined.warning:
+        notify(f"{WARNING}{printable(joined.warning)}")
+    if joined.left:
+        others = printable(list_some(joined.left, _SHOWN_MAX))
+        notify(f"this host has left its former network, whose other members were {others}")
+    return joined
 
 
 @contextmanager
-def offering(token: Token | None, db_prefix: str) -> Iterator[None]:
-    """Keep a token ready for control during the block. Raises ConfigError."""
-    if token is None:
-        yield
-        return
-    path = KeyFiles(db_prefix).token
-    key_files.write(path, token.encode().encode())
+def _explaining_wait() -> Iterator[None]:
+    text = (
+        "waiting for the inviter, for a minute; if this host cannot reach it, as behind NAT, run "
+        "'weft connect' with this host's address there"
+    )
+    timer = threading.Timer(_QUIET_S, notify, [text])
+    timer.start()
     try:
         yield
     finally:
-        with suppress(ConfigError):  # the block's own error says more
-            key_files.remove(path)
+        timer.cancel()
+        timer.join()
+
+
+def check_connected(options: LaunchOptions, joined: Joined | None) -> None:
+    """Check that the node is a member, and connected if it has just ``joined``.
+
+    After a launch without a token, only warn if the node's peers refuse it.
+
+    Raises:
+        WeftError: the node is no member, or has no connection in time.
+    """
+    if not options.http_addr:
+        return
+    if joined is None:
+        with suppress(WeftError):
+            for each in from_report(client.report(options.http_addr)[1]):
+                if each.code is WarningCode.NOT_A_MEMBER:
+                    notify(f"{WARNING}{printable(str(each))}")
+        return
+    deadline = time.monotonic() + CONNECT_S
+    while True:
+        report = client.report(options.http_addr)[1]
+        warnings, connections = from_report(report), report["Router"]["Connections"] or ()
+        if refusal := next((e for e in warnings if e.code is WarningCode.NOT_A_MEMBER), None):
+            raise ConfigError(f"--join: the node runs, but {refusal}")
+        if not joined.applied:
+            return
+        if any(each["State"] == "established" and each["HostKey"] for each in connections):
+            break
+        if time.monotonic() > deadline:
+            tried = [f"{each['Address']}: {each['State']} {each['Info']}" for each in connections]
+            raise ConfigError(
+                "--join: this host is a member now, and its node runs, but has no connection "
+                f"({list_some(tried, separator='; ') or 'no host has dialled it'}); see weft status"
+            )
+        time.sleep(_POLL_S)
+    for each in warnings:
+        if each.code in _OF_JOINING:
+            notify(f"{WARNING}{printable(str(each))}")

@@ -52,11 +52,16 @@ def start(names: Sequence[str]) -> None:
             if not _succeeds("restart", unit):
                 fallback = f"{unit} did not start; see journalctl --unit {unit}"
                 raise ConfigError(find_reason(_journal(unit, begun_s)) or fallback)
-        if not _succeeds("enable", *names):
-            raise ConfigError(f"cannot enable the node at boot; try systemctl enable {names[0]}")
+        enable(names)
     except BaseException:
         _succeeds("stop", *names)
         raise
+
+
+def enable(names: Sequence[str]) -> None:
+    """Have these units start at every boot. Raises ConfigError."""
+    if not _succeeds("enable", *names):
+        raise ConfigError(f"cannot enable the node at boot; try systemctl enable {names[0]}")
 
 
 def disable() -> None:

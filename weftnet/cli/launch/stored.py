@@ -82,10 +82,10 @@ class Launch:
 
     def __init__(self, context: typer.Context, options: LaunchOptions, stored: Stored) -> None:
         self.stored = stored
-        self.uses_stored = _typed(context) <= _ONCE - {"no_stored_options"}
+        self.uses_stored = typed_in(context) <= _ONCE - {"no_stored_options"}
         self._context = context
         self._before = self._stored_words()
-        self._after = given(options, _typed(context))
+        self._after = given(options, typed_in(context))
         if self.uses_stored:  # the caller's variables, such as WEAVE_MTU, change single options
             gone = _PASSWORDS if options.no_password else ()
             self._after = {k: v for k, v in self._before.items() if k not in gone} | self._after
@@ -103,6 +103,10 @@ class Launch:
             if option.kind in (Path, Path | None) and (value := getattr(found, name)) is not None
         }
         return replace(found, no_password=found.no_password or self._no_password, **paths)
+
+    def explicit(self) -> frozenset[str]:
+        """Return the fields of the options that the words to store or a variable set."""
+        return explicit(self._parse(self.arguments))
 
     def changed(self) -> list[str]:
         """List the fields of the options that differ from the stored ones."""
@@ -136,7 +140,7 @@ class Launch:
             return {}
         words, typed = (
             words_by_field(LaunchOptions(**context.params), LaunchOptions),
-            _typed(context),
+            typed_in(context),
         )
         return {name: each for name, each in words.items() if name in typed - _ONCE and each}
 
@@ -150,20 +154,22 @@ class Launch:
 
 
 def given(options: LaunchOptions, typed: frozenset[str] = frozenset()) -> Words:
-    """Return the options to store: no password, and default values only if they were ``typed``.
+    """Return the options to store: no password, and default values only if they were ``typed``."""
+    usual = words_by_field(LaunchOptions(), LaunchOptions)
+    return {
+        name: words
+        for name, words in storable(options).items()
+        if words and (name in typed or words != usual[name])
+    }
 
-    Paths become absolute, since a service has another working directory.
-    """
+
+def storable(options: LaunchOptions) -> Words:
+    """Return the words of all options that may be stored; a service needs absolute paths."""
     paths: dict[str, Any] = {
         name: value.absolute() for name, value in vars(options).items() if isinstance(value, Path)
     }
-    usual = words_by_field(LaunchOptions(), LaunchOptions)
-    wanted = words_by_field(replace(options, password=None, **paths), LaunchOptions)
-    return {
-        name: words
-        for name, words in wanted.items()
-        if words and name not in _ONCE and (name in typed or words != usual[name])
-    }
+    found = words_by_field(replace(options, password=None, **paths), LaunchOptions)
+    return {name: words for name, words in found.items() if name not in _ONCE}
 
 
 def command_line(words: Words) -> list[str]:
@@ -207,12 +213,22 @@ def notify(text: str) -> None:
     print(f"weft: {text}", file=sys.stderr)
 
 
-def _typed(context: typer.Context) -> frozenset[str]:
+def explicit(context: typer.Context) -> frozenset[str]:
+    """Return the fields of the options that the command line or a variable sets."""
+    return typed_in(context) | _from(context, "ENVIRONMENT")
+
+
+def typed_in(context: typer.Context) -> frozenset[str]:
+    """Return the fields of the options on the command line."""
+    return _from(context, "COMMANDLINE")
+
+
+def _from(context: typer.Context, origin: str) -> frozenset[str]:
     sources = {name: context.get_parameter_source(name) for name in context.params}
     return frozenset(
         name
         for name, source in sources.items()
-        if source is not None and source.name == "COMMANDLINE" and context.params[name] != ()
+        if source is not None and source.name == origin and context.params[name] != ()
     )
 
 

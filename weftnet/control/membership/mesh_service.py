@@ -6,9 +6,7 @@ with one line: a peer's name that does not exist, a port in use, a name that ano
 Stored peers do not end the start, and neither do names that the resolver cannot resolve yet while
 the host boots: they are looked up again.
 
-The peers to begin with: with ``resume``, and after a run without a clean shutdown, the stored ones;
-else the given ones. Source of truth: docs/protocol/mesh.md#dialling,
-docs/protocol/node.md#start-and-stop, docs/internals/smoke-tests.md#checked-behaviour (row 175).
+Source of truth: docs/protocol/mesh.md#dialling, docs/protocol/node.md#start-and-stop.
 """
 
 from __future__ import annotations
@@ -29,7 +27,6 @@ from anyio.abc import TaskStatus
 
 from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
-from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.signals import Signal
@@ -48,6 +45,7 @@ from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP, VXLAN_PORT_STEP
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.control.direct_paths import DirectPathService
+from weftnet.control.membership.configured_peers import ConfiguredPeers
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import (
@@ -76,11 +74,10 @@ from weftnet.mesh.connection.features import IPV6, OVERLAP, UPDATES
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.connection.key_handshake import Roster
 from weftnet.mesh.dialer import ConfiguredPeer
-from weftnet.mesh.endpoints import host_of, same_spelling
+from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
-from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions, Network
 from weftnet.mesh.thin.surplus import CHANNEL as THIN
@@ -98,8 +95,6 @@ _STORE_AFTER_S: Final = 2.0
 PREVIOUS_CONTROL_S: Final = 10.0
 #: Variable with the ciphers to offer, for tests and comparisons; unset: what this CPU does best.
 CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
-#: The setting with the address of the host whose token has admitted this one.
-_INVITER: Final = "inviter"
 
 _UNSEALED: Final = NodeWarning(
     WarningCode.OLD_PROTOCOL,
@@ -208,7 +203,9 @@ class MeshService:
         )
         self.node = MeshNode(options, host=_parse_host(settings.host), handler=self._handle)
         self.node.refuse_recursion(partial(is_recursive, settings.bridge))
-        self._own_addresses = OwnAddresses(self.node)
+        self.configured = ConfiguredPeers(self.node, settings, store, self._emit_topology)
+        self.connect, self.forget = self.configured.connect, self.configured.forget
+        self.own_addresses = OwnAddresses(self.node, settings.bridge)
         self._established = Trigger()
         self._peer_views = PeerViews()
         self._silent = SilentNeighbours(settings.port)
@@ -280,14 +277,13 @@ class MeshService:
         """
         for warning in self._chosen_warnings():
             log.warning(warning.line)
-        peers, neighbours = await self._choose_peers(), self._store.neighbours()
-        peers = await self._with_inviter(peers)
+        peers, neighbours = await self.configured.choose(), self._store.neighbours()
         if self._fast_refusals is not None:
             self._offer_fast_path(*self._fast_refusals)
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.node.run)
-            await self._own_addresses.update()
-            tasks.start_soon(self._own_addresses.run)
+            await self.own_addresses.update()
+            tasks.start_soon(self.own_addresses.run)
             tasks.start_soon(self._publish_changes)
             if self.streams is not None:
                 tasks.start_soon(self.streams.run)
@@ -299,8 +295,9 @@ class MeshService:
             self.signals.started.emit()
             await self._check_name(peers)
             self._store.begin_run(self._settings.peers or ())
-            self._store.set_peers(peer.text for peer in peers)
+            self.configured.store()
             tasks.start_soon(self._store_neighbours)
+            tasks.start_soon(self.configured.run)
             task_status.started()
 
     def _offer_fast_path(self, refused: str, unsealed: str) -> None:
@@ -325,58 +322,9 @@ class MeshService:
         self._publish()
         self.signals.roster_changed.emit()
 
-    def store_inviter(self, address: tuple[str, int]) -> str:
-        """Make a host's inviter a configured peer at every start; return its text. Blocks.
-
-        Without any configured peer, the host could begin an address ring of its own.
-        """
-        text = address[0] if address[1] == self._settings.port else join_host_port(*address)
-        self._store.set_setting(_INVITER, text)
-        return text
-
-    async def connect_inviter(self, address: tuple[str, int]) -> None:
-        """Store the inviter of the running node, and connect to it. Raises ConfigError."""
-        text = await anyio.to_thread.run_sync(self.store_inviter, address)
-        if not self.node.is_configured(address[0]):
-            if errors := await self.connect([text], replace=False):
-                raise ConfigError(errors[0])
-        else:  # an earlier refusal may have left a long pause
-            await self.connect(list(self.node.configured_peers()), replace=False)
-
     def stopped(self) -> None:
         """Store that the shutdown was clean."""
         self._store.end_run()
-
-    # --- the user's commands ---------------------------------------------------------------------
-
-    async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
-        """Add configured peers, or with ``replace`` put them in the place of all others.
-
-        Returns a sentence for each peer that was refused. With ``replace`` all are taken or none.
-        """
-        found, errors = await resolve_all(peers)
-        if errors and replace:
-            return errors
-        before = () if replace else self.node.configured_peers()
-        try:
-            await self._store_peers([*before, *(peer.text for peer in found)])
-        except ConfigError as err:
-            return [str(err)]
-        self.node.add(found, replace=replace)
-        self._emit_topology()
-        return errors
-
-    async def forget(self, peers: list[str]) -> None:
-        """Remove configured peers; their connections stay.
-
-        Raises:
-            ConfigError: the change could not be stored; nothing was changed.
-        """
-        unwanted = set(map(same_spelling, peers))
-        kept = {text: same_spelling(text) not in unwanted for text in self.node.configured_peers()}
-        await self._store_peers([text for text in kept if kept[text]])
-        self.node.forget(text for text in kept if not kept[text])
-        self._emit_topology()
 
     async def _store_neighbours(self) -> None:
         """Store the neighbours' addresses for a start at which none of the given peers is there."""
@@ -390,38 +338,7 @@ class MeshService:
                     await anyio.to_thread.run_sync(self._store.set_neighbours, addrs)
                     stored = addrs
 
-    async def _store_peers(self, texts: list[str]) -> None:
-        def store() -> None:
-            self._store.set_peers(texts)
-            if (inviter := self._store.setting(_INVITER)) in before and inviter not in texts:
-                self._store.forget_setting(_INVITER)
-
-        before = self.node.configured_peers()
-        await anyio.to_thread.run_sync(store)
-
     # --- the start -------------------------------------------------------------------------------
-
-    async def _choose_peers(self) -> list[ConfiguredPeer]:
-        """Return the peers to begin with; some may have no address yet."""
-        given = list(dict.fromkeys(self._settings.peers or ()))
-        crashed = self._store.crashed()
-        # the cluster's API names the peers later, if it responds
-        resumes = self._settings.resume or (self._settings.kubernetes and not given)
-        if not (crashed or resumes):
-            found, errors = await resolve_all(given, TemporaryLookupError)
-            if errors:
-                raise ConfigError(errors[0])
-            return found
-        # the user may have removed peers that were given to the run that crashed
-        before = self._store.given()
-        new = [text for text in given if text not in before]
-        found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
-        return found
-
-    async def _with_inviter(self, peers: list[ConfiguredPeer]) -> list[ConfiguredPeer]:
-        """Add the host whose token has admitted this one, unless it is among ``peers``."""
-        found, _ = await resolve_all(filter(None, [self._store.setting(_INVITER)]))
-        return [*peers, *(one for one in found if all(one.ip not in each.ips for each in peers))]
 
     async def wait_for_first_attempts(self) -> None:
         """Wait for the first connection attempt to each configured peer, with a timeout."""
@@ -447,7 +364,7 @@ class MeshService:
         self._notify_services(event)
         match event:
             case events.ConnectionAdded():
-                self._own_addresses.connected(event.source)
+                self.own_addresses.connected(event.source)
                 if self._links.added(event):
                     log.debug("connection added", extra=_of(event.conn, event.peer, event.addr))
                 self._dirty.set()
@@ -455,6 +372,7 @@ class MeshService:
                 self._gone(event)
             case events.ConnectionEstablished():
                 self._established.set()
+                self.configured.established()
                 self._recent.admitted(event.peer, self.node.neighbour_address(event.peer))
                 log.info("connection established", extra=_of(event.conn, event.peer, event.addr))
                 self.signals.duplicate_name.emit(False)

@@ -18,6 +18,7 @@ from weftnet.base.text import list_some
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.streams.planner import Link
 from weftnet.mesh import events
+from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 
@@ -37,6 +38,12 @@ ESTABLISHED_WITHIN_S: Final = 5.0
 _EXPIRY_S: Final = 30.0
 #: Most peers that an old router can handle, since it connects to all.
 OLD_ROUTER_PEERS_MAX: Final = 200
+
+_REFUSALS: Final = (
+    CloseReason.PROTOCOL_ERROR,
+    CloseReason.NOT_A_MEMBER,
+    CloseReason.CLOSED_BY_PEER,
+)
 
 _PREFIX_OPTION: Final = "--ipalloc-range6"
 
@@ -153,8 +160,12 @@ class SilentNeighbours:
                 )
             case events.ConnectionEstablished(peer=peer):
                 self._silent.pop(peer, None)
-            case events.ConnectionGone(peer=peer) if peer in self._silent:
-                self._silent[peer].gone_at = now
+            case events.ConnectionGone(peer=peer, closure=closure) if peer in self._silent:
+                silent = self._silent[peer]
+                silent.gone_at = now
+                # a connection that was refused for its ring or its key had no time for datagrams
+                if now < silent.since + ESTABLISHED_WITHIN_S and closure.reason in _REFUSALS:
+                    del self._silent[peer]
 
     def warnings(self, now: float) -> Iterator[NodeWarning]:
         """Yield warnings that name the ports to open."""

@@ -22,12 +22,10 @@ from weftnet.control.password import check_password, take_password, uses_host_ke
 from weftnet.crypto.ciphers import offer
 from weftnet.host.files import HostFiles
 from weftnet.ipam.settings import IpamSettings
-from weftnet.members.joining import Newcomer
 from weftnet.members.service import MemberService, Node, open_list
 from weftnet.migration.conflicts import refuse_running
 from weftnet.migration.take_over import Adoption, open_state
-from weftnet.options.common import DEFAULT_RANGE
-from weftnet.options.declaration import words_by_field
+from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.own_bridge import save_bridge
@@ -85,6 +83,7 @@ def open_mesh(
     keys = uses_host_keys(options)
     mesh = MeshService(options, name, password, store, to_router, ciphers, plan.prefix, keys=keys)
     save_bridge(store, options.bridge)
+    store.set_new(is_new=False)
     return mesh, store
 
 
@@ -94,27 +93,25 @@ def open_members(
     until_enforced: Callable[[], Awaitable[None]],
     owners: Callable[[], Collection[PeerName]],
 ) -> MemberService | None:
-    """Read the signed member list, or join by a token; None with ``--no-host-keys``. Blocks.
+    """Read the signed member list; None with ``--no-host-keys``. Blocks.
 
     Raises:
-        ConfigError: the list cannot be read, or the join has failed.
+        ConfigError: the list cannot be read.
     """
     files, own = KeyFiles(options.db_prefix), mesh.node
     if options.no_host_keys:
         files.remove()
         return None
-    stored, inviter = open_list(files, Newcomer(own.options.name, own.options.nick, own.host))
-    if inviter is not None:
-        mesh.store_inviter(inviter)
-    node = Node(own, mesh.set_roster, until_enforced, owners, mesh.connect_inviter, own.host)
-    service = MemberService(node, files, stored)
+    node = Node(
+        own,
+        mesh.set_roster,
+        until_enforced,
+        owners,
+        mesh.configured,
+        mesh.own_addresses.all,
+        shared.offer(options),
+        partial(shared.check_running, options),
+    )
+    service = MemberService(node, files, open_list(files, own.options.name))
     mesh.signals.mesh_event.connect(service.handle_mesh_event)
     return service
-
-
-def shared_options(options: ControlOptions) -> list[str]:
-    """List the options that differ from their defaults, and must be the same on every host."""
-    usual = words_by_field(ControlOptions(ipalloc_range=DEFAULT_RANGE), ControlOptions)
-    words = words_by_field(options, ControlOptions)
-    fields = ("port", "ipalloc_range", "ipalloc_range6", "ip_families", "dns_domain")
-    return [word for field in fields if words[field] != usual[field] for word in words[field]]

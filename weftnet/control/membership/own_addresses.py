@@ -15,7 +15,7 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.routes import ADDRESS_GROUP
-from weftnet.linux.underlay import underlay_addresses
+from weftnet.linux.underlay import fit_addresses, underlay_addresses
 from weftnet.mesh.node import MeshNode
 
 #: Limits the work on a host whose addresses change all the time.
@@ -27,8 +27,9 @@ log = logging.getLogger(__name__)
 class OwnAddresses:
     """The writer of the addresses in this node's record."""
 
-    def __init__(self, node: MeshNode) -> None:
+    def __init__(self, node: MeshNode, bridge: str) -> None:
         self._node = node
+        self._bridge = bridge
         #: Our addresses by which a connection was made in this run.
         self._used: set[str] = set()
         self._changed = Trigger()
@@ -49,6 +50,13 @@ class OwnAddresses:
             return
         listening = [ip for ip in ips if Family.of(ip) in node.families]
         node.describe(addresses=tuple(map(pack, listening)), port=node.port)
+
+    async def all(self) -> list[str]:
+        """List every address at which the node may be dialled. Raises NetlinkError."""
+        if self._node.host:
+            return [self._node.host]
+        found = await anyio.to_thread.run_sync(fit_addresses, frozenset(self._used), self._bridge)
+        return [ip for ip in found if Family.of(ip) in self._node.families]
 
     async def _of_host(self) -> list[str]:
         return await anyio.to_thread.run_sync(underlay_addresses, frozenset(self._used))

@@ -92,7 +92,7 @@ POLICIES: Final = {
     CloseReason.PASSWORD_MISMATCH: ClosePolicy(Redial.SOON, notify=True),
     CloseReason.NOT_A_MEMBER: ClosePolicy(Redial.SOON, notify=True),
     CloseReason.LOCKED: ClosePolicy(Redial.NOW, aborted=True, failure=False),
-    CloseReason.JOIN_ANSWERED: ClosePolicy(failure=False),
+    CloseReason.JOIN_ANSWERED: ClosePolicy(Redial.SOON, failure=False),
     CloseReason.NONCES_EXHAUSTED: ClosePolicy(),
     CloseReason.KEY_EXPIRED: ClosePolicy(Redial.SOON, notify=True),
     CloseReason.QUEUE_FULL: ClosePolicy(),

@@ -350,6 +350,8 @@ class Connection:
 
     def end_of_stream(self) -> Closure:
         """Return what an end of the stream means in the present state."""
+        if self._intro.is_joining:
+            return Closure(CloseReason.JOIN_ANSWERED)
         if self._done is None:
             error = self._intro.end_of_stream()
             if isinstance(error, PasswordMismatchError):
@@ -364,7 +366,7 @@ class Connection:
     # --- writing ---------------------------------------------------------------------------------
 
     def respond_to_join(self, response: Hello) -> None:
-        """Make the response to a request to join the last bytes of the connection."""
+        """Queue the response to a request to join."""
         self._intro.respond_to_join(response)
 
     def confirm(self, now: float) -> None:

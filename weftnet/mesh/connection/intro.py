@@ -144,14 +144,14 @@ def choose_version(ours: tuple[int, int], header: bytes) -> int:
     theirs = (header[5], header[6])
     version = min(ours[1], theirs[1])
     if version < max(ours[0], theirs[0]):
+        if ours[0] == VERSION_KEYS > theirs[1]:
+            raise NotAMemberError("the peer has no host key")
+        if theirs[0] == theirs[1] == VERSION_KEYS > ours[1]:
+            raise NotAMemberError("the peer requires a host key", by_peer=True)
         text = (
             f"remote version range [{theirs[0]},{theirs[1]}] is incompatible with ours "
             f"[{ours[0]},{ours[1]}]"
         )
-        if ours[0] == VERSION_KEYS > theirs[1]:
-            raise NotAMemberError(f"the peer has no host key: {text}")
-        if theirs[0] == theirs[1] == VERSION_KEYS > ours[1]:
-            raise NotAMemberError(f"the peer requires a host key: {text}", by_peer=True)
         if VERSION_MIN <= theirs[1] < ours[0]:
             text += f" (--min-protocol-version {theirs[1]} accepts that peer)"
         raise RemoteProtocolError(text)
@@ -189,6 +189,8 @@ class Intro:
         #: The other end's message inside TLS, and its host key.
         self.hello: Hello | None = None
         self.peer_key = b""
+        #: True once the other end has asked to join.
+        self.is_joining = False
         #: The version that both ends speak; 0 before the header.
         self.version = 0
         self._tls_transcript = b""
@@ -286,8 +288,9 @@ class Intro:
         return RemoteProtocolError("EOF")
 
     def respond_to_join(self, response: Hello) -> None:
-        """Send the response to a request to join, after which the connection has to be closed."""
+        """Send the response to a request to join; a further request may follow."""
         assert self._handshake is not None
+        self.state = IntroState.TLS
         self._handshake.tls.send(response.encode())
         self._out += self._handshake.tls.bytes_to_send()
 
@@ -309,9 +312,11 @@ class Intro:
         if self.hello is None:
             return
         self.peer_key = tls.peer_key
-        if self.hello.secret and not self._outbound:
-            self.state = IntroState.JOINING
+        if self.hello.is_request:
+            self.state, self.is_joining = IntroState.JOINING, True
             return
+        if self.is_joining:
+            raise RemoteProtocolError("peer sent a greeting after its request to join")
         self._handshake = None
         self._tls_transcript = tls.export("transcript")
         self._use_key(tls.export("session"))

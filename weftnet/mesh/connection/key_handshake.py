@@ -6,7 +6,7 @@
       decides                          ◀────      Hello(name, credentials), or with a refusal
 
 The acceptor shows its credentials only to a member. A host that has none yet sends the secret of a
-token instead, and gets its credentials as the response. Sans-IO.
+token instead, in either role, and gets its credentials as the response. Sans-IO.
 
 Source of truth: docs/protocol/members.md#handshake.
 """
@@ -14,6 +14,7 @@ Source of truth: docs/protocol/members.md#handshake.
 from __future__ import annotations
 
 import enum
+from collections.abc import Container
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Annotated, Final, Protocol
 
@@ -26,7 +27,8 @@ from weftnet.crypto.host_key import PrivateKey
 if TYPE_CHECKING:
     from weftnet.crypto.tls import TlsSession
 
-_TEXT_LEN_MAX: Final = 600
+TEXT_LEN_MAX: Final = 600
+_Text = Annotated[str, msgspec.Meta(max_length=TEXT_LEN_MAX)]
 
 
 class Keyless(enum.StrEnum):
@@ -54,6 +56,10 @@ class Roster(Protocol):
     def revoked(self) -> AbstractSet[PeerName]:
         """The names of former members, except those that have returned with a new key."""
 
+    @property
+    def former(self) -> Container[PeerName]:
+        """The same with the names of the hosts that have left by themselves."""
+
     def has_key(self, name: PeerName) -> bool:
         """Return whether a key is listed with this name."""
 
@@ -63,20 +69,34 @@ class Roster(Protocol):
     def credentials(self, peer_key: bytes, /, *, refused: bool) -> bytes:
         """Return the proof of this host's membership for a peer, or of that peer's refusal."""
 
-    def learn(self, credentials: bytes, /) -> None:
-        """Accept what is valid in a peer's credentials."""
+    def learn(self, credentials: bytes, name: PeerName, key: bytes, /) -> str:
+        """Accept what is valid in a peer's credentials; return a refusal for another root key."""
 
 
 class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The one message of each end inside TLS. With ``secret`` and ``nick`` it asks to join."""
+    """The message of each end inside TLS. With ``secret`` and ``nick`` it asks to join."""
 
     name: Annotated[bytes, msgspec.Meta(min_length=NAME_LEN, max_length=NAME_LEN)]
     credentials: bytes = b""
-    refusal: Annotated[str, msgspec.Meta(max_length=_TEXT_LEN_MAX)] = ""
+    refusal: _Text = ""
     secret: bytes = b""
     nick: Annotated[str, msgspec.Meta(max_length=NICKNAME_LEN_MAX)] = ""
     #: With a refusal of a request to join: the key is revoked, and a new one may be accepted.
     needs_new_key: bool = False
+    #: With a refusal of a request to join: the same request may succeed later.
+    is_temporary: bool = False
+    #: The request to join asks only for ``settings``, and uses up nothing; so does its response.
+    is_dry_run: bool = False
+    #: The inviter's options that all hosts have to share.
+    settings: dict[str, _Text] = {}
+    #: The key of the member to which the receiver passes TLS ``records`` on; or that member's.
+    relay_to: bytes = b""
+    records: bytes = b""
+
+    @property
+    def is_request(self) -> bool:
+        """True for a message of a host that wants to join."""
+        return bool(self.secret or self.relay_to)
 
     def __repr__(self) -> str:
         return f"Hello({self.name.hex(':')}, refusal={self.refusal!r})"
@@ -124,12 +144,13 @@ class KeyHandshake:
         if data is None:
             return None
         hello = Hello.decode(data)
-        if hello.secret and not self._outbound:
+        if hello.is_request:
             return hello
-        self._roster.learn(hello.credentials)
+        name, key = PeerName(hello.name), self.tls.peer_key
+        refusal = self._roster.learn(hello.credentials, name, key)
         if hello.refusal and self._outbound:
             raise NotAMemberError(f"refused by the peer: {hello.refusal}", by_peer=True)
-        refusal = self._roster.refusal(PeerName(hello.name), self.tls.peer_key)
+        refusal = refusal or self._roster.refusal(name, key)
         if not self._outbound:
             self._greet(refusal)
         if refusal:
@@ -139,4 +160,4 @@ class KeyHandshake:
     def _greet(self, refusal: str) -> None:
         self._has_greeted = True
         credentials = self._roster.credentials(self.tls.peer_key, refused=bool(refusal))
-        self.tls.send(Hello(self._name.octets, credentials, refusal[:_TEXT_LEN_MAX]).encode())
+        self.tls.send(Hello(self._name.octets, credentials, refusal[:TEXT_LEN_MAX]).encode())

@@ -1,0 +1,172 @@
+"""The join of a host whose node does not run, which can still take the network's options."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from ipaddress import IPv4Network
+
+import anyio
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import ConfigError, OptionError, PlatformError
+from weftnet.base.ip import IPV6_MTU_MIN, Family
+from weftnet.base.names import PeerName
+from weftnet.cli.commands.peer_name import peer_name
+from weftnet.cli.launch.stored import notify
+from weftnet.contract.members import Joined
+from weftnet.control.membership.configured_peers import store_inviter
+from weftnet.control.password import find_password
+from weftnet.control.run_lock import RunLock
+from weftnet.host.overlap import find_overlap, parse_allowed, third_party_routes
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.settings import IpamSettings, parse_allocation
+from weftnet.linux.addresses import host_addresses
+from weftnet.linux.listeners import is_port_taken
+from weftnet.linux.settings.ipv6 import ipv6_problem
+from weftnet.members import joining, storage
+from weftnet.members.join_client import Admitted, JoinClient, Routes
+from weftnet.members.joining import Newcomer, Verdict
+from weftnet.members.service import open_list
+from weftnet.members.storage import Stored
+from weftnet.members.tokens import Token
+from weftnet.mesh.listener import Listener, listen
+from weftnet.options import shared
+from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.node import LaunchOptions
+from weftnet.state import key_files
+from weftnet.state.key_files import KeyFiles
+from weftnet.state.store import StateStore
+
+_UNSPENT = "The token is not used up"
+
+
+class FirstJoin:
+    """The join by one token. ``given`` are the fields of the user's options."""
+
+    def __init__(self, options: LaunchOptions, given: frozenset[str], token: Token) -> None:
+        self._options, self._given, self._token = options, given, token
+        self._files = KeyFiles(options.db_prefix)
+        self._host = "" if options.host in ("::", "0.0.0.0") else options.host
+        self._is_listening = False
+
+    def run(self, peers: Sequence[str], insists: bool) -> Joined:
+        """Join; see :func:`weftnet.cli.launch.joining.join_stopped`. Raises ConfigError."""
+        options, token, files = self._options, self._token, self._files
+        find_password(options.password_file, os.environ)  # refuse a mistake first
+        with RunLock(options.control_socket):
+            name = PeerName.parse(peer_name(options))
+            known = open_list(files, name)
+            host = Newcomer(name, options.nickname, host_addresses(), self._known_peers())
+            verdict = joining.judge(token, host, known)
+            if verdict is Verdict.DISTRUST:
+                return Joined(applied=False, warning=joining.DISTRUSTED)
+            if verdict is Verdict.IGNORE:
+                assert known is not None
+                with suppress(ConfigError):  # a node starts with a full disk, too
+                    storage.save(files, joining.noted(token, known))
+                return Joined(applied=False)
+            try:
+                admitted = anyio.run(self._present, host, peers, verdict is Verdict.JOIN)
+                return Joined(False) if admitted is None else self._store(name, known, admitted)
+            except ConfigError as err:
+                if insists or verdict is Verdict.JOIN:
+                    raise
+                return Joined(applied=False, warning=str(err))
+
+    async def _present(
+        self, host: Newcomer, peers: Sequence[str], patient: bool
+    ) -> Admitted | None:
+        routes = Routes(peers, self._host, self._accept)
+        client = JoinClient(self._token, host, self._files, routes, self._take)
+        return await client.run(storage.load_joining_key(self._files), patient=patient)
+
+    async def _accept(self, take: Callable[[socket.socket], None]) -> None:
+        """Listen in the node's place: on its port, and on the inviter's."""
+
+        async def serve(listener: Listener) -> None:
+            while True:
+                take((await listener.accept())[0])
+
+        with ExitStack() as held:
+            async with anyio.create_task_group() as tasks:
+                for port in {self._options.port, self._token.addresses[0][1]}:
+                    with suppress(OSError):  # the host can still dial
+                        for listener in listen(self._host, port):
+                            tasks.start_soon(serve, held.enter_context(listener))
+                            self._is_listening = True
+                await anyio.sleep_forever()
+
+    def _store(self, name: PeerName, known: Stored | None, admitted: Admitted) -> Joined:
+        """Store the list last, since a repeated launch then ignores the token."""
+        stored = joining.conclude(self._token, name, admitted.key, known, admitted.response)
+        if (joined := joining.outcome(name, known, stored)).applied:
+            if settings := admitted.response.settings:
+                taken = shared.take(self._options, self._given, settings)
+                if taken:
+                    key_files.write(self._files.shared, json.dumps(taken).encode())
+                    words = " ".join(f"{option}={value}" for option, value in taken.items())
+                    notify(f"this host takes the network's options: {words}")
+                else:
+                    key_files.remove(self._files.shared)
+            own = shared.applied(self._options, self._given, shared.read(self._files.shared))
+            with StateStore.open(self._options.db_prefix) as store:
+                store_inviter(store, admitted.peer, own.port)
+        storage.save_with_key(self._files, stored)
+        return joined
+
+    def _known_peers(self) -> set[PeerName]:
+        with StateStore.open(self._options.db_prefix) as store:
+            owners = {PeerName.from_int(each.peer) for each in IpamStore(store).load().entries}
+            return owners.union(store.neighbours())
+
+    def _take(self, settings: dict[str, str]) -> None:
+        """Raise ConfigError unless the node can run with a network's settings."""
+        taken = shared.take(self._options, self._given, settings)
+        options = shared.applied(self._options, self._given, taken)
+        if not (options.adopt or self._is_listening) and is_port_taken((self._host, options.port)):
+            raise OptionError("--port", f"port {options.port} is in use. {_UNSPENT}")
+        text = DEFAULT_RANGE if options.ipalloc_range is None else options.ipalloc_range
+        with_range = shared.applied(options, (), {"--ipalloc-range": text})
+        allocation, plan = parse_allocation(with_range, in_cluster=False)
+        if Family.IPV6 in plan.families:
+            problem = str(ipv6_problem(options.bridge) or "")
+            if 0 < options.parse_mtu() < IPV6_MTU_MIN:
+                problem = f"--mtu {options.mtu} is too small for it"
+            if problem:
+                raise ConfigError(
+                    f"--join: the network has IPv6, but {problem}; or add --ip-families ipv4. "
+                    f"{_UNSPENT}"
+                )
+        if allocation is not None:
+            self._check_range(allocation, plan)
+
+    def _check_range(self, allocation: IpamSettings, plan: AddressPlan) -> None:
+        options, is_given = self._options, "ipalloc_range" in self._given
+        with StateStore.open(options.db_prefix) as store:
+            stored = IpamStore(store).load()
+            used = stored.identity if list(stored.allocations) else None
+        if not is_given and used is not None and used.universe != allocation.universe.range:
+            raise ConfigError(
+                f"--join: the network has the range {allocation.universe}, but this host has "
+                f"addresses of {used.universe.as_cidr_text()}; run 'weft reset --force' first. "
+                f"{_UNSPENT}"
+            )
+        try:
+            routes = third_party_routes(options.bridge, options.db_prefix)
+        except PlatformError:  # the node warns of that
+            return
+        allowed = parse_allowed(options.allow_overlap or ())
+        for each in plan.ranges(IPv4Network(str(allocation.universe))):
+            # the node only warns of an IPv4 range that the user has given
+            if (route := find_overlap(each, routes, allowed)) and not (
+                is_given and each.version == 4
+            ):
+                raise ConfigError(
+                    f"--join: the network's range {each} overlaps this host's route "
+                    f"{route.network}; remove the route, or add --allow-overlap {route.network}. "
+                    f"{_UNSPENT}"
+                )

@@ -1,0 +1,240 @@
+"""The node's configured peers: those that the user has given, and its inviter.
+
+The node begins with the stored ones if it resumes or has crashed, and else with the given ones.
+With a signed member list it stores which member it has met at each address, and leaves out the
+peers that are former members.
+
+Source of truth: docs/protocol/mesh.md#dialling, docs/internals/smoke-tests.md#checked-behaviour
+(row 175).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Container, Iterable
+from contextlib import suppress
+from typing import Final
+
+import anyio
+import anyio.to_thread
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.ip import Family, split_host_port
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
+from weftnet.mesh.dialer import ConfiguredPeer
+from weftnet.mesh.endpoints import host_of, same_spelling
+from weftnet.mesh.interface import Mesh
+from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
+from weftnet.options.node import MembershipOptions
+from weftnet.state.store import StateStore
+
+#: The setting with the address of the host by which this one has joined.
+INVITER: Final = "inviter"
+#: The setting with the peer that was last met at each configured address.
+_MET: Final = "configured_names"
+_STORE_AFTER_S: Final = 2.0
+
+log = logging.getLogger(__name__)
+
+
+def store_inviter(store: StateStore, peer: str, port: int) -> str:
+    """Make ``HOST:PORT`` a configured peer at every start, or none for ""; return its text. Blocks.
+
+    ``port`` is the node's own. Raises ConfigError.
+    """
+    host, given = split_host_port(peer)
+    text = host if given == str(port) else peer
+    if text:
+        store.set_setting(INVITER, text)
+    else:
+        store.forget_setting(INVITER)
+    # another member may have been at that address
+    store.set_peer_addresses(
+        _MET, {a: n for a, n in store.peer_addresses(_MET).items() if a != peer}
+    )
+    return text
+
+
+class ConfiguredPeers:
+    """The owner of the mesh's configured peers. ``changed`` is called after each change."""
+
+    def __init__(
+        self,
+        mesh: Mesh,
+        settings: MembershipOptions,
+        store: StateStore,
+        changed: Callable[[], None],
+    ) -> None:
+        self._mesh = mesh
+        self._settings = settings
+        self._store = store
+        self._changed = changed
+        #: None without a signed member list.
+        self._former: Container[PeerName] | None = None
+        self._met = store.peer_addresses(_MET)
+        #: The configured peers that are former members, by their texts.
+        self._retired: dict[str, ConfiguredPeer] = {}
+        self._unstored = Trigger()
+
+    # --- the start -------------------------------------------------------------------------------
+
+    async def choose(self) -> list[ConfiguredPeer]:
+        """Return the peers to begin with; some may have no address yet. Raises ConfigError."""
+        peers = await self._given()
+        inviter, _ = await resolve_all(filter(None, [self._store.setting(INVITER)]), ConfigError)
+        taken = {each.text for each in peers}.union(*(each.ips for each in peers))
+        peers += (one for one in inviter if taken.isdisjoint((one.text, one.ip)))
+        self._observe(peers, {addr: name for name, addr in self._store.neighbours().items()})
+        self._retire(filter(self._is_former, peers))
+        return [each for each in peers if each.text not in self._retired]
+
+    async def _given(self) -> list[ConfiguredPeer]:
+        given = list(dict.fromkeys(self._settings.peers or ()))
+        # the cluster's API names the peers later, if it responds
+        resumes = self._settings.resume or (self._settings.kubernetes and not given)
+        if not (self._store.crashed() or resumes):
+            found, errors = await resolve_all(given, TemporaryLookupError)
+            if errors:
+                raise ConfigError(errors[0])
+            return found
+        # the user may have removed peers that were given to the run that crashed
+        before = self._store.given()
+        new = [text for text in given if text not in before]
+        found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
+        return found
+
+    def store(self) -> None:
+        """Store the peers for a start that resumes. Blocks, and raises ConfigError."""
+        self._store.set_peers(self._texts())
+
+    # --- commands --------------------------------------------------------------------------------
+
+    async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
+        """Add configured peers, or with ``replace`` put them in the place of all others.
+
+        Returns a sentence for each peer that was refused. With ``replace`` all are taken or none.
+        """
+        found, errors = await resolve_all(peers)
+        if errors and replace:
+            return errors
+        try:
+            await self._store_peers([*(() if replace else self._texts()), *(p.text for p in found)])
+        except ConfigError as err:
+            return [str(err)]
+        if replace:
+            self._retired.clear()
+        for peer in found:  # the user may have put another host at a former member's address
+            self._retired.pop(peer.text, None)
+            if self._is_former(peer):
+                addrs = self._mesh.targets_of(peer)
+                self._met = {addr: name for addr, name in self._met.items() if addr not in addrs}
+                self._unstored.set()
+        self._mesh.add(found, replace=replace)
+        self._changed()
+        return errors
+
+    async def forget(self, peers: list[str]) -> None:
+        """Remove configured peers; their connections stay.
+
+        Raises:
+            ConfigError: the change could not be stored; nothing was changed.
+        """
+        unwanted = set(map(same_spelling, peers))
+        kept = {text: same_spelling(text) not in unwanted for text in self._texts()}
+        await self._store_peers([text for text in kept if kept[text]])
+        self._retired = {text: each for text, each in self._retired.items() if kept.get(text, True)}
+        self._mesh.forget(text for text in kept if not kept[text])
+        self._changed()
+
+    async def set_inviter(self, peer: str) -> None:
+        """Replace the inviter of the running node by ``HOST:PORT``, or by none for "".
+
+        Raises:
+            ConfigError: the change could not be stored.
+        """
+        before = self._store.setting(INVITER)
+        if before and before not in (self._settings.peers or ()):
+            await self.forget([before])
+        port = self._settings.port
+        text = await anyio.to_thread.run_sync(store_inviter, self._store, peer, port)
+        texts = list(self._mesh.configured_peers())  # an earlier refusal may have left a long pause
+        texts += [text] if text and not self._mesh.is_configured(host_of(peer)) else []
+        await self.connect(texts, replace=False)
+
+    def _texts(self) -> list[str]:
+        return [*self._mesh.configured_peers(), *self._retired]
+
+    async def _store_peers(self, texts: list[str]) -> None:
+        def store() -> None:
+            self._store.set_peers(texts)
+            if (inviter := self._store.setting(INVITER)) in before and inviter not in texts:
+                self._store.forget_setting(INVITER)
+
+        before = self._texts()
+        await anyio.to_thread.run_sync(store)
+
+    # --- former members --------------------------------------------------------------------------
+
+    def set_former(self, former: Container[PeerName]) -> None:
+        """Follow the former members, before the mesh closes their connections."""
+        self._former = former
+        self._reconcile()
+
+    def established(self) -> None:
+        """Note that the node has a further neighbour."""
+        if self._former is not None:
+            self._unstored.set()
+
+    async def run(self) -> None:
+        """Store the members at the configured addresses, until cancelled."""
+        stored = self._store.peer_addresses(_MET)
+        while True:
+            await self._unstored.wait(debounce_s=_STORE_AFTER_S)
+            self._reconcile()
+            if (met := dict(self._met)) != stored:
+                with suppress(ConfigError):  # a full disk is reported elsewhere
+                    await anyio.to_thread.run_sync(self._store.set_peer_addresses, _MET, met)
+                    stored = met
+
+    def _reconcile(self) -> None:
+        mesh = self._mesh
+        if not (peers := [*mesh.configured(), *self._retired.values()]):
+            return
+        self._observe(peers, {addr: name for name, addr in mesh.cached_addresses().items()})
+        back = [each for each in self._retired.values() if not self._is_former(each)]
+        gone = list(filter(self._is_former, mesh.configured()))
+        if back or gone:
+            self._retired = {text: one for text, one in self._retired.items() if one not in back}
+            self._retire(gone)
+            mesh.add(back)
+            mesh.forget(each.text for each in gone)
+            self._changed()
+
+    def _observe(self, peers: list[ConfiguredPeer], cached: dict[str, PeerName]) -> None:
+        """Update who is at each address of ``peers``; ``cached`` are the latest neighbours."""
+        if self._former is None:
+            return
+        dialled = {each.addr: each.peer for each in self._mesh.connections() if each.outbound}
+        reachable, met = self._mesh.peers.reachable(), {}
+        for addr in (addr for each in peers for addr in self._mesh.targets_of(each)):
+            # behind NAT, other hosts may dial from the same address
+            known, seen = self._met.get(addr), cached.get(addr)
+            is_newer = seen in reachable and known not in reachable
+            if name := dialled.get(addr) or (seen if is_newer else known or seen):
+                met[addr] = name
+        if met != self._met:
+            self._met = met
+            self._unstored.set()
+
+    def _is_former(self, peer: ConfiguredPeer) -> bool:
+        """Return whether a configured peer is one host, and that a former member."""
+        names = [self._met[addr] for addr in self._mesh.targets_of(peer) if addr in self._met]
+        is_one = len(peer.ips) == len(set(map(Family.of, peer.ips)))
+        return bool(names) and is_one and all(name in (self._former or ()) for name in names)
+
+    def _retire(self, peers: Iterable[ConfiguredPeer]) -> None:
+        for peer in peers:
+            self._retired[peer.text] = peer
+            log.info("peer is not dialled, since it is a former member", extra=kv(addr=peer.text))

@@ -1,0 +1,117 @@
+"""The options that the hosts of a network share, which a new host takes from its inviter.
+
+An option that the user has given stays. Three of them then have to equal the network's; the port
+and the families may differ, and a host may do without an address range.
+
+Source of truth: docs/guides/members.md#shared-options.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Container, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from ipaddress import ip_network
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
+from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.declaration import declared
+from weftnet.options.node import ControlOptions
+
+FIELDS: Final = ("port", "ipalloc_range", "ipalloc_range6", "ip_families", "dns_domain")
+_OF_ADDRESSES: Final = FIELDS[1:4]
+_STRICT: Final = ("ipalloc_range", "ipalloc_range6", "dns_domain")
+_DECLARED: Final = {field: declared(ControlOptions)[field] for field in FIELDS}
+_Options = TypeVar("_Options", bound=ControlOptions)
+
+#: Values by their options, such as ``--port``.
+Settings = Mapping[str, str]
+
+
+def offer(options: ControlOptions) -> dict[str, str]:
+    """Return the settings of a node, for the hosts that it invites."""
+    return {each.name: _value(options, field) for field, each in _DECLARED.items()}
+
+
+def words(options: ControlOptions) -> list[str]:
+    """List a node's shared options that differ from their defaults, as on a command line."""
+    return [f"{name}={value}" for name, value in _unusual(offer(options)).items()]
+
+
+def take(options: ControlOptions, given: Container[str], offered: Settings) -> dict[str, str]:
+    """Return what a new node takes of its network's settings; ``given`` are the user's fields.
+
+    Raises:
+        OptionError: a given option contradicts the network's.
+    """
+    fields = _concerned(options, offered)
+    _compare(options, [each for each in fields if each in given], offered, "leave the option out")
+    names = (_DECLARED[field].name for field in fields if field not in given)
+    return _unusual({name: offered[name] for name in names})
+
+
+def check_running(options: ControlOptions, offered: Settings) -> None:
+    """Raise OptionError if a running node's options contradict a network's settings."""
+    remedy = "run 'weft stop', and then this command again"
+    _compare(options, _concerned(options, offered), offered, remedy)
+
+
+def applied(options: _Options, given: Container[str], taken: Settings) -> _Options:
+    """Return the options with those that were taken. Raises ConfigError for an invalid value."""
+    changes: dict[str, Any] = {}
+    for field, option in _DECLARED.items():
+        if field not in given and (text := taken.get(option.name)) is not None:
+            if not text.isprintable() or (option.kind is int and not text.isdecimal()):
+                raise OptionError(option.name, f"the network's value {text!r} is not valid")
+            changes[field] = option.validate(int(text) if option.kind is int else text)
+    return replace(options, **changes)
+
+
+def read(path: Path) -> dict[str, str]:
+    """Return the settings that a host has taken and stored. Raises ConfigError."""
+    try:
+        found = json.loads(path.read_bytes())
+        return {str(name): str(value) for name, value in found.items()}
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # the node reports the last
+        return {}
+    except OSError as err:
+        raise ConfigError(f"--db-prefix: cannot read {path}: {err.strerror}") from err
+    except (ValueError, AttributeError, RecursionError) as err:
+        raise StartRefusedError(
+            f"--db-prefix: {path} is damaged; remove it, and give the options of another host"
+        ) from err
+
+
+def _value(options: ControlOptions, field: str) -> str:
+    value = getattr(options, field)
+    return DEFAULT_RANGE if value is None else str(value)
+
+
+def _unusual(settings: Settings) -> dict[str, str]:
+    usual = offer(ControlOptions())
+    return {name: value for name, value in settings.items() if value != usual[name]}
+
+
+def _concerned(options: ControlOptions, offered: Settings) -> list[str]:
+    """List the offered fields, without those that do not matter to this node."""
+    skipped = _OF_ADDRESSES if options.ipalloc_range == "" else ()
+    return [each for each in FIELDS if each not in skipped and _DECLARED[each].name in offered]
+
+
+def _compare(options: ControlOptions, fields: list[str], offered: Settings, remedy: str) -> None:
+    has_range = offered.get(_DECLARED["ipalloc_range"].name) != ""
+    for field in fields:
+        name, ours = _DECLARED[field].name, _value(options, field)
+        is_strict = field in _STRICT and (has_range or field not in _OF_ADDRESSES)
+        if is_strict and _canonical(ours) != _canonical(theirs := offered[name]):
+            problem = f"the network has {theirs or 'none'}, but this host {ours or 'none'}"
+            raise OptionError(name, f"{problem}; {remedy}. The token is not used up")
+
+
+def _canonical(text: str) -> str:
+    with suppress(ValueError):
+        return str(ip_network(text.strip(), strict=False))
+    return text.strip().strip(".").lower()
