@@ -67,8 +67,12 @@ async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
         assert silence.longest_s < 1
         (connection,) = await ask(first, "status", "connections")
         assert connection["Encrypted"]
-        published = (await cluster.get("node", second.name))["metadata"]["annotations"][HOST_KEY]
-        assert published == f"{connection['Name']} {connection['HostKey']}"
+
+        async def is_published() -> bool:
+            annotations = (await cluster.get("node", second.name))["metadata"]["annotations"]
+            return annotations[HOST_KEY] == f"{connection['Name']} {connection['HostKey']} locked"
+
+        await until(is_published, "the Node has key and lock")
         assert "weave-passwd" not in await cluster.kubectl("get", SYSTEM, "secrets")
         status = await first.host.weft_command("status")
         assert "cannot be watched" not in status

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from weftnet.lab.lab import Lab
-from weftnet.linux.underlay import underlay_addresses
+from weftnet.linux.underlay import fit_addresses, is_recursive, underlay_addresses
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio]
 
@@ -47,3 +47,17 @@ async def test_only_stable_addresses_of_the_best_interfaces_are_offered() -> Non
         assert offered() == ["10.2.0.1", "fd02::1"]
         assert offered("10.1.0.99") == ["10.1.0.99", "fd01::1"]
         assert offered("fd01::1") == ["10.1.0.1", "fd01::1"]
+
+        for bridge, address in (("br0", "10.3.0.1"), ("weave", "10.32.0.1")):
+            host.ip(
+                f"link add {bridge} up type bridge",
+                f"link add nic-{bridge} link one up master {bridge} type macvlan",
+                f"addr add {address}/24 dev {bridge}",
+            )
+        for_a_token = host.call(lambda: fit_addresses((), "weave"))
+        assert for_a_token == ["10.2.0.1", "fd02::1", "10.1.0.1", "fd01::1", "10.3.0.1"]
+
+        # a bridge with a NIC and the default route is the host's uplink
+        assert host.call(lambda: is_recursive("weave", "10.32.0.9"))
+        host.ip("route replace default via 10.32.0.254")
+        assert not host.call(lambda: is_recursive("weave", "10.32.0.9"))

@@ -51,8 +51,8 @@ class Host:
         enforcing = mesh.set_roster, lambda: self.router_runs.wait()
         node = Node(mesh, *enforcing, tuple, self, self._addresses, self.settings, self._check)
         self.service = None
-        self.service = MemberService(node, self.files, stored)
         mesh.describe()
+        self.service = MemberService(node, self.files, stored)
         self.do = MemberCommands(self.service)
         self._scope, self._stopped = anyio.CancelScope(), anyio.Event()
         await tasks.start(self._run)

@@ -121,9 +121,11 @@ class Joined(msgspec.Struct, frozen=True, rename="pascal"):
 class Outcome(msgspec.Struct, frozen=True, rename="pascal"):
     """The result of a change: the ``hosts`` that it is about, and those that did not confirm it.
 
-    ``owners`` are the peer names of revoked hosts that still own addresses.
+    ``owners`` are the peer names of revoked hosts that still own addresses. ``old_admins`` are
+    of release 0.4, whose tokens a revocation does not end.
     """
 
     hosts: tuple[str, ...] = ()
     unconfirmed: tuple[str, ...] = ()
     owners: tuple[str, ...] = ()
+    old_admins: tuple[str, ...] = ()

@@ -91,7 +91,7 @@ def _ranked(
 
 
 def _links(netlink: RouteSocket) -> Iterator[Link]:
-    return map(read_link, netlink.one(req.list_links()).found)
+    return map(read_link, netlink.one(req.list_links(kind=None)).found)
 
 
 def _is_fit(found: LinkAddress, in_use: Collection[str]) -> bool:

@@ -31,6 +31,7 @@ from weftnet.members import status, storage
 from weftnet.members.invitations import TTL_MAX_S, Invitation
 from weftnet.members.member_list import Change
 from weftnet.members.records import SIGNED_MAX, Admit, Host, Revoke
+from weftnet.members.relay import is_of_release_0_4
 from weftnet.members.replication import Check
 from weftnet.members.roster import SignedRoster, found_network
 from weftnet.members.service import MemberService
@@ -270,7 +271,7 @@ class MemberCommands:
 
     async def add_admin(self, root_pem: str, text: str) -> Outcome:
         """Appoint a member as an admin; without ``text`` this host, whatever it is now."""
-        roster, root, options = self._roster, await self._root(root_pem), self._mesh.options
+        root, roster, options = await self._root(root_pem), self._roster, self._mesh.options
         host = Host.of(options.name, options.nick, roster.key.public)
         if text:
             host = status.find(text, [roster.list.members.values()], self._mesh)
@@ -311,7 +312,7 @@ class MemberCommands:
 
     async def lock(self, root_pem: str, *, force: bool) -> Outcome:
         """End the connections without host keys; with ``force`` also if some hosts have none."""
-        roster, root, mesh = self._roster, await self._root(root_pem), self._mesh
+        root, roster, mesh = await self._root(root_pem), self._roster, self._mesh
         missing = status.keyless(roster, mesh, self._service.node.owners())
         names = [status.describe(mesh, name) for name in missing]
         if not mesh.is_member:
@@ -361,6 +362,11 @@ class MemberCommands:
 
     async def _root(self, pem: str) -> PrivateKey:
         """Return the root key: the given one, or else that of this host's own file."""
+        if pem and self._service.roster is None:
+            raise ConfigError(
+                "this host has no member list, as after a reinstallation; run 'weft admin add "
+                "--root-key FILE' on any member, then 'weft invite' there, and its command here"
+            )
         path = self._service.files.root(self._roster.list.network)
         content = pem.encode() if pem else await anyio.to_thread.run_sync(key_files.read, path)
         if content is None:
@@ -383,11 +389,13 @@ class MemberCommands:
                 "the root key has made another change at the same time, which has replaced this "
                 "one; see 'weft members', and repeat the command"
             )
+        admins = members.active_admins()
         owners = members.revoked_names.intersection(self._service.node.owners())
         return Outcome(
             tuple(map(str, hosts)),
             tuple(unconfirmed),
             tuple(str(each.peer) for each in hosts if each.peer in owners),
+            tuple(str(one) for one in admins if is_of_release_0_4(self._mesh, one.peer)),
         )
 
 

@@ -234,7 +234,7 @@ class JoinClient:
                 return response.records
             if response.is_temporary:
                 raise RemoteProtocolError(response.refusal)
-            raise _WrongNodeError("the node there is not the inviter, and does not relay to it")
+            raise _WrongNodeError("the node there is not the inviter, and cannot relay to it")
 
         await anyio.sleep(_DIRECT_FIRST_S)
         await self._through(relay, dialled)

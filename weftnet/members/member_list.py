@@ -177,13 +177,16 @@ class MemberList:
 
     def without(self, known: Container[bytes] = ()) -> Change:
         """Return the list, less the records with the ``known`` IDs."""
-        return self.select(each.signed for key, each in self._records.items() if key not in known)
+        return self._change(ident for ident in self._records if ident not in known)
 
     def select(self, records: Iterable[Signed]) -> Change:
         """Return some of the list's records as a change."""
+        return self._change(each.id for each in records)
+
+    def _change(self, ids: Iterable[bytes]) -> Change:
         parts: tuple[list[Signed], list[Signed]] = [], []
-        for each in records:
-            parts[each.id in self._extra].append(each)
+        for ident in ids:
+            parts[ident in self._extra].append(self._records[ident].signed)
         return Change(self.signed_admins, *map(tuple, parts))
 
     def entries(self, kind: type[_Kind]) -> Iterator[tuple[Signed, _Kind]]:
@@ -237,11 +240,11 @@ class MemberList:
         others = {key: each for key, each in extra.items() if not isinstance(each.entry, Admins)}
         kept = _counting(self._records | new | others, signers, terms)
         new |= self._verified(each for each in others.items() if each[0] in kept)
-        added = [each.signed for ident, each in new.items() if ident in kept]
+        added = [ident for ident in new if ident in kept]
         if not added and not is_newer:
             return None
         self._replace(top, latest, kept)
-        return self.select(added)
+        return self._change(added)
 
     def _verified(self, records: Iterable[tuple[bytes, _Record]]) -> dict[bytes, _Record]:
         found = dict(records)

@@ -54,6 +54,11 @@ class Request(NamedTuple):
     via: PeerName | None = None
 
 
+def is_of_release_0_4(mesh: Mesh, member: PeerName) -> bool:
+    """Return whether a member is known to lack this channel."""
+    return (info := mesh.peer_info(member)) is not None and CHANNEL not in info.features
+
+
 class Relay(UnicastOnly):
     """The owner of the channel. ``submit`` takes the requests to this host, relayed or not."""
 
@@ -67,6 +72,8 @@ class Relay(UnicastOnly):
         self._roster = roster
         self._submit = submit
         self._channel = mesh.channel(CHANNEL, self)
+        if (own := mesh.own_info()) is not None:
+            mesh.describe(features=(*own.features, CHANNEL))
         self._waiting: OrderedDict[tuple[PeerName, int], Callable[[bytes], None]] = OrderedDict()
         self._sessions: OrderedDict[tuple[PeerName, int], TlsSession] = OrderedDict()
 
@@ -80,6 +87,9 @@ class Relay(UnicastOnly):
         roster = self._roster()
         if roster is None or (inviter := roster.list.owner(hello.relay_to)) is None:
             respond(Hello(own, refusal="the node there is not the inviter, and does not know it"))
+            return
+        if is_of_release_0_4(self._mesh, inviter.peer):
+            respond(Hello(own, refusal="the inviter is of release 0.4, and takes no relayed join"))
             return
         flight = Flight(event.conn, hello.records, event.addr)
         if not self.send(inviter.peer, flight, lambda data: respond(Hello(own, records=data))):

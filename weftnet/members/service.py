@@ -347,7 +347,8 @@ class MemberService:
         self._replication.flood()
         mesh, is_unlocked = self.node.mesh, roster.keyless is not Keyless.NONE
         own = roster.list.owner(roster.key.public)
-        mesh.is_invited = isinstance(own, Admit) and bool(own.token)
+        is_alone = len(roster.list.members) == 1
+        mesh.is_invited = isinstance(own, Admit) and bool(own.token) and not is_alone
         self.node.targets.set_former(roster.former)
         self.node.enforce(roster)
         mesh.describe(

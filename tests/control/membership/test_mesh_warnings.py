@@ -52,6 +52,15 @@ def test_the_warning_expires_after_the_peer_disconnects() -> None:
     assert list(silent.warnings(40.0)) == []
 
 
+def test_a_peer_that_is_refused_at_once_is_not_taken_for_blocked_udp() -> None:
+    silent = SilentNeighbours(6783)
+    for conn, reason in enumerate((CloseReason.PROTOCOL_ERROR, CloseReason.CLOSED_BY_PEER)):
+        added = events.ConnectionAdded(conn, TWO, "two", "192.0.2.2:6783", True, 1, None)
+        silent.handle(added, 6.0 * conn)
+        silent.handle(events.ConnectionGone(conn, TWO, Closure(reason)), 6.0 * conn + 0.1)
+    assert list(silent.warnings(8.0)) == []
+
+
 def test_old_routers_are_named_only_in_a_large_network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mesh_warnings, "OLD_ROUTER_PEERS_MAX", 2)
     net = Net()

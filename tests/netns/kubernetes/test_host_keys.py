@@ -12,7 +12,7 @@ from tests.netns.kube import Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.cluster.nodes import HOST_KEY
+from weftnet.cluster.nodes import HOST_KEY, PEER
 from weftnet.kube.host_keys import OUTSIDE_HOSTS
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -68,6 +68,9 @@ async def test_nodes_and_listed_hosts_are_the_members(tmp_path):
             await connected(first, outside)
             await connected(outside, first)
             assert await roles(outside) == {"h1": "member", "h2": "revoked", "h3": "member"}
+            await until_warned(second, "was deleted; restart its kubelet")
+            status = await second.weft_status()
+            assert ("NODE_NAME" in status, "delete its Node" in status) == (False, False)
 
             # without the API server, the stored list admits and refuses the same hosts
             await until(lambda: "host revoked" in first.weft.stderr())
@@ -84,6 +87,23 @@ async def test_nodes_and_listed_hosts_are_the_members(tmp_path):
             cluster.join(second, uid="again")
             await connected(first, second)
             await connected(outside)
+
+
+async def test_a_new_node_of_a_locked_cluster_is_locked_next_to_a_router_without_a_key(tmp_path):
+    async with Lab(3, containers=0) as lab:
+        first, new, keyless = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            cluster.join(first)
+            cluster.start(first, **KEYS)
+            await cluster.serving(first)
+            cluster.join(keyless)
+            cluster.start(keyless)
+            await until(lambda: cluster.api.annotation(keyless.name, PEER), "it has a router")
+            cluster.join(new)
+            cluster.start(new, **KEYS)
+            await until_warned(new, f"no connection with {keyless.address}: the peer has no host")
+            assert cluster.api.annotation(new.name, HOST_KEY).endswith(" locked")
+            assert "state=unlocked" not in new.weft.stderr()
 
 
 async def test_the_variable_is_set_and_taken_back_node_by_node(tmp_path, short_timers):

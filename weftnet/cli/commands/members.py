@@ -38,10 +38,6 @@ app.add_typer(
 )
 
 _SHOWN_MAX: Final = 20
-_TOKENS_ENDED: Final = (
-    "all tokens from before the revocation have ended, on every admin; make new ones with "
-    "'weft invite'"
-)
 
 _INVITE = """
 Print the command by which another host joins this network. All traffic between the hosts is then
@@ -341,9 +337,23 @@ def revoke(
         print(json.dumps(outcome, indent=4))
     else:
         sys.stdout.writelines(f"{printable(each)} is revoked\n" for each in outcome["Hosts"])
-    _note(_TOKENS_ENDED)
+    _explain_tokens(outcome)
     _offer_addresses(http_addr, outcome, asks=not as_json)
     _require_confirmed(http_addr, outcome, "accept a revoked host")
+
+
+def _explain_tokens(outcome: dict[str, Any]) -> None:
+    # a node of release 0.4 does not have the key
+    if old := list_some(outcome.get("OldAdmins", ["this host"]), _SHOWN_MAX):
+        _note(
+            "all tokens from before the revocation have ended, except on admins of release 0.4; "
+            f"run 'weft invite --cancel' on {old}"
+        )
+    else:
+        _note(
+            "all tokens from before the revocation have ended, on every admin; make new ones with "
+            "'weft invite'"
+        )
 
 
 def _offer_addresses(http_addr: str, outcome: dict[str, Any], *, asks: bool) -> None:
@@ -418,7 +428,7 @@ def remove(
     for each in map(printable, invited):
         print(f"{each} is revoked" if each in dropped else f"{each} stays a member")
     if revoke or dropped:
-        _note(_TOKENS_ENDED)
+        _explain_tokens(outcome)
     _offer_addresses(http_addr, outcome, asks=True)
     _require_confirmed(http_addr, outcome, "accept the removed admin's records")
 
