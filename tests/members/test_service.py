@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import random
 import socket
 from contextlib import asynccontextmanager
@@ -16,7 +17,7 @@ from tests.waiting import until
 from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.contract.members import Role
 from weftnet.contract.warnings import WarningCode
-from weftnet.members import join_client, service, storage
+from weftnet.members import commands, join_client, service, storage
 from weftnet.members.commands import MemberCommands
 from weftnet.members.joining import Newcomer
 from weftnet.members.service import MemberService, Node, open_list
@@ -26,6 +27,11 @@ from weftnet.mesh.options import MeshOptions
 from weftnet.state.key_files import KeyFiles
 
 pytestmark = pytest.mark.anyio
+
+
+@pytest.fixture(autouse=True)
+def _booted_long_ago(monkeypatch):
+    monkeypatch.setattr(commands, "_BOOTED_S", 0.0)
 
 
 class Host:
@@ -375,7 +381,7 @@ async def test_admins_go_on_without_the_root_key_and_a_new_one_takes_the_hosts_a
         old = await admin.invite()
         await admin.do.new_root()
         joined = await member.do.join(await admin.invite())
-        assert joined.left == (f"{name_of(1)}(host1)", f"{name_of(3)}(host3)")
+        assert joined.left == (f"{name_of(3)}(host3)",)
         with pytest.raises(ConfigError, match="the token is of another network"):
             await member.do.join(old)
         await member.connect(admin)
@@ -439,3 +445,15 @@ async def test_a_damaged_file_never_starts_a_node_without_keys(tmp_path, damaged
         with pytest.raises(StartRefusedError, match=f"{path} is damaged"):
             open_list(admin.files, admin.newcomer.name)
         assert path.read_bytes() == text
+
+
+@pytest.mark.fake_clock
+async def test_soon_after_a_boot_the_first_invitation_waits_for_members(tmp_path, monkeypatch):
+    async with network(tmp_path, 2) as (tasks, (admin, _)):
+        await admin.stop()
+        monkeypatch.setattr(commands, "_BOOTED_S", math.inf)
+        again = Host(tmp_path, 3)
+        again.port = admin.port
+        await again.start(tasks)
+        with pytest.raises(ConfigError, match="this host is no member of the network of"):
+            await again.invite()

@@ -129,10 +129,6 @@ class Membership(msgspec.Struct, frozen=True):
 class Remedies(msgspec.Struct, frozen=True):
     """The advice in warnings, for a node that is configured by its command line."""
 
-    def applies(self, warning: NodeWarning) -> bool:  # noqa: ARG002
-        """Return whether a warning is to be shown."""
-        return True
-
     def adapt(self, warning: NodeWarning) -> NodeWarning:
         """Return a warning with a remedy that this node's operator can follow."""
         return msgspec.structs.replace(warning, remedy=in_local_terms(warning.remedy))

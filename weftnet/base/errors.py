@@ -67,10 +67,14 @@ class RemoteProtocolError(ProtocolError):
 
 
 class NotAMemberError(RemoteProtocolError):
-    """A host key that the member list lacks: the peer's, or with ``by_peer`` ours in its list."""
+    """A host key that the member list lacks: the peer's, or with ``by_peer`` ours in its list.
 
-    def __init__(self, message: str, *, by_peer: bool = False) -> None:
+    ``has_left``: the peer has given its key up, and is about to stop.
+    """
+
+    def __init__(self, message: str, *, by_peer: bool = False, has_left: bool = False) -> None:
         super().__init__(message)
+        self.has_left = has_left
         self.by_peer = by_peer
 
 

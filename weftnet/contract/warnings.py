@@ -43,12 +43,16 @@ class WarningCode(StrEnum):
     NOT_A_MEMBER = (
         "not-a-member",
         _ERROR,
-        "This host's key is revoked or not in the member list, so the other hosts refuse it.",
+        (
+            "This host's key is revoked or not in the member list, or its Node was deleted, so the "
+            "other hosts refuse it."
+        ),
         (
             "Run `weft invite` on an admin, and the command that it prints on this host. If this "
             "host was the only admin and is reinstalled, first run `weft admin add --root-key "
             "FILE` on a member, or without the root key `weft admin new-root`. A host outside a "
-            "Kubernetes cluster needs its line in the ConfigMap `weave-net-host-keys`."
+            "Kubernetes cluster needs its line in the ConfigMap `weave-net-host-keys`. If a Node "
+            "was deleted by mistake, restart its kubelet."
         ),
     )
     KEY_REFUSED = (

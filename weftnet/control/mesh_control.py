@@ -36,7 +36,6 @@ from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetwor
 from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
-from weftnet.contract.warnings import WarningCode
 from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
@@ -305,11 +304,7 @@ class MeshControl(Control):
         found = self.mesh.membership()
         if self._members is None:
             return found
-        own, others = self._members.warnings(), found.warnings
-        if any(each.code is WarningCode.NOT_A_MEMBER for each in own):
-            # its advice, the first invitation, would found a second network
-            others = tuple(each for each in others if each.code is not WarningCode.NO_PASSWORD)
-        return replace(found, warnings=(*own, *others))
+        return replace(found, warnings=(*self._members.warnings(), *found.warnings))
 
     def summary(self) -> str:
         """Return the numbers of peers and of connections."""

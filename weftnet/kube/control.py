@@ -135,8 +135,7 @@ class KubeControl(MeshControl):
         membership = replace(view.membership, warnings=(*warnings, *self._stored.warnings))
         if self._gate is not None:
             membership = self._gate.describe(membership)
-        remedies = PodRemedies(is_deleted=self._kube.node_cache.is_deleted)
-        return replace(view, membership=membership, policy=policy, remedies=remedies)
+        return replace(view, membership=membership, policy=policy)
 
     def _container_mtu(self) -> int:
         return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0

@@ -32,7 +32,6 @@ _REMEDIES: Final = {
     WarningCode.CONNECTION_LIMIT: "raise CONN_LIMIT",
     WarningCode.ADDRESSES_LOW: "delete pods and Nodes that are not needed",
 }
-_OF_OTHERS: Final = (WarningCode.OWNER_UNREACHABLE, WarningCode.PEER_UNREACHABLE)
 #: Why a pod waits for an address without an end, and the remedy.
 _BLOCKED: Final = {
     WaitReason.UNREACHABLE_PEER: (
@@ -48,13 +47,7 @@ _BLOCKED: Final = {
 
 
 class PodRemedies(Remedies, frozen=True):
-    """The advice in warnings, for the operator of a DaemonSet. ``is_deleted``: the Node is."""
-
-    is_deleted: bool = False
-
-    def applies(self, warning: NodeWarning) -> bool:
-        """Return False for a warning that blames other Nodes while they refuse a deleted one."""
-        return not (self.is_deleted and warning.code in _OF_OTHERS)
+    """The advice in warnings, for the operator of a DaemonSet."""
 
     def adapt(self, warning: NodeWarning) -> NodeWarning:
         """Return a warning whose remedy names variables and Secrets in place of options."""

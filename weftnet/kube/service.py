@@ -237,7 +237,7 @@ class KubeService:
         if not self._expects_npc and (controller := policy_controller()) is not None:
             yield NodeWarning(WarningCode.WEAVE_NPC_RUNNING, controller.detail, controller.remedy)
         if self.node_cache.is_deleted:
-            yield NodeWarning(WarningCode.API_UNREACHABLE, self.node_cache.problem())
+            yield NodeWarning(WarningCode.NOT_A_MEMBER, self.node_cache.problem())
         elif problem := self._cluster.problem():
             text = f"the API server cannot be watched: {problem}"
             yield NodeWarning(WarningCode.API_UNREACHABLE, text)

@@ -30,7 +30,7 @@ from weftnet.crypto.host_key import PrivateKey
 from weftnet.members import status, storage
 from weftnet.members.invitations import TTL_MAX_S, Invitation
 from weftnet.members.member_list import Change
-from weftnet.members.records import SIGNED_MAX, Admit, Host, Revoke
+from weftnet.members.records import SIGNED_MAX, Admins, Admit, Host, Revoke
 from weftnet.members.relay import is_of_release_0_4
 from weftnet.members.replication import Check
 from weftnet.members.roster import SignedRoster, found_network
@@ -45,6 +45,10 @@ from weftnet.state import key_files
 
 #: The time for which the first invitation waits for the keys of the hosts with the password.
 _KEYS_WAIT_S: Final = 3.0
+#: A host that has booted within the first time may be reinstalled. Its first invitation waits until
+#: the node has run for the second, in which the members of a former network dial it.
+_BOOTED_S: Final = 300.0
+_REDIAL_S: Final = 12.0
 _SHOWN_MAX: Final = 20
 #: Most addresses of other members in a token.
 _RELAYS_MAX: Final = 2
@@ -92,6 +96,9 @@ class MemberCommands:
             raise ConfigError("--ttl: a token lasts for at most a year")
         names, found, shown = await self._addresses(addresses)
         service, root_file = self._service, ""
+        is_alone = service.roster is None and not self._mesh.connection_count
+        if is_alone and time.clock_gettime(time.CLOCK_BOOTTIME) < _BOOTED_S:
+            await anyio.sleep(max(0.0, service.started_at + _REDIAL_S - self._mesh.now()))
         async with service.lock:
             if (outsider := service.outsider()) is not None:
                 raise ConfigError(
@@ -121,6 +128,8 @@ class MemberCommands:
 
     async def tokens(self) -> list[TokenState]:
         """List the tokens of this host, the oldest first."""
+        if (roster := self._service.roster) is None:
+            return []
         return [
             TokenState(
                 each.id.hex()[:TOKEN_SHOWN_LEN],
@@ -129,7 +138,7 @@ class MemberCommands:
                 each.expires_at,
                 each.end or "valid",
             )
-            for each in self._service.invitations.current(self._roster, time.time())
+            for each in self._service.invitations.current(roster, time.time())
         ]
 
     async def cancel_tokens(self, texts: Sequence[str] = ()) -> int:
@@ -299,6 +308,8 @@ class MemberCommands:
         roster, admin = self._as_admin, self._admin(text)
         if revoke and roster.keyless is not Keyless.NONE:
             raise ConfigError("the network is unlocked; run 'weft admin lock' first")
+        if roster.list.admin(admin.key) is None:  # as when the command is repeated
+            return await self.revoke([admin.key.hex()]) if revoke else Outcome((str(admin),))
         async with self._service.lock:
             invited = roster.invited_by(admin)
             what = f"host that {admin} invited"
@@ -325,8 +336,8 @@ class MemberCommands:
         if names and not force and roster.keyless is not Keyless.NONE:
             raise ConfigError(
                 f"these peers or owners of addresses have no key: {list_some(names, _SHOWN_MAX)}; "
-                "update and approve them, or join them with tokens; 'weft rmpeer' removes a host "
-                "that is gone, and --force locks them out"
+                "update them and run 'weft admin approve', or join them with tokens; 'weft rmpeer' "
+                "removes a host that is gone, and --force locks them out"
             )
         outcome = await self._set_keyless(root, Keyless.NONE)
         return Outcome(tuple(names), outcome.unconfirmed)
@@ -358,7 +369,13 @@ class MemberCommands:
         return await self._outcome([], change)
 
     def _admin(self, text: str) -> Host:
-        return status.find(text, [self._roster.list.admins.admins], self._mesh, "admin")
+        """Find an admin, or else a former one."""
+        members = self._roster.list
+        # a reinstalled admin may be back as a member, under the same nickname
+        former = {each.key for _, root in members.entries(Admins) for each in root.admins}
+        hosts = (*members.revocations.values(), *members.members.values())
+        groups = members.admins.admins, [each for each in hosts if each.key in former]
+        return status.find(text, groups, self._mesh, "admin")
 
     async def _root(self, pem: str) -> PrivateKey:
         """Return the root key: the given one, or else that of this host's own file."""

@@ -146,7 +146,9 @@ def outcome(name: PeerName, known: Stored | None, stored: Stored) -> Joined:
         return Joined(applied=True)
     is_member = known.members.admits(name, known.key.public)
     if known.members.network != stored.members.network:
-        return Joined(applied=True, left=tuple(other_members(known)) if is_member else ())
+        others = known.members.members.values() if is_member else ()
+        left = sorted(str(each) for each in others if not stored.members.has_name(each.peer))
+        return Joined(applied=True, left=tuple(left))
     return Joined(applied=not is_member or known.key.public != stored.key.public)
 
 
@@ -167,5 +169,6 @@ def _begins(network: bytes, token: Token) -> bool:
 def _would_leave(others: Collection[str]) -> ConfigError:
     return ConfigError(
         "--join: the token is of another network, so this host would leave "
-        f"{list_some(sorted(others), _SHOWN_MAX)}; if it should, run 'weft reset' first"
+        f"{list_some(sorted(others), _SHOWN_MAX)}; if it should, run 'weft reset' first. If the "
+        "inviter has lost this network, as by a reinstallation, give it a token of this one instead"
     )

@@ -157,7 +157,8 @@ class SignedRoster:
             if not is_same and (theirs := read_admins(change.admins).network) != ours:
                 return (
                     f"{name} is not a member of this network: its root key is "
-                    f"{fingerprint(theirs)}, not {fingerprint(ours)}"
+                    f"{fingerprint(theirs)}, not {fingerprint(ours)}; join the hosts of one root "
+                    "key with tokens from an admin of the other"
                 )
             self._learn(change if self.list.admits(name, key) else change._replace(extra=()))
         return ""

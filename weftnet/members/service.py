@@ -107,6 +107,7 @@ class MemberService:
         self.files = files
         self.invitations = Invitations()
         self.history = History()
+        self.started_at = node.mesh.now()
         #: Held while the list or the tokens are changed and stored.
         self.lock = anyio.Lock()
         self._joining = anyio.Lock()

@@ -382,7 +382,7 @@ class MeshCore:
             self._close(connection, Closure(CloseReason.PASSWORD_MISMATCH, str(err)), now)
             return
         except NotAMemberError as err:
-            if not connection.is_upgrade:
+            if not (connection.is_upgrade or err.has_left):
                 self._events.append(events.KeyRefused(connection.addr, str(err), err.by_peer))
             self._close(connection, Closure(CloseReason.NOT_A_MEMBER, str(err)), now)
             return

@@ -55,7 +55,7 @@ def take(options: ControlOptions, given: Container[str], offered: Settings) -> d
 
 def check_running(options: ControlOptions, offered: Settings) -> None:
     """Raise OptionError if a running node's options contradict a network's settings."""
-    remedy = "run 'weft stop', and then this command again"
+    remedy = "run 'weft stop', and then this command again; 'weft reset' if the range is in use"
     _compare(options, _concerned(options, offered), offered, remedy)
 
 

@@ -153,6 +153,20 @@ async def test_tokens_that_fail_and_a_cloned_disk():
         await other.connect(inviter.address)
         for host in (other, inviter):
             await until_warned(host, "and its key, as on a cloned disk; run 'weft reset --force'")
+        assert "as on a cloned disk" in await refusal(
+            other, "--name", member.peer_name, "--join", token
+        )
+        assert (
+            await other.run(
+                "curl",
+                "-s",
+                "--unix-socket",
+                other.http_socket,
+                "-d",
+                "{}",
+                "http://x/members/leave",
+            )
+        ).stdout.strip() == "false"
         await other.stop_weft()
 
         own = ("--db-prefix", other.state_prefix, "--control-socket", other.control_socket)

@@ -58,6 +58,7 @@ async def test_a_launch_takes_the_networks_options_and_can_be_repeated():
         assert "a token is no peer" in await refusal(host, token)
         other = await refusal(host, "--join", token, "--ipalloc-range=10.41.0.0/16")
         assert "the network has 10.40.0.0/16, but this host 10.41.0.0/16" in other
+        await reset(host)
         host.ip(f"route add 10.40.7.0/24 dev {host.uplink}")
         assert "overlaps this host's route 10.40.7.0/24" in await refusal(host, "--join", token)
         host.ip("route del 10.40.7.0/24")
@@ -114,12 +115,19 @@ async def test_one_command_removes_a_host():
         assert (await reset(leaving)).stderr == ""
         assert await roles(admin) == {"h1": "admin", "h2": "admin", "h4": "member"}
         assert (await admin.report())["Members"]["Tokens"] == 1
+        assert "key-refused" not in await admin.weft_status()
+        # the operator's word counts for a host at a former member's address
+        await admin.connect(leaving.address)
+        await anyio.sleep(3)  # the time after which the node compares its peers with the list
+        assert leaving.address in await admin.weft_status("targets")
+        await admin.forget(leaving.address)
 
         await first.kill_weft()
         (root,) = first.run_path.glob("weft-root-*.key")
         words = ("admin", "remove", "--revoke", "--keep=all", "--root-key=-", "h1")
         removed = await weft(admin, *words, stdin=root.read_bytes())
         assert removed.returncode == 0, removed.stderr
+        assert (await weft(admin, *words, stdin=root.read_bytes())).returncode == 0
         assert f"run 'weft rmpeer {first.peer_name}'" in removed.stderr
         assert "all tokens from before the revocation have ended" in removed.stderr
         listed = json.loads(await admin.ask_weft("invite", "--list", "--json"))

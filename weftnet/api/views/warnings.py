@@ -25,6 +25,12 @@ _LOW: Final = 0.1
 RING_LARGE: Final = 50_000
 #: Number of recent silences from which a link counts as flapping.
 _FLAPS: Final = 3
+#: On a host that is no member, their advice would remove healthy hosts, or found a second network.
+_MISLEADING: Final = (
+    WarningCode.OWNER_UNREACHABLE,
+    WarningCode.PEER_UNREACHABLE,
+    WarningCode.NO_PASSWORD,
+)
 
 
 def warnings(view: NodeView) -> list[NodeWarning]:
@@ -36,9 +42,10 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     for part in (view.host, view.containers, view.names, view.policy):
         if part is not None:
             found += (_with_nicks(each, view) for each in part.warnings)
+    if any(each.code is WarningCode.NOT_A_MEMBER for each in found):
+        found = [each for each in found if each.code not in _MISLEADING]
     order = list(Severity)
-    shown = map(view.remedies.adapt, filter(view.remedies.applies, found))
-    return sorted(shown, key=lambda each: order.index(each.code.severity))
+    return sorted(map(view.remedies.adapt, found), key=lambda each: order.index(each.code.severity))
 
 
 def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:

@@ -312,10 +312,17 @@ def _eprint(line: str) -> None:
 
 
 def _is_absent(db_prefix: str, bridge: str) -> bool:
-    """Return True if this host has neither a node's state file nor its bridge."""
+    """Return True if this host has neither the state of a node that has run, nor its bridge."""
     from weftnet.host.bridge import read
+    from weftnet.state.store import StateStore, state_path
 
-    return not Path(f"{db_prefix}data.db").exists() and read(bridge) is None
+    if read(bridge) is not None:
+        return False
+    if not state_path(db_prefix).exists():
+        return True
+    with suppress(ConfigError), StateStore.open(db_prefix) as store:
+        return store.is_new  # as after a join that has failed
+    return False
 
 
 def _hand_over(http_addr: str, force: bool) -> bool:

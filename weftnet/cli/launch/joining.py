@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -42,7 +42,14 @@ _POLL_S: Final = 0.1
 _REQUEST_S: Final = 180.0
 _SHOWN_MAX: Final = 20
 #: The warnings that a new member is shown.
-_OF_JOINING: Final = (WarningCode.MEMBER_REPLACED, WarningCode.PASSWORD_MISMATCH)
+_OF_JOINING: Final = (
+    WarningCode.MEMBER_REPLACED,
+    WarningCode.PASSWORD_MISMATCH,
+    WarningCode.ADDRESS_CONFLICT,
+)
+#: The time in which a ring that was seeded separately gives way, and then its conflicts show.
+_RING_S: Final = 15.0
+_CLAIMS_S: Final = 2.0
 
 
 def take_token(options: LaunchOptions) -> tuple[LaunchOptions, Token | None]:
@@ -165,7 +172,7 @@ def _announced(joined: Joined) -> Joined:
         notify(f"{WARNING}{printable(joined.warning)}")
     if joined.left:
         others = printable(list_some(joined.left, _SHOWN_MAX))
-        notify(f"this host has left its former network, whose other members were {others}")
+        notify(f"this host has left its former network, and with it {others}")
     return joined
 
 
@@ -196,27 +203,37 @@ def check_connected(options: LaunchOptions, joined: Joined | None) -> None:
         return
     if joined is None:
         with suppress(WeftError):
-            for each in from_report(client.report(options.http_addr)[1]):
-                if each.code is WarningCode.NOT_A_MEMBER:
-                    notify(f"{WARNING}{printable(str(each))}")
+            _show_warnings(options, (WarningCode.NOT_A_MEMBER,))
         return
     deadline = time.monotonic() + CONNECT_S
     while True:
         report = client.report(options.http_addr)[1]
-        warnings, connections = from_report(report), report["Router"]["Connections"] or ()
-        if refusal := next((e for e in warnings if e.code is WarningCode.NOT_A_MEMBER), None):
+        warnings = {each.code: each for each in from_report(report)}
+        connections = report["Router"]["Connections"] or ()
+        is_connected = any(e["State"] == "established" and e["HostKey"] for e in connections)
+        as_clone = None if is_connected else warnings.get(WarningCode.NAME_COLLISION)
+        if refusal := warnings.get(WarningCode.NOT_A_MEMBER, as_clone):
             raise ConfigError(f"--join: the node runs, but {refusal}")
         if not joined.applied:
             return
-        if any(each["State"] == "established" and each["HostKey"] for each in connections):
+        if is_connected:
             break
+        if WarningCode.RING_REJECTED in warnings:
+            deadline = min(deadline, time.monotonic() + _RING_S)
         if time.monotonic() > deadline:
             tried = [f"{each['Address']}: {each['State']} {each['Info']}" for each in connections]
+            cause = warnings.get(WarningCode.RING_REJECTED) or list_some(tried, separator="; ")
             raise ConfigError(
                 "--join: this host is a member now, and its node runs, but has no connection "
-                f"({list_some(tried, separator='; ') or 'no host has dialled it'}); see weft status"
+                f"({cause or 'no host has dialled it'}); see weft status"
             )
         time.sleep(_POLL_S)
-    for each in warnings:
-        if each.code in _OF_JOINING:
+    if report.get("IPAM", {}).get("ActiveIPs"):
+        time.sleep(_CLAIMS_S)
+    _show_warnings(options, _OF_JOINING)
+
+
+def _show_warnings(options: LaunchOptions, codes: Container[WarningCode]) -> None:
+    for each in from_report(client.report(options.http_addr)[1]):
+        if each.code in codes:
             notify(f"{WARNING}{printable(str(each))}")

@@ -86,7 +86,9 @@ class ConfiguredPeers:
         inviter, _ = await resolve_all(filter(None, [self._store.setting(INVITER)]), ConfigError)
         taken = {each.text for each in peers}.union(*(each.ips for each in peers))
         peers += (one for one in inviter if taken.isdisjoint((one.text, one.ip)))
-        self._observe(peers, {addr: name for name, addr in self._store.neighbours().items()})
+        if (former := self._former) is not None:  # release 0.4 has stored only its neighbours
+            known = self._store.neighbours().items()
+            self._met = {addr: name for name, addr in known if name not in former} | self._met
         self._retire(filter(self._is_former, peers))
         return [each for each in peers if each.text not in self._retired]
 
@@ -127,11 +129,10 @@ class ConfiguredPeers:
             self._retired.clear()
         for peer in found:  # the user may have put another host at a former member's address
             self._retired.pop(peer.text, None)
-            if self._is_former(peer):
-                addrs = self._mesh.targets_of(peer)
-                self._met = {addr: name for addr, name in self._met.items() if addr not in addrs}
-                self._unstored.set()
+            for addr in self._mesh.targets_of(peer):
+                self._met.pop(addr, None)
         self._mesh.add(found, replace=replace)
+        self.established()
         self._changed()
         return errors
 
@@ -159,9 +160,9 @@ class ConfiguredPeers:
             await self.forget([before])
         port = self._settings.port
         text = await anyio.to_thread.run_sync(store_inviter, self._store, peer, port)
-        texts = list(self._mesh.configured_peers())  # an earlier refusal may have left a long pause
-        texts += [text] if text and not self._mesh.is_configured(host_of(peer)) else []
-        await self.connect(texts, replace=False)
+        self._mesh.add(self._mesh.configured())  # an earlier refusal may have left a long pause
+        if text and not self._mesh.is_configured(host_of(peer)):
+            await self.connect([text], replace=False)
 
     def _texts(self) -> list[str]:
         return [*self._mesh.configured_peers(), *self._retired]
@@ -179,11 +180,13 @@ class ConfiguredPeers:
 
     def set_former(self, former: Container[PeerName]) -> None:
         """Follow the former members, before the mesh closes their connections."""
+        if former != self._former:
+            self._observe()  # while they still count as members
         self._former = former
         self._reconcile()
 
     def established(self) -> None:
-        """Note that the node has a further neighbour."""
+        """Note that the node may have a further neighbour."""
         if self._former is not None:
             self._unstored.set()
 
@@ -200,9 +203,7 @@ class ConfiguredPeers:
 
     def _reconcile(self) -> None:
         mesh = self._mesh
-        if not (peers := [*mesh.configured(), *self._retired.values()]):
-            return
-        self._observe(peers, {addr: name for name, addr in mesh.cached_addresses().items()})
+        self._observe()
         back = [each for each in self._retired.values() if not self._is_former(each)]
         gone = list(filter(self._is_former, mesh.configured()))
         if back or gone:
@@ -212,17 +213,19 @@ class ConfiguredPeers:
             mesh.forget(each.text for each in gone)
             self._changed()
 
-    def _observe(self, peers: list[ConfiguredPeer], cached: dict[str, PeerName]) -> None:
-        """Update who is at each address of ``peers``; ``cached`` are the latest neighbours."""
-        if self._former is None:
+    def _observe(self) -> None:
+        """Update which member is at each configured address, by those that are reachable."""
+        if not (peers := [*self._mesh.configured(), *self._retired.values()]):  # before the start
             return
-        dialled = {each.addr: each.peer for each in self._mesh.connections() if each.outbound}
-        reachable, met = self._mesh.peers.reachable(), {}
-        for addr in (addr for each in peers for addr in self._mesh.targets_of(each)):
+        mesh, former, met = self._mesh, self._former or (), {}
+        members = {name for name in mesh.peers.reachable() if name not in former}
+        cached = {addr: name for name, addr in mesh.cached_addresses().items() if name in members}
+        dialled = {e.addr: e.peer for e in mesh.connections() if e.outbound and e.peer in members}
+        for addr in (addr for each in peers for addr in mesh.targets_of(each)):
+            known = self._met.get(addr)
             # behind NAT, other hosts may dial from the same address
-            known, seen = self._met.get(addr), cached.get(addr)
-            is_newer = seen in reachable and known not in reachable
-            if name := dialled.get(addr) or (seen if is_newer else known or seen):
+            seen = known if known in members else cached.get(addr, known)
+            if (name := dialled.get(addr, seen)) is not None:
                 met[addr] = name
         if met != self._met:
             self._met = met

@@ -154,7 +154,8 @@ class KeyHandshake:
         if not self._outbound:
             self._greet(refusal)
         if refusal:
-            raise NotAMemberError(refusal)
+            has_left = name in self._roster.former and name not in self._roster.revoked
+            raise NotAMemberError(refusal, has_left=has_left)
         return hello
 
     def _greet(self, refusal: str) -> None:
