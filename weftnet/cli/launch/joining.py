@@ -211,7 +211,9 @@ def check_connected(options: LaunchOptions, joined: Joined | None) -> None:
         warnings = {each.code: each for each in from_report(report)}
         connections = report["Router"]["Connections"] or ()
         is_connected = any(e["State"] == "established" and e["HostKey"] for e in connections)
-        as_clone = None if is_connected else warnings.get(WarningCode.NAME_COLLISION)
+        as_clone = (
+            None if is_connected or joined.applied else warnings.get(WarningCode.NAME_COLLISION)
+        )
         if refusal := warnings.get(WarningCode.NOT_A_MEMBER, as_clone):
             raise ConfigError(f"--join: the node runs, but {refusal}")
         if not joined.applied:
