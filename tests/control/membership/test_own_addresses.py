@@ -22,7 +22,7 @@ own_addresses._PAUSE_S = 0.01
 
 async def main():
     node = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1), host=sys.argv[1])
-    own = own_addresses.OwnAddresses(node)
+    own = own_addresses.OwnAddresses(node, "weave")
     async with anyio.create_task_group() as tasks:
         await tasks.start(node.run)
         await own.update()
