@@ -9,6 +9,7 @@ deadline is a promise of the product, assert the returned duration::
 from __future__ import annotations
 
 import inspect
+import re
 import time
 from collections.abc import Callable
 from typing import Final
@@ -16,6 +17,8 @@ from typing import Final
 import anyio
 
 TIMEOUT_S: Final = 60.0
+#: The progress line that ``weft stop`` and ``weft reset`` print only on a busy machine.
+SLOW_STOP: Final = re.compile(r"weft: waiting for process \d+ to end\n")
 
 
 async def until(

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 from collections.abc import Callable
 
 from tests.docs.pages import Step
 from tests.systemd.machine import Machine
+from tests.waiting import SLOW_STOP
 
 #: Names and addresses that the examples use.
 ADDRESSES = {"host1": "192.0.2.1", "host2": "192.0.2.10"}
-#: What ``weft stop`` prints only on a busy machine.
-_SLOW_STOP = re.compile(r"weft: waiting for process \d+ to end\n")
 
 
 def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
@@ -28,7 +26,7 @@ def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
         else:
             done = host.ask("bash", "-c", f"cd /root; {script}")
         assert may_fail or done.returncode == 0, f"{step.command}: {done.stdout}"
-        return _SLOW_STOP.sub("", done.stdout)
+        return SLOW_STOP.sub("", done.stdout)
 
     return run
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 import socket
 import struct
 from collections.abc import AsyncIterator
@@ -17,7 +18,16 @@ import anyio
 import msgspec
 import pytest
 
-from tests.netns.support import TcpFlow, counters, grown, netns, new_container, send, stray_host
+from tests.netns.support import (
+    TcpFlow,
+    counters,
+    grown,
+    http_get,
+    netns,
+    new_container,
+    send,
+    stray_host,
+)
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -164,7 +174,6 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
     """Forged frames cannot fill the FDB beyond its limit."""
     victim, neighbour, ourself = lab.hosts[1], _name(lab.hosts[0]), _name(lab.hosts[1])
     one, other, third = lab.containers
-    before = await counters(victim)
     per_datagram, numbers = 50, itertools.count()
 
     def datagram() -> bytes:
@@ -178,11 +187,14 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
     async def full() -> bool:
         """Forge some more new addresses. An overloaded router sheds a part of them."""
         _forge(lab.hosts[0], victim, [datagram() for _ in range(500)])
-        return grown(before, await counters(victim)).get("fdb_full", 0) > 0
+        # not from the report, which takes seconds to list so many addresses
+        metrics = await http_get(victim, "/metrics")
+        (refused,) = re.findall(r"^weft_fdb_full_total (.+)$", metrics, re.MULTILINE)
+        return float(refused) > 0
 
     await until(full, "the FDB is full", poll_s=0.2)
     report = await victim.report()
-    assert report["Router"]["MACsTotal"] <= FDB_CAPACITY
+    assert report["Router"]["MACsTotal"] == FDB_CAPACITY
     assert (await one.ping(other, count=20)).lost == 0
     # An address that no longer fits is reached by flooding.
     container = new_container(lab, victim, 9)

@@ -15,6 +15,7 @@ import pytest
 from tests.netns.encryption.test_host_keys import refusal, roles, until_warned, weft
 from tests.netns.support import PASSWORD, netns
 from tests.releases import RELEASES, built
+from tests.waiting import SLOW_STOP
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.nat import put_behind_nat
@@ -112,7 +113,7 @@ async def test_one_command_removes_a_host():
         await first.expose()
         assert (await weft(first, "admin", "add", "h2")).returncode == 0
         await admin.invite()
-        assert (await reset(leaving)).stderr == ""
+        assert SLOW_STOP.sub("", (await reset(leaving)).stderr) == ""
         assert await roles(admin) == {"h1": "admin", "h2": "admin", "h4": "member"}
         assert (await admin.report())["Members"]["Tokens"] == 1
         assert "key-refused" not in await admin.weft_status()
