@@ -339,10 +339,12 @@ async def test_addresses_stay_unique_through_update_and_rollback(
             await until(lambda: holders(cluster) == wanted, "the addresses have Leases")
             assert "db-1" in pod(first, "default/rival", "10.33.0.2").refusal(Code.ADDRESS_IN_USE)
             leased = {
-                "10.34.0.1": first,
-                "10.45.0.1": first,
-                "10.34.0.9": second,
+                # This start waits until the restarted node's hold-down is over. Before that,
+                # other nodes would claim its addresses through the ring.
                 "10.45.0.9": second,
+                "10.34.0.9": second,
+                "10.45.0.1": first,
+                "10.34.0.1": first,
             }
             for address, host in leased.items():
                 pod(host, f"default/at-{address}", address).start()
