@@ -157,6 +157,7 @@ class ApiServer:
             lifespan="off",
             loop="asyncio",  # uvloop leaves transports open at its end
             timeout_graceful_shutdown=5,
+            timeout_keep_alive=90,  # as kube-apiserver
         )
         self._server = _Server(config)
         self._thread = threading.Thread(target=self._server.run, args=([listener],))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import anyio
 import pytest
+from anyio.abc import SocketAttribute, SocketStream
 
-from tests.cluster.server import CLUSTER_POLICIES, PODS, ApiServer, listen
+from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, ApiServer, listen
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.cluster import store
@@ -169,6 +171,39 @@ async def test_tasks_share_the_idle_connections(server: ApiServer) -> None:
             with pytest.raises(ApiError, match="404"):
                 await api.request("GET", "/api/v1/nodes/none")
     assert (len(server.requests), len(server.ports)) == (15, 2)
+
+
+async def test_a_get_is_repeated_if_its_idle_connection_has_just_ended(server: ApiServer) -> None:
+    server.add_node("n1")
+    live: set[SocketStream] = set()
+
+    async def copy(source: SocketStream, sink: SocketStream, client: SocketStream) -> None:
+        with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):
+            async for data in source:
+                if client not in live:
+                    break
+                await sink.send(data)
+        await sink.aclose()
+
+    async def balance(client: SocketStream) -> None:
+        """Forward a connection, and end it at the first byte after it has left ``live``."""
+        live.add(client)
+        async with client, await anyio.connect_tcp(server.host, server.port) as backend:
+            tasks.start_soon(copy, backend, client, client)
+            await copy(client, backend, client)
+
+    listener = await anyio.create_tcp_listener(local_host=server.host)
+    api = Api(Server(server.host, listener.extra(SocketAttribute.local_port), server.account))
+    async with listener, anyio.create_task_group() as tasks, api.session():
+        tasks.start_soon(listener.serve, balance)
+        first = await api.request("GET", "/api/v1/nodes/n1")
+        live.clear()
+        assert await api.request("GET", "/api/v1/nodes/n1") == first
+        live.clear()
+        with pytest.raises(ApiError):  # the server may have acted on it
+            await api.request("POST", f"{NAMESPACES}/default/events", body={})
+        tasks.cancel_scope.cancel()
+    assert [method for method, _ in server.requests] == ["GET", "GET"]
 
 
 @pytest.mark.fake_clock

@@ -16,7 +16,7 @@ import socket
 import ssl
 import zlib
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 from urllib.parse import urlencode
@@ -52,6 +52,7 @@ _SOCKET_OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000),
 )
+_DISCONNECTS: Final = (httpcore.NetworkError, httpcore.RemoteProtocolError)
 _FAILURES: Final = (
     httpcore.NetworkError,
     httpcore.ProtocolError,
@@ -167,10 +168,28 @@ class _Connection:
         """Whether the connection is open and can take another request."""
         return self._http is not None and self._http.is_available() and not self._http.has_expired()
 
-    async def get(self) -> httpcore.AsyncHTTP11Connection:
-        """Return the connection if it can take another request, else a new one."""
-        if self._http is not None and self.is_reusable:
-            return self._http
+    @asynccontextmanager
+    async def stream(
+        self, method: str, url: str, headers: dict[bytes | str, bytes | str], content: bytes
+    ) -> AsyncIterator[httpcore.Response]:
+        """Send a request and yield its response.
+
+        A server or a load balancer may end an idle connection at the moment of its reuse. A GET
+        is then sent once more, on a new connection (RFC 9112, section 9.3.1).
+        """
+        async with AsyncExitStack() as stack:
+
+            async def send(http: httpcore.AsyncHTTP11Connection) -> httpcore.Response:
+                exchange = http.stream(method, url, headers=headers, content=content)
+                return await stack.enter_async_context(exchange)
+
+            response = None
+            if self._http is not None and self.is_reusable:
+                with suppress(*(_DISCONNECTS if method == "GET" else ())):
+                    response = await send(self._http)
+            yield response or await send(await self._connect())
+
+    async def _connect(self) -> httpcore.AsyncHTTP11Connection:
         await self.aclose()
         server = self._server
         trusted, name = server.tls_context(), server.given and server.given.server_name
@@ -299,11 +318,11 @@ class Api:
             raise self._error(str(err) or type(err).__name__) from err
 
     @asynccontextmanager
-    async def _connection(self) -> AsyncIterator[httpcore.AsyncHTTP11Connection]:
+    async def _connection(self) -> AsyncIterator[_Connection]:
         """Yield an idle connection or a new one, and keep it afterwards if it can be reused."""
         connection = self._idle.pop(0) if self._idle else _Connection(self.server)
         try:
-            yield await connection.get()
+            yield connection
         finally:
             if self._sessions and connection.is_reusable and len(self._idle) < _IDLE_MAX:
                 self._idle.append(connection)
