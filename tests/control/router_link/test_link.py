@@ -1,4 +1,4 @@
-"""The control link with a router that is too busy to read."""
+"""The control link with a busy router."""
 
 from __future__ import annotations
 
@@ -7,7 +7,18 @@ from pathlib import Path
 import anyio
 import pytest
 
-from weftnet.contract.ipc import SCHEMA_VERSION, OverlayMessage, RouterHello, Snapshot, encode
+from weftnet.contract.ipc import (
+    SCHEMA_VERSION,
+    MacReport,
+    MessageReader,
+    OverlayMessage,
+    ReportRequest,
+    RouterHello,
+    RouterReport,
+    Snapshot,
+    decode_for_router,
+    encode,
+)
 from weftnet.control.router_link.link import WRITE_QUEUE_LEN, LinkServer, RouterUnavailableError
 
 pytestmark = pytest.mark.anyio
@@ -34,4 +45,35 @@ async def test_a_busy_router_stays_connected(tmp_path: Path) -> None:
                 await link.request_report(timeout_s=0.05)
             assert link.core.router_pid == 77
         await gone.wait()
+        tasks.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("is_completed", "listed"), [(True, 30_000), (False, 10_000)])
+async def test_a_large_fdb_does_not_cost_the_report(tmp_path: Path, is_completed, listed) -> None:
+    path, joined, total = tmp_path / "router.sock", anyio.Event(), 30_000
+    mac = MacReport(b"macmac", b"twoof6", "other", 0)
+
+    async def route() -> None:
+        reader = MessageReader()
+        async with await anyio.connect_unix(path) as router:
+            await router.send(encode(RouterHello(SCHEMA_VERSION, 77, 1)))
+            async for data in router:
+                for request in map(decode_for_router, reader.feed(data)):
+                    if not isinstance(request, ReportRequest):
+                        continue
+                    if request.macs_max >= total and not is_completed:
+                        return
+                    macs = (mac,) * min(total, request.macs_max)
+                    report = RouterReport(
+                        request.id, 0, "auto", "tap", 0, 0, 0, {}, (), macs, total
+                    )
+                    await router.send(encode(report))
+
+    link = LinkServer(STATE, lambda _: None, lambda _: joined.set())
+    async with anyio.create_task_group() as tasks:
+        await tasks.start(link.serve, await anyio.create_unix_listener(path))
+        tasks.start_soon(route)
+        await joined.wait()
+        report = await link.request_report(100_000, timeout_s=30)
+        assert (len(report.macs), report.macs_total) == (listed, total)
         tasks.cancel_scope.cancel()

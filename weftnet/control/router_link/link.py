@@ -8,6 +8,7 @@ the responses (WRITE_QUEUE_LEN of them).
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import socket
@@ -54,6 +55,8 @@ from weftnet.control.router_link.link_core import (
 WRITE_QUEUE_LEN: Final = 256
 #: With this many messages unread, changes are merged.
 _SLOW_LEN: Final = 16
+_MACS_AT_FIRST: Final = 10_000
+_LARGE_REPORT_S: Final = 5.0
 _CHUNK_BYTES: Final = 256 * 1024
 
 log = logging.getLogger(__name__)
@@ -163,10 +166,20 @@ class LinkServer:
     async def request_report(self, macs_max: int = 10_000, timeout_s: float = 2.0) -> RouterReport:
         """Request the router's report, with at most ``macs_max`` MAC addresses.
 
+        A large FDB can take longer than ``timeout_s`` to list, so it has a second request. If that
+        fails, the report has only some of the addresses.
+
         Raises:
             RouterUnavailableError: no router is connected, it disconnected, or the request timed
                 out.
         """
+        report = await self._request_report(min(macs_max, _MACS_AT_FIRST), timeout_s)
+        if min(macs_max, report.macs_total) > _MACS_AT_FIRST:
+            with contextlib.suppress(RouterUnavailableError):
+                return await self._request_report(macs_max, _LARGE_REPORT_S)
+        return report
+
+    async def _request_report(self, macs_max: int, timeout_s: float) -> RouterReport:
         ident, actions = self._core.request_report(macs_max)
         if not actions:
             raise RouterUnavailableError("no router is connected")
