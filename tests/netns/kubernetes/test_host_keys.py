@@ -103,6 +103,7 @@ async def test_a_new_node_of_a_locked_cluster_is_locked_next_to_a_router_without
             cluster.start(new, **KEYS)
             await until(lambda: "node ready" in new.weft.stderr(), "the new node runs")
             await until_warned(new, f"no connection with {keyless.address}: the peer has no host")
+            await until(lambda: cluster.api.annotation(new.name, HOST_KEY), "it lists its key")
             assert cluster.api.annotation(new.name, HOST_KEY).endswith(" locked")
             assert "state=unlocked" not in new.weft.stderr()
 
