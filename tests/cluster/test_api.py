@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import socket
+import struct
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import anyio
+import anyio.lowlevel
 import pytest
 from anyio.abc import SocketAttribute, SocketStream
 
@@ -171,6 +174,25 @@ async def test_tasks_share_the_idle_connections(server: ApiServer) -> None:
             with pytest.raises(ApiError, match="404"):
                 await api.request("GET", "/api/v1/nodes/none")
     assert (len(server.requests), len(server.ports)) == (15, 2)
+
+
+async def test_a_connection_that_is_reset_at_once_is_an_api_error(server: ApiServer) -> None:
+    async def reset_all(listener: socket.socket, delay: int) -> None:
+        while True:
+            with suppress(BlockingIOError), listener.accept()[0] as accepted:
+                accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            for _ in range(delay):
+                await anyio.lowlevel.checkpoint()
+
+    with listen() as listener:
+        listener.setblocking(False)
+        api = Api(Server(*listener.getsockname(), server.account))
+        for delay in range(1, 20):  # the reset meets each step of the client
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(reset_all, listener, delay)
+                with pytest.raises(ApiError):
+                    await api.request("GET", "/api/v1/nodes")
+                tasks.cancel_scope.cancel()
 
 
 async def test_a_get_is_repeated_if_its_idle_connection_has_just_ended(server: ApiServer) -> None:

@@ -193,9 +193,12 @@ class _Connection:
         await self.aclose()
         server = self._server
         trusted, name = server.tls_context(), server.given and server.given.server_name
-        self._plain = await httpcore.AnyIOBackend().connect_tcp(
-            server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
-        )
+        try:
+            self._plain = await httpcore.AnyIOBackend().connect_tcp(
+                server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
+            )
+        except AttributeError as err:  # httpcore sets options on a socket that uvloop has dropped
+            raise httpcore.ConnectError("connection reset by peer") from err
         tls = await self._plain.start_tls(trusted, name or server.host, timeout=_CONNECT_S)
         origin = httpcore.Origin(b"https", server.host.encode("ascii"), server.port)
         self._http = httpcore.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
