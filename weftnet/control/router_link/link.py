@@ -55,6 +55,7 @@ from weftnet.control.router_link.link_core import (
 WRITE_QUEUE_LEN: Final = 256
 #: With this many messages unread, changes are merged.
 _SLOW_LEN: Final = 16
+#: The most MAC addresses in a first request for a report, and the time limit of one for more.
 _MACS_AT_FIRST: Final = 10_000
 _LARGE_REPORT_S: Final = 5.0
 _CHUNK_BYTES: Final = 256 * 1024
