@@ -21,7 +21,7 @@ PODS_PER_NAMESPACE: Final = 100
 APPS: Final = 5
 #: As many images as a kubelet reports, out of those of the cluster.
 _IMAGES, _ALL_IMAGES = 50, 3000
-#: Simulated addresses count down from here; the real node has those at the start of the range.
+#: The simulated pods' addresses count down from here.
 _LAST_ADDRESS: Final = IPv4Address("10.47.255.250")
 _TIME: Final = "2026-01-02T03:04:05Z"
 
@@ -65,7 +65,7 @@ class Objects:
     def attached(self, number: int) -> Attached:
         """Return the name, UID and address of a simulated pod."""
         key = f"space-{number % self.namespaces}/app-{number // self.namespaces % APPS}-{number}"
-        address = str(_LAST_ADDRESS - self.nodes - number)
+        address = str(_LAST_ADDRESS - number)
         return Attached("", (address,), key, self._uid.replace("NUMBER", str(number)))
 
     def pod(self, number: int, *, is_running: bool = True, node: int | None = None) -> Entry:
@@ -96,7 +96,7 @@ class Objects:
             meta["annotations"] = {
                 nodes.PEER: str(self._mesh.names[number]),
                 nodes.MTU: "1376",
-                nodes.BRIDGE_ADDRESSES: str(_LAST_ADDRESS - number),
+                nodes.BRIDGE_ADDRESSES: str(self._mesh.bridge_address(number)),
                 nodes.HAS_RING: "true",
             }
         status = {
@@ -118,14 +118,21 @@ def _image(number: int) -> dict[str, Any]:
 
 
 def _namespace(name: str) -> Iterator[Entry]:
-    """Yield a namespace whose pods talk to each other, to DNS, and to a monitoring namespace."""
+    """Yield a namespace whose pods talk to each other, to DNS, and to a monitoring namespace.
+
+    All pods of the cluster may reach their webhook.
+    """
     meta = {"name": name, "labels": {NAME_LABEL: name}}
     yield _entry("namespaces", "Namespace", {"metadata": meta})
     own: dict[str, Any] = {"podSelector": {}}
     monitoring = {"namespaceSelector": {"matchLabels": {NAME_LABEL: "space-0"}}}
     dns = {"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}}
     for direction, rules in {
-        "ingress": [{"from": [own]}, {"from": [monitoring], "ports": [{"port": "metrics"}]}],
+        "ingress": [
+            {"from": [own]},
+            {"from": [monitoring], "ports": [{"port": "metrics"}]},
+            {"from": [{"namespaceSelector": {}}], "ports": [{"port": 9443}]},
+        ],
         "egress": [{"to": [own]}, {"to": [dns], "ports": [{"port": 53, "protocol": "UDP"}]}],
     }.items():
         spec = {**own, "policyTypes": [direction.title()], direction: rules}

@@ -161,6 +161,7 @@ class _Node:
             or len(policies) != 2 * objects.namespaces
             or allowed < 0.9 * PODS_PER_NODE * objects.pods / objects.namespaces
             or int(flows.stdout) < FLOWS
+            or not re.search(r"dport 9443 ip saddr @b-", rules)
         ):
             found = (
                 f"{len(policies)} policies, {allowed} peers in sets, {flows.stdout.strip()} flows"

@@ -12,6 +12,8 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
+import msgspec
+
 from weftnet.base.names import PeerName
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.ipam import wire
@@ -27,12 +29,14 @@ from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import SHORT_IDS
 from weftnet.options.common import DEFAULT_RANGE
+from weftnet.policy.knowledge.node_records import NodeRecord
 from weftnet.policy.knowledge.old_nodes import FEATURE as WITHDRAWALS
 
 PORT: Final = 6783
 #: Ranges that each peer owns in the ring, after some donations.
 TOKENS_PER_PEER: Final = 3
 _FIRST_ADDRESS: Final = ipaddress.IPv4Address("198.18.0.0")
+_FIRST_BRIDGE: Final = ipaddress.IPv4Address("10.32.16.1")
 _FIRST_CLIENT_PORT: Final = 32768
 
 
@@ -78,6 +82,10 @@ class PreparedMesh:
         """Return a nickname like those of hosts in a cloud."""
         return f"ip-{self.addresses[number].replace('.', '-')}.internal"
 
+    def bridge_address(self, number: int) -> ipaddress.IPv4Address:
+        """Return a host's address in the pod network; no two are adjacent."""
+        return _FIRST_BRIDGE + 64 * number
+
     def uid(self, number: int) -> int:
         """Return a UID of the usual length."""
         return 1 << 63 | number
@@ -112,6 +120,7 @@ class PreparedMesh:
             port=PORT,
             node=self.nick(number),
             mtu=1376,
+            pods=msgspec.msgpack.encode(NodeRecord(self.bridge_address(number).packed)),
         )
         return Record.of(info).encoded
 

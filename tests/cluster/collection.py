@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 from starlette.requests import Request
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import JSONResponse, Response, StreamingResponse
 
 Object = dict[str, Any]
 _POLL_S = 0.005
@@ -55,6 +55,11 @@ class Collection:
         self.lags = False
         #: While true, lists get no response.
         self.is_slow = False
+        #: Watches from before this version get 410, and with ``refuses`` all get that status.
+        self.oldest = 0
+        self.refuses = 0
+        #: The queries of all lists and watches.
+        self.queries: list[dict[str, str]] = []
 
     def put(self, shape: Object) -> None:
         """Add an object, or replace one."""
@@ -71,6 +76,12 @@ class Collection:
         """Delete an object."""
         self._change("DELETED", key, self.objects[key])
         del self.objects[key]
+
+    def compact(self) -> None:
+        """Forget the changes so far, and end the watches."""
+        self.revision += 1
+        self.oldest = self.revision
+        self.generation += 1
 
     def _change(self, kind: str, key: str, shape: Object) -> None:
         shape["metadata"]["resourceVersion"] = str(self.revision + 1)
@@ -93,7 +104,10 @@ class Collection:
                 and namespace in (None, meta.get("namespace"))
             )
 
+        self.queries.append(dict(query))
         if query.get("watch") == "true":
+            if code := self.refuses or 410 * (int(query["resourceVersion"]) < self.oldest):
+                return JSONResponse({"kind": "Status", "code": code, "message": "refused"}, code)
             stream = self._stream(int(query["resourceVersion"]), self.generation, selects)
             return StreamingResponse(stream, media_type="application/json")
         # read first, so that a watch repeats what another thread changes meanwhile

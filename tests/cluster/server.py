@@ -10,8 +10,10 @@ import asyncio
 import copy
 import datetime as dt
 import json
+import re
 import socket
 import threading
+import time
 import uuid
 from collections.abc import AsyncIterator
 from ipaddress import ip_address
@@ -43,6 +45,7 @@ CLUSTER_POLICIES = "/apis/policy.networking.k8s.io/v1alpha2/clusternetworkpolici
 SYSTEM_SERVICES = "/api/v1/namespaces/kube-system/services"
 SLICES = "/apis/discovery.k8s.io/v1/namespaces/kube-system/endpointslices"
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-public/leases"
+_POLICIES_WITHIN = "/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies"
 _GROUP = "/apis/policy.networking.k8s.io"
 _DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _REVIEWS = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
@@ -143,6 +146,7 @@ class ApiServer:
                 Route(f"{CONFIG_MAPS}/weave-net", self._one_map, methods=["GET", "PATCH"]),
                 Route(NAMESPACES + "/{namespace}/events", self._create_event, methods=["POST"]),
                 Route(NAMESPACES + "/{namespace}/pods", self._serve_collection),
+                Route(_POLICIES_WITHIN, self._serve_collection),
                 Route(LEASES, self._serve_leases, methods=["GET", "POST"]),
                 Route(LEASES + "/{name}", self._serve_leases, methods=["GET", "PUT", "DELETE"]),
                 *(Route(path, self._serve_collection) for path in self.collections),
@@ -405,7 +409,7 @@ class ApiServer:
             return refusal
         if request.url.path == CLUSTER_POLICIES and "v1alpha2" not in (self.policy_versions or ()):
             return _status(404, "the server could not find the requested resource")
-        collection = self.collections[PODS if request.path_params else request.url.path]
+        collection = self.collections[re.sub("/namespaces/[^/]+(?=/[pn])", "", request.url.path)]
         while collection.is_slow and "watch" not in request.query_params:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         return collection.serve(request)
@@ -450,12 +454,22 @@ class ApiServer:
         return JSONResponse({"versions": [{"version": each} for each in served]})
 
     async def _watch_definition(self, request: Request) -> Response:
-        """Serve a watch that ends at once."""
         if (refusal := await self._check(request)) is not None:
             return refusal
-        if self.policy_versions is None:
-            return Response()
-        return Response(_line("ADDED", {"spec": {"versions": self.policy_versions}}))
+
+        async def lines(generation: int, end: float) -> AsyncIterator[bytes]:
+            known = None
+            while generation == self._generation and time.monotonic() < end:
+                if (versions := self.policy_versions) != known:
+                    kind = (
+                        "ADDED" if known is None else "DELETED" if versions is None else "MODIFIED"
+                    )
+                    yield _line(kind, {"spec": {"versions": (known := versions)}})
+                await asyncio.sleep(_POLL_S)
+
+        # without bookmarks, as for a quiet collection; a short watch ends sooner than asked
+        end = time.monotonic() + (0.1 if "timeoutSeconds" in request.query_params else 1800)
+        return StreamingResponse(lines(self._generation, end), media_type="application/json")
 
     async def _apply_status(self, request: Request) -> Response:
         if (refusal := await self._check(request)) is not None:

@@ -274,9 +274,8 @@ async def test_a_list_is_not_read_whole(server: ApiServer, monkeypatch: pytest.M
 @pytest.mark.fake_clock
 @pytest.mark.parametrize("versions", [["v1beta1"], [], None])
 async def test_objects_stay_while_their_definition_does(
-    server: ApiServer, versions: list[str] | None, monkeypatch: pytest.MonkeyPatch
+    server: ApiServer, versions: list[str] | None
 ) -> None:
-    monkeypatch.setattr("weftnet.cluster.reflector.MISSING_S", 0.2)
     server.collections[CLUSTER_POLICIES].put({"metadata": {"name": "deny"}})
     copy = Store(Source(CLUSTER_POLICIES, optional=True), bytes)
     async with anyio.create_task_group() as tasks:

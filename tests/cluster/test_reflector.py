@@ -12,7 +12,7 @@ from weftnet.cluster.errors import ApiError
 from weftnet.cluster.list_parser import ListParser
 from weftnet.cluster.nodes import Candidates, ClusterNode, contacts_of, peers_of, read_node
 from weftnet.cluster.reflector import PAGE_ITEMS, Reflector
-from weftnet.cluster.store import NODES, Source, Store
+from weftnet.cluster.store import NODES, Source, Store, pods
 
 
 def node(name: str, version: int = 1, address: str = "192.0.2.1") -> dict[str, object]:
@@ -69,7 +69,7 @@ def test_list_is_applied_after_its_last_page(copy: Copy) -> None:
     assert request.query["resourceVersion"] == "10"
 
 
-def test_only_the_first_list_comes_from_any_cache() -> None:
+def test_only_the_first_list_may_have_any_version() -> None:
     copy = Copy(NODES)
     assert copy.next_request().query["resourceVersion"] == "0"
     copy.page(page(10, "a"))
@@ -123,12 +123,58 @@ def test_a_version_that_is_too_old_costs_one_list(watched: Copy) -> None:
     gone = {"kind": "Status", "code": 410, "message": "too old"}
     watched.line(change("ERROR", gone), 0)
     assert not watched.is_watching
-    assert not watched.next_request().watch
+    from_cache = {"resourceVersion": "10", "resourceVersionMatch": "NotOlderThan"}
+    assert watched.next_request().query == from_cache
     assert watched.wait_s(0) == 0
     assert set(watched.items) == {"a", "b"}, "the copy holds meanwhile"
     watched.page(page(30, "a"))
     watched.failed("too old", 410, 0)
     assert watched.wait_s(0) > 0, "again at once: the server is failing"
+
+
+def test_all_pods_are_always_listed_in_pages() -> None:
+    copy = Copy(pods())
+    copy.page(page(10, "a"))
+    copy.failed("too old", 410, 0)
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
+
+
+def test_a_quiet_collection_without_bookmarks_is_no_failure(watched: Copy) -> None:
+    watches = 0
+    while watched.next_request().watch:
+        watched.watching(0)
+        watched.fell_silent("silent")
+        assert (watched.problem, watched.wait_s(0)) == ("", 0)
+        watches += 1
+    assert watches == 5, "then a list, since the server may have been restored from a backup"
+
+
+@pytest.mark.parametrize(
+    ("status", "has_response", "is_shared"),
+    [
+        (0, False, True),
+        (429, False, True),
+        (503, False, True),
+        (403, False, False),
+        (0, True, False),
+    ],
+)
+def test_only_an_outage_waits_for_the_clients_back_off(
+    watched: Copy, status: int, has_response: bool, is_shared: bool
+) -> None:
+    watched.next_request()
+    if has_response:
+        watched.watching(0)
+    watched.failed("why", status, 0)
+    assert (watched.is_unavailable, watched.wait_s(0) == 0) == (is_shared, is_shared)
+
+
+def test_a_refresh_ends_a_pause_but_not_a_retry_after(watched: Copy) -> None:
+    for retry_after_s in (0, 7):
+        watched.failed("why", 403, 0, retry_after_s)
+        watched.refresh()
+        assert watched.wait_s(0) == retry_after_s
+        assert not watched.next_request().watch
 
 
 def test_lower_resource_version_forces_a_list(watched: Copy) -> None:

@@ -309,3 +309,16 @@ async def test_a_large_cluster_needs_no_list_and_makes_no_requests(server: ApiSe
         assert not one.taken
         server.forbids_leases = False
         await until(lambda: one.taken == [OTHER], "the take-over")
+
+
+async def test_a_start_writes_the_node_once(server: ApiServer) -> None:
+    node, patch = FakeNode(), ("PATCH", "/api/v1/nodes/n1/status")
+    node.was_ready, node.mtu = False, 0
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(own_node, "_START_S", 3600)
+        async with part(server, node):
+            await until(node.has_ring, "the ring is seeded")
+            await anyio.sleep(0.3)
+            node.was_ready, node.mtu = True, 1376
+            await until(lambda: server.annotation("n1", "weft/revision"), "the pod is ready")
+    assert (server.requests.count(patch), server.condition("n1")) == (1, "False")

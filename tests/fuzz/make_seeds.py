@@ -211,6 +211,8 @@ def own() -> None:
         for name, data in seeds.items():
             write(target, name, data)
     write("api_list", "nested", b'{"metadata":{},"items":[{"a":[1,{"a":2}]},{"a":3},{"a":4}]}')
+    record = {"others": bytes(8), "strays": [bytes(4), KEY[:16]], "ports": [["dns", "x"]]}
+    write("pods", "record", msgspec.msgpack.encode(record))
     write("tcp", "short", b"123")
     write("floods", "ranges", bytes.fromhex("0a2000000a2000ff ef010203ffffffff"))
     write("update", "mesh", update_of(4))

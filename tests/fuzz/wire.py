@@ -10,8 +10,11 @@ import random
 from ipaddress import ip_address
 from typing import Any
 
+import msgspec
+
 from tests.api import views
 from tests.fuzz.source import Source, either_way, error_text
+from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
@@ -57,7 +60,9 @@ from weftnet.policy.knowledge.announcements import decode as decode_pods
 from weftnet.policy.knowledge.announcements import decode_confirmation
 from weftnet.policy.knowledge.announcements import encode as encode_pods
 from weftnet.policy.knowledge.claims import ClaimStore
+from weftnet.policy.knowledge.node_records import NodeRecord, only_pods
 from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.rules.addresses import address_of
 from weftnet.policy.watch.wire import Contact, Response
 from weftnet.policy.watch.wire import decode as decode_denials
 
@@ -324,8 +329,12 @@ def ipam_peer(data: bytes) -> None:
 
 
 def pods(data: bytes) -> None:
-    """Read an announcement, whole or not at all; what was understood can be said again."""
+    """Read an announcement or a Node's record, whole or not at all, and say it again."""
     decode_confirmation(data)
+    if (record := NodeRecord.decode(data)) is not None:
+        assert NodeRecord.decode(msgspec.msgpack.encode(record)) == record
+        ranges = only_pods([(1, (1, 1 << 31))], {1: record}, parse_plan("fd00:32::/56", "both"))
+        assert all(address_of(first) and address_of(last) for first, last in ranges)
     try:
         found = decode_pods(data)
     except RemoteProtocolError:
@@ -335,7 +344,7 @@ def pods(data: bytes) -> None:
         claims, aliases = ClaimStore(), Aliases()
         for address, ref, has in found.claims():
             claims.put(address, ref, 0.0, has=has)
-        claims.expire(1.0, api_is_down=False)
+        claims.expire(1.0)
         aliases.set_host(found.node, found.hosts)
         aliases.add_missing(found.others4 + found.others6)
         for message in encode_pods(again, found.node, found.hosts, request=found.request):

@@ -11,7 +11,6 @@ from tests import cached_stream
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.version import VERSION
-from weftnet.cluster.reflector import MISSING_S
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 
@@ -58,7 +57,7 @@ async def test_a_kind_of_policy_that_is_installed_later(cluster: Cluster, server
     await cluster.apply(json.dumps(DEFINITION))
     await until(lambda: applied(cluster), "the API server knows the kind", poll_s=0.5)
     waited = await until(lambda: enforcing(3), "all nodes enforce the policy", poll_s=0.2)
-    assert waited < MISSING_S / 5
+    assert waited < 6
     assert "TimeoutError" in (await cluster.ask(*command)).stderr
     await cluster.kubectl("delete", name)
     await until(lambda: enforcing(0), "the policy is gone", poll_s=0.2)

@@ -37,6 +37,8 @@ ALIASES: Final = {"10.40.0.1": "203.0.113.5", "10.32.255.254": "192.0.2.1"}
 UNATTRIBUTED: Final = "10.32.0.11"
 OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", "10.40.0.1", UNATTRIBUTED)
 POD_RANGES: Final = tuple(range_of(ip_network(each)) for each in both("10.32.0.0/12"))
+#: Those that nothing else has, with UNATTRIBUTED.
+ONLY_PODS: Final = tuple(range_of(ip_network(each)) for each in both("10.32.0.8/29"))
 #: The addresses of the host under test: of its Node, of its bridge, and one that nobody announces.
 OWN: Final = ("192.0.2.1", "10.32.255.254", "198.51.100.200")
 #: The same in both families. The other host's Node has no IPv6 address.
@@ -95,11 +97,11 @@ class Chance:
         if self.rng.random() < 0.5:
             shape = {"metadata": {"name": name, "namespace": self.rng.choice(SPACES)}}
             given = msgspec.convert(
-                shape | {"spec": self._network_spec()}, network_policy.NetworkPolicy
+                shape | {"spec": self.network_spec()}, network_policy.NetworkPolicy
             )
             found = network_policy.convert(given)
         else:
-            shape = {"metadata": {"name": name}, "spec": self._cluster_spec()}
+            shape = {"metadata": {"name": name}, "spec": self.cluster_spec()}
             found = cluster_policy.convert(
                 msgspec.convert(shape, cluster_policy.ClusterNetworkPolicy)
             )
@@ -144,7 +146,7 @@ class Chance:
             return {"matchLabels": {NAME_LABEL: self.rng.choice(SPACES)}}
         return self._selector("team")
 
-    def _network_spec(self) -> dict[str, Any]:
+    def network_spec(self) -> dict[str, Any]:
         types = self.rng.choice((["Ingress"], ["Egress"], ["Ingress", "Egress"]))
         return {
             "podSelector": self._selector(),
@@ -180,7 +182,7 @@ class Chance:
         first = self.rng.choice(PORTS)
         return protocol | {"port": first} | ({"endPort": first + 10} if kind == 2 else {})
 
-    def _cluster_spec(self) -> dict[str, Any]:
+    def cluster_spec(self) -> dict[str, Any]:
         return {
             "tier": self.rng.choice(("Admin", "Baseline")),
             "priority": self.rng.randrange(1000),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 
-from tests.policy.chance import ALIASES6, OWN, POD_RANGES, Chance, both
+from tests.policy.chance import ALIASES6, ONLY_PODS, OWN, POD_RANGES, Chance, both
 from tests.policy.wire import Station
 from tests.policy.world import World, policy
 from weftnet.base.ip import Family
@@ -86,7 +86,9 @@ class Control:
             {key: new.get(key) for key in old | new if old.get(key) != new.get(key)}
             for old, new in zip(self._objects, objects, strict=True)
         )
-        state = HostState(attached(chance.pods), ALIASES6, NODE, pod_ranges=POD_RANGES)
+        state = HostState(
+            attached(chance.pods), ALIASES6, NODE, pod_ranges=POD_RANGES, only_pods=ONLY_PODS
+        )
         tables = self._rounds.run(ApiChanges(*changes), {}, state)
         transact(tables.replace() if self.tables is None else tables.changes(self.tables))
         tables.commit()

@@ -34,11 +34,11 @@ class Node:
     service: PolicyService
     mesh: MeshNode
 
-    def pod(self, name: str, *addresses: str, **labels: str) -> None:
+    def pod(self, name: str, *addresses: str, node: str = "other", **labels: str) -> None:
         """Add a pod to the API, or replace it."""
         meta = {"name": name, "namespace": "x", "uid": f"uid-{name}", "labels": labels}
         status = {"podIPs": [{"ip": each} for each in addresses]}
-        spec = {"nodeName": "own" if name == "a" else "other"}
+        spec = {"nodeName": "own" if name == "a" else node}
         self.api.collections[PODS].put({"metadata": meta, "spec": spec, "status": status})
 
     def policy(self, name: str, **spec: Any) -> None:

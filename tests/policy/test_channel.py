@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -14,14 +15,21 @@ from tests.mesh.loopback import HOST, running_nodes
 from tests.waiting import until
 from weftnet.kube.peer_kinds import PeerKinds
 from weftnet.mesh.interface import Mesh
+from weftnet.policy.knowledge import confirmations
 from weftnet.policy.knowledge import old_nodes as module
 from weftnet.policy.knowledge.announcements import Kind, encode
 from weftnet.policy.knowledge.channel import PodChannel
 from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.rules.model import Pod
+from weftnet.policy.rules.objects import KnownPod
 
 pytestmark = pytest.mark.anyio
 
 PODS = [Attached("vethwepl1", ("10.32.0.1",), "x/a", "uid-a")]
+
+
+def shown(name: str, *addresses: str) -> KnownPod:
+    return KnownPod(Pod("x", name, addresses=addresses), f"uid-{name}")
 
 
 def _channel(mesh: Mesh) -> PodChannel:
@@ -47,7 +55,7 @@ async def _waits(channel: PodChannel) -> bool:
 
 @pytest.mark.fake_clock
 async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "CONFIRM_S", 60)
+    monkeypatch.setattr(confirmations, "CONFIRM_S", 60)
     monkeypatch.setattr(module, "encode", partial(encode, kind=Kind.OLD))
     applied = []
 
@@ -55,7 +63,7 @@ async def test_a_confirmation_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> 
         applied.extend(addresses)
 
     async with _channels() as (one, other), anyio.create_task_group() as tasks:
-        tasks.start_soon(other.old_nodes.confirm, apply)
+        tasks.start_soon(other.confirmations.confirm, apply)
         with anyio.fail_after(15):
             await one.old_nodes.until_confirmed(PODS)
         tasks.cancel_scope.cancel()
@@ -72,7 +80,7 @@ async def test_the_pod_after_a_cancelled_one_waits_too() -> None:
 async def test_a_node_that_does_not_confirm_delays_one_pod(monkeypatch: pytest.MonkeyPatch) -> None:
     async with _channels() as (one, _):
         with monkeypatch.context() as patch:
-            patch.setattr(module, "CONFIRM_S", 0.01)
+            patch.setattr(confirmations, "CONFIRM_S", 0.01)
             await one.old_nodes.until_confirmed(PODS)
         assert not await _waits(one)
 
@@ -85,7 +93,41 @@ async def test_a_new_neighbour_gets_pods_and_withdrawals() -> None:
             one.set_pods(pods, lambda _: False)
         await nodes[1].node.connect([HOST.format(1)])
         await until(lambda: bool(other.claims.holders("10.32.0.1")))
-        assert other.claims.take_changes({"x/a": PODS, "x/b": gone}) == {
+        assert other.claims.take_changes({"x/a": shown("a"), "x/b": shown("b")}) == {
             "10.32.0.1": {PODS[0].ref: True},
             "10.32.0.2": {gone.ref: False},
         }
+
+
+async def test_a_node_repeats_what_the_api_has_wrong_about_its_pods() -> None:
+    pods = {
+        each.pod.key: each
+        for each in (
+            shown("a"),
+            shown("right", "10.32.0.2"),
+            shown("stuck", "10.32.0.3"),
+            shown("adopted", "10.32.0.4"),
+            shown("foreign", "192.0.2.5"),
+        )
+    }
+    right, adopted = (
+        Attached("", ("10.32.0.2",), "x/right", "uid-right"),
+        Attached("", ("10.32.0.4",)),
+    )
+
+    def correct(*, repeat: bool) -> None:
+        one.correct(pods.values(), lambda address: address.startswith("10."), repeat=repeat)
+
+    def claims() -> dict[str, dict[str, bool]]:
+        return {key: found for key, each in pods.items() if (found := other.claims.of_pod(each))}
+
+    wanted = {"x/a": {"10.32.0.1": True}, "x/stuck": {"10.32.0.3": False}}
+    async with _channels() as (one, other):
+        one.set_pods([*PODS, right, adopted], lambda _: False)
+        correct(repeat=False)
+        await until(lambda: claims() == wanted | {"x/right": {"10.32.0.2": True}})
+        other.claims.expire(math.inf)  # as on a node that starts later
+        assert not claims()
+        correct(repeat=True)
+        await until(claims)
+        assert claims() == wanted

@@ -19,6 +19,7 @@ from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import (
     ALIASES6,
+    ONLY_PODS,
     OUTSIDE,
     OWN,
     POD_RANGES,
@@ -83,7 +84,7 @@ class Round:
 
     def __init__(self, chance: Chance, rng: random.Random, modes: Modes) -> None:
         rules = Rules.of(chance.policies, chance.namespaces, ALIASES6, chance.nodes, modes)
-        self.rules = replace(rules, pod_ranges=POD_RANGES)
+        self.rules = replace(rules, pod_ranges=POD_RANGES, only_pods=ONLY_PODS)
         self.probes: list[Probe] = []
         self.connections: list[Connection] = []
         for family in families_of(one for pod in chance.pods.values() for one in pod.addresses):

@@ -180,22 +180,47 @@ def test_a_claim_counts_once_its_pod_is_watched_and_until_it_expires() -> None:
     assert not list(claims.watched(has=True))
     assert claims.take_changes({"x/a": known("a")}) == {"10.32.0.1": {POD.ref: True}}
     claims.put("10.32.0.1", POD.ref, 20.0, has=True)
-    claims.expire(19.0, api_is_down=False)
+    claims.expire(19.0)
     assert not claims.has_changes
-    claims.expire(20.0, api_is_down=False)
+    claims.expire(20.0)
     assert claims.take_changes({}) == {"10.32.0.1": {}}
 
 
-def test_claims_of_watched_pods_outlast_an_outage_of_the_api() -> None:
-    claims = ClaimStore()
-    claims.take_changes({"x/a": known("a")})
-    for each in (POD.ref, PodRef("x/unwatched", "")):
-        claims.put("10.32.0.1", each, 10.0, has=True)
-    claims.expire(1000.0, api_is_down=True)
-    claims.expire(1001.0, api_is_down=False)
-    assert claims.holders("10.32.0.1") == [POD.ref]
-    claims.expire(1000.0 + BRIEF_S, api_is_down=False)
-    assert not claims.holders("10.32.0.1")
+OLD, NEW = "10.32.0.1", "10.32.0.2"
+
+
+@pytest.mark.parametrize(
+    ("shown", "said", "lasting"),
+    [
+        ((), [(NEW, True)], {NEW: True}),
+        ((NEW,), [(NEW, True)], {}),
+        ((OLD,), [(OLD, False)], {OLD: False}),
+        ((OLD,), [(OLD, False), (NEW, True)], {OLD: False, NEW: True}),
+        ((NEW,), [(OLD, False), (NEW, True)], {}),
+        ((NEW,), [(OLD, True)], {}),  # its withdrawal was lost
+        ((OLD,), [(OLD, False), (OLD, True)], {OLD: True}),  # others may have only the first
+    ],
+)
+def test_a_claim_lasts_until_the_api_has_caught_up(shown, said, lasting) -> None:
+    claims, pod = ClaimStore(), known("a", *shown, uid=POD.uid)
+    claims.take_changes({"x/a": pod})
+    for address, has in said:
+        for each in (POD.ref, PodRef("x/unwatched", ""), PodRef("x/a", "earlier")):
+            claims.put(address, each, 10.0, has=has)
+    claims.expire(1e9)
+    assert claims.of_pod(pod) == lasting
+    assert {each for at in (OLD, NEW) for each in claims.holders(at)} <= {POD.ref}
+    claims.take_changes({"x/a": None})
+    claims.expire(1e9)
+    assert not claims.of_pod(pod)
+
+
+def test_a_guessed_withdrawal_does_not_last() -> None:
+    claims, pod = ClaimStore(), known("a", OLD, uid=POD.uid)
+    claims.take_changes({"x/a": pod})
+    claims.put(OLD, POD.ref, BRIEF_S, has=False, is_guess=True)
+    claims.expire(BRIEF_S)
+    assert not claims.of_pod(pod)
 
 
 def test_a_repeated_announcement_is_no_new_attachment() -> None:
@@ -212,7 +237,9 @@ def test_the_latest_claims_of_a_pod_or_for_an_address_are_kept() -> None:
         claims.put("10.32.1.1", PodRef(f"x/{at}", ""), 1.0, has=True)
         claims.put(f"10.32.0.{at}", POD.ref, 1.0, has=True)
     assert claims.holders("10.32.1.1") == [PodRef(f"x/{at}", "") for at in range(136, 200)]
-    assert {*claims.take_changes({"x/a": POD})} == {f"10.32.0.{at}" for at in range(136, 200)}
+    assert {*claims.take_changes({"x/a": known("a")})} == {
+        f"10.32.0.{at}" for at in range(136, 200)
+    }
 
 
 def test_a_host_keeps_its_address_just_while_its_node_exists() -> None:

@@ -14,8 +14,10 @@ from tests.policy.served import LOCAL, running, serving
 from tests.policy.world import World, cluster_policy, policy
 from tests.waiting import until
 from weftnet.cluster.api import Api, Server
+from weftnet.policy import service
 from weftnet.policy.knowledge import api_cache, snapshot, watched_pods
-from weftnet.policy.knowledge.pod_addresses import PodRef
+from weftnet.policy.knowledge.node_records import Coverage
+from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.scopes import CLUSTER, Scope, Scopes, peers_of
 from weftnet.policy.knowledge.watched_pods import LINGER_S, MOVE_S, WatchedPods
 from weftnet.policy.rules.cluster_policy import read_cluster_policy
@@ -32,10 +34,13 @@ def having(**labels):
     return {"matchLabels": labels}
 
 
-def scopes(read, **spec) -> set[Scope]:
+RECORDED = Coverage(frozenset(), {"dns": frozenset({"s7"})})
+
+
+def scopes(read, coverage: Coverage = RECORDED, **spec) -> set[Scope]:
     found = read(json.dumps({"metadata": {"name": "p", "namespace": "s0"}, "spec": spec}).encode())
     assert not found.problem
-    return set(Scopes(SPACES).covering(peers_of([Pod("s0", "a")], [found], SPACES)))
+    return set(Scopes(SPACES).covering(peers_of([Pod("s0", "a")], [found], SPACES), coverage))
 
 
 @pytest.mark.parametrize(
@@ -43,6 +48,8 @@ def scopes(read, **spec) -> set[Scope]:
     [
         ({"ipBlock": {"cidr": "0.0.0.0/0"}}, set()),
         ({"podSelector": having(app="web")}, {Scope("s0")}),
+        ({"namespaceSelector": {}}, set()),
+        ({"namespaceSelector": {}, "podSelector": {}}, set()),
         ({"namespaceSelector": having(pair="2")}, {Scope("s4"), Scope("s5")}),
         ({"namespaceSelector": having(any="y")}, {CLUSTER}),
         ({"namespaceSelector": {}, "podSelector": having(a="b")}, {Scope(labels="a in (b)")}),
@@ -62,6 +69,8 @@ def test_scopes_of_a_network_policy(peer, expected) -> None:
     ("rules", "expected"),
     [
         ([("Deny", {})], set()),
+        ([("Accept", {})], set()),
+        ([("Pass", {})], set()),
         ([("Deny", having(pair="0"))], {CLUSTER}),
         ([("Pass", having(pair="0"))], {CLUSTER}),
         ([("Pass", having(pair="0")), ("Deny", {})], {Scope("s0"), Scope("s1")}),
@@ -71,6 +80,32 @@ def test_scopes_of_a_cluster_policy(rules, expected) -> None:
     ingress = [{"action": action, "from": [{"namespaces": peer}]} for action, peer in rules]
     spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": ingress}
     assert scopes(read_cluster_policy, **spec) == expected
+
+
+@pytest.mark.parametrize("peers", [[], [{"namespaceSelector": {}}]])
+@pytest.mark.parametrize(("port", "expected"), [(53, set()), ("dns", {Scope("s7")}), ("x", set())])
+def test_a_named_port_needs_only_the_namespaces_that_have_it(peers, port, expected) -> None:
+    egress = [{"to": peers, "ports": [{"port": port}]}]
+    assert scopes(read_network_policy, podSelector={}, egress=egress) == expected
+
+
+@pytest.mark.parametrize(
+    ("nodes", "expected"), [(1, {Scope(node="0")}), (17, {CLUSTER}), (None, {CLUSTER})]
+)
+def test_the_pods_of_nodes_without_a_record_are_watched(nodes, expected) -> None:
+    coverage = Coverage(nodes and frozenset(map(str, range(nodes))))
+    ingress = [{"from": [{"namespaceSelector": {}}, {"podSelector": {}}]}]
+    found = scopes(read_network_policy, coverage, podSelector={}, ingress=ingress)
+    assert found == expected | {Scope("s0")}
+
+
+def test_the_pods_of_a_node_whose_addresses_were_taken_over_are_gone() -> None:
+    pod = KnownPod(Pod("x", "b"), node="dead")
+    pods = WatchedPods("own", {"x/b": pod})
+    for removed, found in (({"dead"}, None), (set(), pod)):
+        pods.take_changes()
+        pods.set_removed(frozenset(removed))
+        assert pods.take_changes() == {"x/b": found}
 
 
 def test_many_selectors_are_not_compared_with_all_namespaces(monkeypatch) -> None:
@@ -93,16 +128,17 @@ def restarted(text: str) -> api_cache.ApiCache:
 
 
 @pytest.mark.anyio
-async def test_new_pods_do_not_depend_on_the_list_of_all_pods_after_a_restart() -> None:
+async def test_a_failed_list_of_peers_holds_up_no_pod() -> None:
     cache = restarted(policy("{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}]}]}"))
     assert cache.take_changes().is_partial
-    assert not cache.is_loading
+    assert cache.awaits_list(PodRef("x/a", ""))
     cache._pods.stores[CLUSTER].problem = "too many requests"
-    assert cache.lacks(PodRef("x/new", "")), "its labels come by another watch"
+    assert not cache.awaits_list(PodRef("x/a", ""))
 
 
 @pytest.mark.parametrize(("action", "form"), [("Accept", 1), ("Deny", 2)])
-def test_old_releases_get_no_state_that_lacks_denied_pods(action, form, tmp_path) -> None:
+@pytest.mark.anyio
+async def test_old_releases_get_no_state_that_lacks_denied_pods(action, form, tmp_path) -> None:
     rule = f"{{action: {action}, from: [{{namespaces: {{}}}}]}}"
     cache = restarted(cluster_policy(f"subject: {{namespaces: {{}}}}\ningress: [{rule}]"))
     snapshot.save(file := tmp_path / snapshot.FILE, cache.snapshot())
@@ -119,7 +155,7 @@ def test_a_pod_never_vanishes_between_two_watches() -> None:
         pods.stores[scope].put("x/b", record)
         pods.collect(pods.stores[scope], now)
         pods.expire(now, is_synced=all(each.synced for each in pods.needed))
-        return pods.take_changes(with_own=True)
+        return pods.take_changes()
 
     pods.require([blue, green], 0)
     assert change(green, None) == {"x/b": pod}, "the saved pod"
@@ -153,32 +189,34 @@ async def test_watches_follow_the_policies() -> None:
             await until(lambda: list(known()) == ["x/a"], "the watch has ended")
 
 
-@in_netns
-async def test_a_policy_waits_for_the_list_of_its_peers() -> None:
-    await _with_a_slow_list(hold_s=60)
-
-
 @pytest.mark.slow
 @in_netns
-async def test_a_slow_list_holds_no_policy_back_for_long() -> None:
-    await _with_a_slow_list(hold_s=0.1)
-
-
-async def _with_a_slow_list(hold_s: float) -> None:
+async def test_a_slow_list_holds_up_no_denial_and_only_the_pod_that_needs_it() -> None:
+    plain = Attached("vethwepl2", ("10.32.0.2",), "x/plain", "uid-plain")
     with serving() as api, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(api_cache, "HOLD_S", hold_s)
+        for name in ("LIST_S", "LABELS_TIMEOUT_S", "ENFORCE_TIMEOUT_S"):
+            patch.setattr(service, name, 3600)
         async with running(api) as node:
-            node.pod("a")
+            node.pod("a", app="db")
+            node.pod("plain", node="own")
             node.pod("b", OTHER)
+            node.service.set_attached([LOCAL, plain])
             await node.service.wait_enforced([LOCAL])
             api.collections[PODS].is_slow = True
-            node.policy("p", podSelector={}, ingress=[{"from": [{"podSelector": {}}]}])
-            await until(lambda: ("GET", f"{NAMESPACES}/x/pods") in api.requests, "a list")
-            is_held = hold_s > 1
-            with anyio.move_on_after(0.3 if is_held else 10) as waiting:
+            node.policy(
+                "p", podSelector=having(app="db"), ingress=[{"from": [{"podSelector": {}}]}]
+            )
+            await until(lambda: "10.32.0.1 : jump" in ruleset(), "the pod is isolated")
+            assert node.service.rounds.is_partial
+            with anyio.fail_after(60):
+                await node.service.wait_enforced([plain])
+            with anyio.move_on_after(0.3) as waiting:
                 await node.service.wait_enforced([LOCAL])
-            assert waiting.cancelled_caught is is_held
-            assert ("weave_npc" in ruleset()) is node.service.rounds.is_partial is not is_held
+            assert waiting.cancelled_caught
+            late = "the pods that NetworkPolicy x/p needs are still being listed"
+            await until(lambda: node.service.staleness()[1] == late, "the status shows it")
+            patch.setattr(service, "LIST_S", 0.1)
+            await node.service.wait_enforced([LOCAL])
             api.collections[PODS].is_slow = False
             await until(lambda: OTHER in ruleset(), "the peer is allowed")
             assert not node.service.rounds.is_partial

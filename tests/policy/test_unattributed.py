@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from tests.policy.chance import ALIASES, POD_RANGES, PORTS, UNATTRIBUTED, Chance
 from tests.policy.world import World, cluster_policy
-from weftnet.policy.knowledge.scopes import peers_of
+from weftnet.policy.knowledge.scopes import CLUSTER, Need, is_by_records, peers_of
 from weftnet.policy.rules.describe import describe_verdict
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
-from weftnet.policy.rules.model import TCP
+from weftnet.policy.rules.model import ALL_PODS, TCP, NamedPort, Pod
 
 
 @pytest.mark.slow
@@ -25,18 +25,27 @@ def test_what_passes_would_for_any_pod_and_watching_more_changes_nothing(ranges:
         ingress = decide(rules, Connection(other, own, TCP, port)).ingress
         return [each.allowed or each.audited for each in (egress, ingress)]
 
-    for number in range(200):
+    def is_watched(pod: Pod, need: Need) -> bool:
+        if is_by_records(need) and not ranges:
+            return True
+        if isinstance(need, NamedPort):
+            return any(each.name == need.name for each in pod.ports)
+        return need == CLUSTER or (need != ALL_PODS and need.matches(pod, rules.namespaces))
+
+    for number in range(400):
         chance = Chance(random.Random(number))
         chance.start(5)
-        rules = replace(Rules.of(chance.policies, chance.namespaces), pod_ranges=ranges)
+        rules = replace(
+            Rules.of(chance.policies, chance.namespaces), pod_ranges=ranges, only_pods=ranges
+        )
         pod, *others = chance.pods.values()
         own = End(pod.addresses[0], pod)
-        watched = peers_of([pod], rules.policies, rules.namespaces, denies_unwatched=bool(ranges))
+        needs = peers_of([pod], rules.policies, rules.namespaces, denies_unwatched=bool(ranges))
         for other, port in product(others, PORTS):
             unknown, known = (passes(own, End(UNATTRIBUTED, each), port) for each in (None, other))
             if ranges:
                 assert all(map(operator.le, unknown, known)), number
-            if not any(each.matches(other, rules.namespaces) for each in watched):
+            if not any(is_watched(other, each) for each in needs):
                 assert unknown == known, number
 
 

@@ -11,7 +11,9 @@ Source of truth: Kubernetes, "Accessing the Kubernetes API from a Pod".
 from __future__ import annotations
 
 import json
+import math
 import os
+import random
 import socket
 import ssl
 import zlib
@@ -27,7 +29,8 @@ import httpcore
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.backoff import ClientBackoff
+from weftnet.cluster.errors import ApiError, SilentWatchError, is_outage
 from weftnet.cluster.reflector import Reflector
 from weftnet.cluster.store import Source, Store
 from weftnet.linux.syscalls import memfd_create
@@ -35,6 +38,9 @@ from weftnet.linux.syscalls import memfd_create
 ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _NAMESPACE: Final = "kube-system"
 TIMEOUT_S: Final = 15.0
+#: A server sends a bookmark each minute. Keep-alives prove nothing, since a load balancer's kernel
+#: answers them.
+SILENCE_S: Final = 75.0
 _CONNECT_S: Final = 5.0
 #: A connection that was idle for longer is not reused, as in client-go.
 _IDLE_S: Final = 90.0
@@ -221,18 +227,22 @@ class SharedWatch:
         self.turn = anyio.Lock()
         #: The scope of the request that is under way.
         self.request = anyio.CancelScope()
+        self.is_listing = False
+        #: True if a subscriber has asked for a new list.
+        self.is_behind = False
 
 
 class Api:
     """A client of one server. A request has its own connection, except during a :meth:`session`.
 
-    A process has one client, so that its parts share the ``watches``; see
+    A process has one client, so that its parts share the ``backoff`` and the ``watches``; see
     :func:`weftnet.cluster.watching.reflect`.
     """
 
     def __init__(self, server: Server) -> None:
         self.server = server
         self.watches: dict[Source, SharedWatch] = {}
+        self.backoff = ClientBackoff(random.SystemRandom())
         self._sessions = 0
         self._idle: list[_Connection] = []
 
@@ -244,8 +254,22 @@ class Api:
             yield self
         finally:
             self._sessions -= 1
-            while self._idle and not self._sessions:
-                await self._idle.pop().aclose()
+            if not self._sessions:
+                await self.close_idle()
+
+    async def close_idle(self) -> None:
+        """Close the idle connections, which may lead to a server that hangs."""
+        while self._idle:
+            await self._idle.pop().aclose()
+
+    @asynccontextmanager
+    async def deadline(self, timeout_s: float) -> AsyncIterator[anyio.CancelScope]:
+        """Limit the time of requests. Raises ApiError when it is over."""
+        with anyio.move_on_after(timeout_s) as scope:
+            yield scope
+        if scope.cancelled_caught:
+            await self.close_idle()
+            raise self._error(f"no response in {timeout_s:g} s")
 
     async def request(
         self,
@@ -263,12 +287,11 @@ class Api:
             ApiError: there is no response, or its status is not 2xx.
         """
         content = b"" if body is None else json.dumps(body).encode()
-        try:
-            with anyio.fail_after(timeout_s):
-                async with self._send(method, path, query, content, content_type) as response:
-                    return await _read(response)
-        except TimeoutError:
-            raise self._error(f"no response in {timeout_s:g} s") from None
+        async with (
+            self.deadline(timeout_s),
+            self._send(method, path, query, content, content_type) as response,
+        ):
+            return await _read(response)
 
     @asynccontextmanager
     async def stream(
@@ -282,9 +305,44 @@ class Api:
     async def watch(
         self, path: str, query: Mapping[str, str]
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Open a watch and yield its lines as the server sends them. Raises as :meth:`request`."""
-        async with self._send("GET", path, query, b"", "") as response:
-            yield _lines(response)
+        """Open a watch and yield its lines as the server sends them.
+
+        Raises:
+            ApiError: as :meth:`request`.
+            SilentWatchError: the watch has been silent for longer than between two bookmarks.
+        """
+        query = {**query, "watch": "true", "allowWatchBookmarks": "true"}
+        async with (
+            self.deadline(TIMEOUT_S) as opening,
+            self._send("GET", path, query, b"", "") as response,
+        ):
+            opening.deadline = math.inf
+            yield self._lines(response)
+
+    async def _lines(self, response: httpcore.Response) -> AsyncIterator[bytes]:
+        """Split a stream into lines; drop an unfinished last line."""
+        rest, parts = b"", _body(response)
+        while True:
+            with anyio.move_on_after(SILENCE_S) as silence:
+                part = await anext(parts, None)
+            if silence.cancelled_caught:
+                await self.close_idle()
+                raise SilentWatchError(
+                    f"API server {self.server.authority}: a watch has fallen silent"
+                )
+            if part is None:
+                return
+            *lines, last = part.split(b"\n")
+            if lines:
+                lines[0] = rest + lines[0]
+                rest = last
+            else:
+                rest += last
+            for line in lines:
+                if line.strip():
+                    yield line
+            if len(rest) > _BODY_LEN_MAX:
+                raise ApiError(f"a watch event from the API server exceeds {_BODY_LEN_MAX} bytes")
 
     @asynccontextmanager
     async def _send(
@@ -314,6 +372,8 @@ class Api:
                     content=content,
                 ) as response,
             ):
+                if not is_outage(response.status):
+                    self.backoff.end()
                 if not 200 <= response.status < 300:
                     raise self._status_error(response, await _read(response))
                 yield response
@@ -388,20 +448,3 @@ async def _read(response: httpcore.Response) -> bytes:
         if length > _BODY_LEN_MAX:
             raise ApiError(f"a response from the API server exceeds {_BODY_LEN_MAX} bytes")
     return b"".join(parts)
-
-
-async def _lines(response: httpcore.Response) -> AsyncIterator[bytes]:
-    """Split a stream into lines; drop an unfinished last line."""
-    rest = b""
-    async for part in _body(response):
-        *lines, last = part.split(b"\n")
-        if lines:
-            lines[0] = rest + lines[0]
-            rest = last
-        else:
-            rest += last
-        for line in lines:
-            if line.strip():
-                yield line
-        if len(rest) > _BODY_LEN_MAX:
-            raise ApiError(f"a watch event from the API server exceeds {_BODY_LEN_MAX} bytes")

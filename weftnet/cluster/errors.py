@@ -14,6 +14,8 @@ T = TypeVar("T")
 BACKOFF_S: Final = (0.5, 30.0)
 NOT_FOUND: Final = 404
 CONFLICT: Final = 409
+_THROTTLED: Final = 429
+_SERVER_ERROR: Final = 500
 #: What the decoding of malformed JSON raises.
 MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
 #: The statuses by which the server refuses the pod's account.
@@ -37,6 +39,15 @@ class ApiError(WeftError):
         super().__init__(f"{reason}; {remedy}" if remedy else reason)
         self.status = status
         self.retry_after_s = min(retry_after_s, _RETRY_AFTER_MAX_S)
+
+
+class SilentWatchError(ApiError):
+    """A watch on which nothing has arrived for too long."""
+
+
+def is_outage(status: int) -> bool:
+    """Return whether an HTTP status, 0 for no response, says that the server cannot serve now."""
+    return status in (0, _THROTTLED) or status >= _SERVER_ERROR
 
 
 def decode(body: bytes, kind: type[T]) -> T:

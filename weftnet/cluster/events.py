@@ -7,7 +7,7 @@ sent is dropped: the log and ``weft status`` have the same information.
 from __future__ import annotations
 
 import logging
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 from urllib.parse import quote
 
@@ -15,7 +15,7 @@ import anyio
 
 from weftnet.base.log import kv
 from weftnet.cluster.api import Api
-from weftnet.cluster.errors import ApiError
+from weftnet.cluster.errors import ApiError, is_outage
 
 log = logging.getLogger(__name__)
 
@@ -38,11 +38,12 @@ class _Events:
         #: The object's UID and the message → time at which it was sent.
         self._sent: dict[tuple[str, str], float] = {}
 
-    async def _send(self, about: dict[str, str], reason: str, message: str, warning: bool) -> None:
+    async def _send(self, about: dict[str, str], reason: str, message: str, warning: bool) -> bool:
+        """Return False if the event is worth another attempt."""
         now, key = anyio.current_time(), (about["uid"], message)
         self._sent = {each: at for each, at in self._sent.items() if now - at < REPEAT_S}
         if key in self._sent or len(self._sent) >= self._limit:
-            return
+            return True
         self._sent[key] = now
         # events about objects without a namespace, such as Nodes, belong to "default"
         namespace = about.get("namespace", "default")
@@ -65,8 +66,10 @@ class _Events:
             await self._api.request("POST", path, body=event)
         except ApiError as err:
             log.debug("event not sent", extra=kv(reason=reason, err=err))
-            if not err.status:  # the server is unreachable: allow a retry
+            if is_outage(err.status):
                 self._sent.pop(key, None)
+                return False
+        return True
 
 
 class NodeEvents(_Events):
@@ -75,12 +78,13 @@ class NodeEvents(_Events):
     def __init__(self, api: Api, node: str) -> None:
         super().__init__(api, node, _EVENTS_MAX)
 
-    async def record(self, reason: str, message: str, uid: str, *, warning: bool = False) -> None:
+    async def record(self, reason: str, message: str, uid: str, *, warning: bool = False) -> bool:
         """Send an event, unless the same message was sent within the last hour.
 
-        ``reason`` is a single word, ``uid`` that of the Node.
+        ``reason`` is a single word, ``uid`` that of the Node. Returns False during an outage.
         """
-        await self._send({"kind": "Node", "name": self._node, "uid": uid}, reason, message, warning)
+        about = {"kind": "Node", "name": self._node, "uid": uid}
+        return await self._send(about, reason, message, warning)
 
 
 class PodEvents(_Events):
@@ -96,6 +100,6 @@ class PodEvents(_Events):
             await self._send(about, reason, message, warning=True)
 
 
-def timestamp() -> str:
-    """Return the current time in the API's format."""
-    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+def timestamp(before_s: float = 0.0) -> str:
+    """Return the current time, or an earlier one, in the API's format."""
+    return (datetime.now(UTC) - timedelta(seconds=before_s)).strftime("%Y-%m-%dT%H:%M:%SZ")

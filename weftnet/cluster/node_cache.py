@@ -123,3 +123,4 @@ class NodeCache:
             if old != new:
                 for follower in self._followers:
                     follower(old, new)
+        self._api.backoff.nodes = len(self._nodes)

@@ -1,7 +1,8 @@
 """What a node writes on its own Node, and writes again if it is changed or the Node is recreated.
 
 These are the annotations of :mod:`weftnet.cluster.nodes`, and the condition NetworkUnavailable. All
-nodes receive each write, so only differences are written, and an update removes nothing.
+nodes receive each write, so only differences are written, and an update removes nothing. A start
+writes once, when the pod is ready. Only a new host key cannot wait, since peers need it first.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ log = logging.getLogger(__name__)
 _STARTING_S: Final = 0.1
 _SERVING_S: Final = 0.5
 _READY_S: Final = scaled(5.0)
+#: A pod that is not ready by then writes what it has.
+_START_S: Final = 10.0
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -47,6 +50,7 @@ class Facts(msgspec.Struct, frozen=True):
     serves: bool = False
     was_ready: bool = False
     host_key: str = ""
+    denials_key: str = ""
 
 
 async def patch_node(
@@ -70,6 +74,7 @@ def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
     return {
         nodes.PEER: of.peer or None,
         nodes.HOST_KEY: of.host_key or None,
+        nodes.DENIALS_KEY: of.denials_key or None,
         nodes.MTU: str(of.mtu) if of.mtu else None,
         nodes.BRIDGE_ADDRESSES: ",".join(nodes.bridge_addresses(of.bridge_addresses)) or None,
         nodes.HAS_RING: "true" if of.has_ring else None,
@@ -116,29 +121,33 @@ class OwnNode:
         """Compare and repair until cancelled."""
         changed = self._cache.subscribe_own()
         written: object = None
-        repeat_at = 0.0
+        repeat_at, started_at = 0.0, anyio.current_time()
         while True:
             facts, now = self._facts(), anyio.current_time()
             wait_s = _READY_S if facts.was_ready else _SERVING_S if facts.serves else _STARTING_S
             if (own := self._cache.own) is not None:
                 desired = _desired(facts, own)
                 sets_condition = own.is_legacy or (facts.serves and not own.has_network)
-                if not sets_condition and desired == _annotations(own):
+                is_starting = not facts.was_ready and now < started_at + _START_S
+                if is_starting and desired[nodes.HOST_KEY] == (own.host_key or None):
+                    wait_s = _STARTING_S
+                elif not sets_condition and desired == _annotations(own):
                     self.problem = ""
                     if now >= repeat_at:
                         self._backoff.reset()
                 elif (desired, sets_condition) == written and now < repeat_at:
-                    # the write has failed, the watch lags, or another program reverts the write
+                    # the watch lags, or another program reverts the write
                     wait_s = min(wait_s, repeat_at - now)
                 else:
                     written = desired, sets_condition
-                    await self._write(desired, _condition(own) if sets_condition else None)
-                    repeat_at = anyio.current_time() + self._backoff.next_delay()
+                    if await self._write(desired, _condition(own) if sets_condition else None):
+                        repeat_at = anyio.current_time() + self._backoff.next_delay()
             await changed.wait(wait_s)
 
     async def _write(
         self, annotations: Mapping[str, str | None], condition: Mapping[str, str] | None
-    ) -> None:
+    ) -> bool:
+        """Return whether the write has succeeded; pause after a failure."""
         try:
             await patch_node(self._api, self._cache.name, annotations, condition)
         except ApiError as err:
@@ -146,3 +155,6 @@ class OwnNode:
                 log.warning("cannot update the Node", extra=kv(node=self._cache.name, reason=err))
             self.problem = str(err)
             await anyio.sleep(err.retry_after_s)
+            await self._api.backoff.sleep(self._backoff.next_delay())
+            return False
+        return True

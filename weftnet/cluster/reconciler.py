@@ -153,7 +153,8 @@ class Reconciler:
             if is_done:
                 backoff.reset()
             else:
-                await anyio.sleep(max(backoff.next_delay(), retry_after_s))
+                await anyio.sleep(retry_after_s)
+                await self._api.backoff.sleep(backoff.next_delay())
             if self.read_at is not None:
                 await self._wait_for_turn(self.read_at)
 

@@ -10,16 +10,19 @@ response back:
 
 - Only a complete list replaces the records, which thus stay usable while the server is down.
 - A server that was restored from a backup continues from an earlier version. The reflector detects
-  this by a version lower than the last one, or by a watch without a single line, since a server
-  sends a bookmark each minute. In both cases the next request is a list.
+  this by a version lower than the last one, or by watches without a single line. In both cases the
+  next request is a list.
 - If the continue token expires or is refused, the list restarts, again in pages.
-- Only the first list may come from the server's cache, so that no record goes back in time.
+- A later list comes from the server's cache, but is not older than the last version.
+- While the server cannot serve, the shell waits for the back-off of the whole client. The reflector
+  pauses by itself only after a refusal or a useless response, which no other success repairs.
 
 Source of truth: Kubernetes API concepts, "Efficient detection of changes"; KEP-956 (bookmarks).
 """
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
@@ -27,7 +30,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.backoff import Backoff
-from weftnet.cluster.errors import BACKOFF_S, ApiError
+from weftnet.cluster.errors import BACKOFF_S, ApiError, is_outage
 from weftnet.cluster.list_parser import ListParser
 from weftnet.cluster.store import Source, Store
 
@@ -35,14 +38,15 @@ from weftnet.cluster.store import Source, Store
 Changed = list[Store[Any]]
 
 PAGE_ITEMS: Final = 500
-#: Limits of a watch's random duration, so that not all nodes reconnect at once.
-WATCH_MIN_S: Final = 300
-WATCH_MAX_S: Final = 600
+_LIST_S: Final = 60.0
 #: A watch that lasted this long counts as a success, even without changes.
 _GOOD_S: Final = 10.0
+#: A server sends no bookmarks while its cache of a quiet collection stays at the watch's version.
+#: So only this many silent watches in a row cause a list.
+_SILENT_MAX: Final = 5
+#: Time that the API server needs to serve a collection after its definition has changed.
+_SERVED_S: Final = 0.3
 _GONE: Final = 410
-#: Longest delay before a missing collection is requested again.
-MISSING_S: Final = 30.0
 #: Statuses that a resourceVersion or continue token may cause; all others are the server's fault.
 _OF_VERSION: Final = (400, _GONE, 422, 504)
 _MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
@@ -83,23 +87,28 @@ class Reflector:
         self.source = source
         selectors = {"fieldSelector": source.fields, "labelSelector": source.labels}
         self._selectors = {key: text for key, text in selectors.items() if text}
-        self._rng = rng
-        self._backoff = Backoff(*BACKOFF_S, rng)
+        self._pauses = Backoff(*BACKOFF_S, rng)
         #: The stores, each with its records of the list that is being read.
         self._stores: dict[Store[Any], dict[str, Any]] = {}
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
+        self._current_at: float | None = None
+        #: True if the next request has to wait for the client's back-off.
+        self.is_unavailable = False
+        #: True if the last response said that the cluster lacks the collection.
+        self.is_missing = False
         #: Version to watch from; "": list first.
         self._version = ""
         #: The oldest version that the next list may have; "0": any, "": the current one.
         self._oldest = "0" if source.cached else ""
         self._token = ""
         self._parser = ListParser()
-        self._not_before = 0.0
+        self._not_before = self._retry_at = 0.0
         self._relisted = False
         self._watch_began: float | None = None
-        self._lines = 0
+        self._has_response = False
+        self._lines = self._bookmarks = self._silent = 0
 
     def add(self, store: Store[Any]) -> None:
         """Update a store from now on. A new one needs a list, so no request may be under way."""
@@ -107,8 +116,13 @@ class Reflector:
             return
         self._stores[store] = {}
         self._report(self.problem, self._status)
-        self._relist((self._version or self._oldest) if self.source.cached else "")
-        self._watch_began = None
+        self.refresh()
+
+    def refresh(self) -> None:
+        """List next; no request may be under way. Only a Retry-After still delays that."""
+        self._relist(self._version or self._oldest)
+        self._watch_began, self.is_unavailable, self.is_missing = None, False, False
+        self._not_before = self._retry_at
 
     def remove(self, store: Store[Any]) -> None:
         """Stop updating a store."""
@@ -127,25 +141,20 @@ class Reflector:
 
     def next_request(self) -> ApiRequest:
         """Return the request to send now."""
+        self._has_response = self.is_unavailable = self.is_missing = False
         if not self._version:
             if not self._token:
                 self._relist(self._oldest)  # an aborted response may have left records
             self._parser = ListParser()
-            query = {**self._selectors, "limit": str(PAGE_ITEMS)}
+            query = {"limit": str(PAGE_ITEMS)}
             if self._token:
                 query["continue"] = self._token
             elif self._oldest:
+                if self._oldest != "0":
+                    query = {}  # with a limit, older servers would read etcd
                 query |= {"resourceVersion": self._oldest, "resourceVersionMatch": "NotOlderThan"}
-            return ApiRequest(watch=False, query=query, timeout_s=60.0)
-        timeout_s = self._rng.randint(WATCH_MIN_S, WATCH_MAX_S)
-        query = {
-            **self._selectors,
-            "watch": "true",
-            "allowWatchBookmarks": "true",
-            "resourceVersion": self._version,
-            "timeoutSeconds": str(timeout_s),
-        }
-        return ApiRequest(watch=True, query=query, timeout_s=timeout_s + 30.0)
+            return ApiRequest(False, self._selectors | query, _LIST_S)
+        return ApiRequest(True, self._selectors | {"resourceVersion": self._version}, math.inf)
 
     # --- responses -------------------------------------------------------------------------------
 
@@ -155,6 +164,7 @@ class Reflector:
         Raises:
             ApiError: they cannot be parsed.
         """
+        self._has_response = True
         self._oldest = ""  # if the response is too long to arrive whole, pages are next
         try:
             self._collect(self._parser.feed(part))
@@ -198,7 +208,8 @@ class Reflector:
 
     def watching(self, now: float) -> None:
         """Record that the server has accepted the watch."""
-        self._watch_began, self._lines = now, 0
+        self._watch_began, self._has_response, self._current_at = now, True, now
+        self._lines = self._bookmarks = 0
         self._report("")
 
     def line(self, line: bytes, now: float) -> Changed:
@@ -224,10 +235,11 @@ class Reflector:
             self._relist()
             return []
         self._lines += 1
-        self._backoff.reset()
-        self._relisted = False
+        self._pauses.reset()
+        self._relisted, self._silent, self._current_at = False, 0, now
         self._version = meta.resource_version or self._version
         if event.type == "BOOKMARK":
+            self._bookmarks += 1
             return []
         return [each for each, record in records.items() if each.put(_key(meta), record)]
 
@@ -236,45 +248,60 @@ class Reflector:
         began, self._watch_began = self._watch_began, None
         if self._lines:
             return
-        self._relist()
+        self._relist(self._version)
         if began is None or now - began < _GOOD_S:
-            self._not_before = now + self._backoff.next_delay()
+            self._not_before = now + self._pauses.next_delay()
+
+    def fell_silent(self, reason: str) -> None:
+        """Record that the watch was closed for its silence; the next request follows at once."""
+        self._watch_began = None
+        if self.is_missing:  # it was the watch of the definition
+            return
+        self._silent += 1
+        if self._bookmarks:
+            self._report(reason)
+        if self._silent >= _SILENT_MAX:
+            self._silent = 0
+            self._relist(self._version)
 
     def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> None:
         """Record a failed request or an interrupted watch.
 
         ``status`` is the HTTP status, 0 without a response.
         """
-        began, self._watch_began = self._watch_began, None
+        began, self._watch_began, self.is_missing = self._watch_began, None, False
         if status == _GONE:
-            self._relist()
+            self._relist(self._version)
             if not self._relisted:  # normal after a long interruption, so no failure at first
                 self._relisted = True
                 return
         elif status in _OF_VERSION:
             self._relist()  # the server may not have reached the version yet
         if began is not None and now - began >= _GOOD_S:
-            self._backoff.reset()
+            self._pauses.reset()
+        if self._current_at is None:
+            self._current_at = now
         self._report(reason, status)
-        self._not_before = now + max(self._backoff.next_delay(), retry_after_s)
-
-    def is_missing(self, now: float) -> bool:
-        """Return whether the next request waits because the cluster lacks the collection."""
-        is_delayed = not self._version and not self.problem and now < self._not_before
-        return self.source.optional and is_delayed
-
-    def retry_now(self) -> None:
-        """Cancel that delay, since the collection may have been defined."""
-        self._not_before = 0.0
+        self.is_unavailable = is_outage(status) and not (
+            self._has_response or status in _OF_VERSION
+        )
+        self._retry_at = now + retry_after_s
+        pause_s = 0.0 if self.is_unavailable else self._pauses.next_delay()
+        self._not_before = max(now + pause_s, self._retry_at)
 
     def missing(self, now: float, *, is_defined: bool) -> Changed:
         """Record that an optional collection is not served.
 
         If it ``is_defined`` all the same, its objects exist in another API version, and stay.
         """
-        self._relist()
-        self._not_before = now + MISSING_S * self._rng.uniform(0.5, 1.0)
+        self.is_missing, self._current_at = True, now
+        self._not_before = now + self._pauses.next_delay()
         return self._complete(is_unserved=is_defined)
+
+    def definition_changed(self, now: float) -> None:
+        """Request a missing collection soon, and again if it is not served yet."""
+        self._pauses.reset()
+        self._not_before = now + _SERVED_S
 
     @property
     def is_watching(self) -> bool:
@@ -282,13 +309,14 @@ class Reflector:
         return self._watch_began is not None
 
     def _relist(self, oldest: str = "") -> None:
-        self._version, self._token, self._oldest = "", "", oldest
+        self._version, self._token, self._oldest = "", "", "" if self.source.paged else oldest
         self._stores = {each: {} for each in self._stores}
 
     def _report(self, problem: str, status: int = 0) -> None:
         self.problem, self._status = problem, status
         for each in self._stores:
             each.problem, each.failure_status = problem, status
+            each.current_at = self._current_at or 0.0
 
 
 def _malformed_list(err: Exception) -> ApiError:

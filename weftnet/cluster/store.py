@@ -16,6 +16,7 @@ class Source(msgspec.Struct, frozen=True):
 
     An ``optional`` collection is one that the cluster may lack; it is empty then. The first list of
     a ``cached`` one comes from the API server's memory, which spares etcd but may lag like a watch.
+    Later lists come from there too, unless the collection is so large that it is always ``paged``.
     While events that change nothing arrive often, they are read only every ``batch_s`` seconds.
     """
 
@@ -24,6 +25,7 @@ class Source(msgspec.Struct, frozen=True):
     labels: str = ""
     optional: bool = False
     cached: bool = False
+    paged: bool = False
     batch_s: float = 0.0
 
 
@@ -38,7 +40,8 @@ def pods(namespace: str = "", *, fields: str = "", labels: str = "") -> Source:
     A cached list has no pages, and older servers build it in memory. So that of all pods is not.
     """
     within = f"/namespaces/{quote(namespace, safe='')}" if namespace else ""
-    return Source(f"/api/v1{within}/pods", fields, labels, cached=any((namespace, fields, labels)))
+    is_part = any((namespace, fields, labels))
+    return Source(f"/api/v1{within}/pods", fields, labels, cached=is_part, paged=not is_part)
 
 
 def pods_on(node: str) -> Source:
@@ -66,6 +69,8 @@ class Store(Generic[T]):
         self.synced = False
         #: The last failure; "" while the records are kept up to date.
         self.problem = ""
+        #: With a ``problem``, the last time at which the records are known to have been current.
+        self.current_at = 0.0
         #: The HTTP status of the last failure.
         self.failure_status = 0
         #: True while the collection exists, but not in the API version that is requested.

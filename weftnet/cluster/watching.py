@@ -3,7 +3,8 @@
 A collection that is not found may be of a custom resource that the cluster does not define. The
 server responds with 404 both if there is no such resource and if it is not served in the requested
 version. Discovery, which every account may read, lists the versions that are served. The definition
-itself (CRD) may only be watched, and a watch proves its absence only by timing out.
+itself (CRD) may only be watched, and a watch proves its absence only by timing out. While it is
+absent, that watch is the only request.
 
 Source of truth: Kubernetes, "The Kubernetes API" (Discovery API) and "Versions in
 CustomResourceDefinitions".
@@ -14,7 +15,6 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
@@ -23,16 +23,13 @@ import msgspec
 
 from weftnet.base.log import kv
 from weftnet.cluster.api import TIMEOUT_S, Api, SharedWatch
-from weftnet.cluster.errors import NOT_FOUND, ApiError, decode
+from weftnet.cluster.errors import NOT_FOUND, ApiError, SilentWatchError, decode
 from weftnet.cluster.reflector import ApiRequest, Changed, Reflector
 from weftnet.cluster.store import Source, Store
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-
-#: Time that the API server needs to serve a collection after its definition has changed.
-_SERVED_S: Final = 0.3
 
 #: So many quick events without a change make a watch pause, once it has read all that has arrived.
 _NEEDLESS_MIN: Final = 10
@@ -45,13 +42,20 @@ _WATCH_S: Final = 2
 _NO_EVIDENCE: Final = (403, NOT_FOUND)
 
 
-async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) -> None:
-    """Keep a store up to date until cancelled; call ``on_change`` after each change."""
+def share(api: Api, store: Store[Any], on_change: Callable[[], object]) -> SharedWatch:
+    """Let a store be updated whenever its source is watched, so that one list serves all parts."""
     if store.source not in api.watches:
         api.watches[store.source] = SharedWatch(Reflector(store.source, random.SystemRandom()))
     shared = api.watches[store.source]
+    if store not in shared.subscribers:
+        shared.request.cancel()
     shared.subscribers[store] = on_change
-    shared.request.cancel()
+    return shared
+
+
+async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) -> None:
+    """Keep a store up to date until cancelled; call ``on_change`` after each change."""
+    shared = share(api, store, on_change)
     try:
         async with shared.turn, api.session():
             await _reflect(api, shared)
@@ -60,6 +64,14 @@ async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) 
         del shared.subscribers[store]
         if not shared.subscribers:
             del api.watches[store.source]
+
+
+async def refresh(api: Api, store: Store[Any]) -> None:
+    """Replace a store's watch, which has turned out to be behind, by a new list and watch."""
+    await api.close_idle()
+    if (shared := api.watches.get(store.source)) is not None and not shared.is_listing:
+        shared.is_behind = True
+        shared.request.cancel()
 
 
 async def list_once(
@@ -72,35 +84,19 @@ async def list_once(
     """
     store, reflector = Store(source, read), Reflector(source, random.SystemRandom())
     reflector.add(store)
-    with anyio.move_on_after(timeout_s):
+    async with api.deadline(timeout_s):
         while not store.synced:
             await _list(api, reflector.next_request(), reflector)
-        return store.items
-    raise ApiError(f"API server {api.server.authority}: no response in {timeout_s:g} s")
+    return store.items
 
 
 async def _reflect(api: Api, shared: SharedWatch) -> None:
     reflector, path = shared.reflector, shared.reflector.source.path
 
-    def notify(changed: Changed) -> None:
-        for each in changed:
-            shared.subscribers[each]()
-
     logged, definition = "", b""
-    while True:
-        for store in shared.subscribers:
-            reflector.add(store)
-        with anyio.CancelScope() as shared.request:
-            if reflector.is_missing(now := anyio.current_time()):
-                with anyio.move_on_after(reflector.wait_s(now)), suppress(ApiError):
-                    definition = await new_definition(api, path, definition)
-                    await anyio.sleep(_SERVED_S)
-                    reflector.retry_now()
-            await anyio.sleep(reflector.wait_s(anyio.current_time()))
-            try:
-                await _update(api, reflector, notify)
-            except ApiError as err:
-                reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
+
+    def log_problem() -> None:
+        nonlocal logged
         if reflector.problem != logged:
             logged = reflector.problem
             if logged:
@@ -108,24 +104,50 @@ async def _reflect(api: Api, shared: SharedWatch) -> None:
             else:
                 log.info("API watch restored", extra=kv(path=path))
 
+    def notify(changed: Changed) -> None:
+        log_problem()
+        for each in changed:
+            shared.subscribers[each]()
 
-async def _update(api: Api, reflector: Reflector, notify: Callable[[Changed], None]) -> None:
+    while True:
+        for store in shared.subscribers:
+            reflector.add(store)
+        if shared.is_behind:
+            shared.is_behind = False
+            reflector.refresh()
+        with anyio.CancelScope() as shared.request:
+            try:
+                if reflector.is_missing:
+                    definition = await _await_definition(api, reflector, definition)
+                await anyio.sleep(reflector.wait_s(anyio.current_time()))
+                if reflector.is_unavailable:
+                    await api.backoff.wait()
+                await _update(api, shared, notify)
+            except SilentWatchError as err:
+                reflector.fell_silent(str(err))
+            except ApiError as err:
+                reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
+        log_problem()
+
+
+async def _update(api: Api, shared: SharedWatch, notify: Callable[[Changed], None]) -> None:
     """Send the next request; if an optional collection is not found, find out why."""
+    reflector = shared.reflector
     request = reflector.next_request()
+    shared.is_listing = not request.watch
     try:
-        with anyio.fail_after(request.timeout_s):
+        async with api.deadline(request.timeout_s):
             if request.watch:
                 await _watch(api, request, reflector, notify)
             else:
                 notify(await _list(api, request, reflector))
-    except TimeoutError:
-        what = "watch" if request.watch else "list"
-        raise ApiError(f"the API server did not end a {what} in time") from None
     except ApiError as err:
         if err.status != NOT_FOUND or not reflector.source.optional:
             raise
         defined = await is_defined(api, reflector.source.path, thorough=reflector.has_items)
         notify(reflector.missing(anyio.current_time(), is_defined=defined))
+    finally:
+        shared.is_listing = False
 
 
 async def _list(api: Api, request: ApiRequest, reflector: Reflector) -> Changed:
@@ -140,6 +162,7 @@ async def _watch(
 ) -> None:
     async with api.watch(reflector.source.path, request.query) as lines:
         reflector.watching(anyio.current_time())
+        notify([])
         batch_s, read_at, needless = reflector.source.batch_s, 0.0, 0
         async for line in lines:
             waited_s = (now := anyio.current_time()) - read_at
@@ -189,17 +212,31 @@ async def is_defined(api: Api, path: str, *, thorough: bool) -> bool:
     return thorough and await _has_definition(api, path)
 
 
-async def new_definition(api: Api, path: str, known: bytes) -> bytes:
-    """Wait for an event other than ``known`` about the definition of a custom resource.
+async def _await_definition(api: Api, reflector: Reflector, known: bytes) -> bytes:
+    """Wait until a missing collection is worth another request; return its definition's last event.
+
+    Without a definition, only an event ends the wait. A ``known`` one may be about to be served,
+    so the end of the reflector's pause does too. An account that may not watch does not wait.
 
     Raises:
-        ApiError: the watch fails or ends.
+        ApiError: the watch fails.
     """
-    async with api.watch(_DEFINITIONS, _watch_query(path)) as lines:
-        async for line in lines:
-            if line != known:
-                return line
-    raise ApiError("the API server ended the watch")
+    query = {**_watch_query(reflector.source.path), "resourceVersion": "0"}
+    with anyio.CancelScope() as waiting:
+        try:
+            async with api.watch(_DEFINITIONS, query) as lines:
+                async for line in lines:
+                    if line == known:
+                        waiting.deadline = (now := anyio.current_time()) + reflector.wait_s(now)
+                    elif (kind := decode(line, _Event).type) == "ERROR":
+                        break
+                    elif kind != "BOOKMARK":
+                        reflector.definition_changed(anyio.current_time())
+                        return line
+        except ApiError as err:
+            if err.status not in _NO_EVIDENCE:
+                raise
+    return known
 
 
 async def _discover(api: Api, path: str, kind: type[T]) -> T:
@@ -214,20 +251,17 @@ async def _discover(api: Api, path: str, kind: type[T]) -> T:
 async def _has_definition(api: Api, path: str) -> bool:
     query = {**_watch_query(path), "timeoutSeconds": str(_WATCH_S)}
     try:
-        with anyio.fail_after(TIMEOUT_S):
-            async with api.watch(_DEFINITIONS, query) as lines:
-                kinds = [decode(line, _Event).type async for line in lines]
-    except TimeoutError:
-        raise ApiError("the API server did not end a watch in time") from None
+        async with api.deadline(TIMEOUT_S), api.watch(_DEFINITIONS, query) as lines:
+            kinds = [decode(line, _Event).type async for line in lines]
     except ApiError as err:
         if err.status not in _NO_EVIDENCE:
             raise
         return False
     if "ERROR" in kinds:
         raise ApiError("the API server ended the watch")
-    return bool(kinds) and kinds[-1] != "DELETED"
+    return next((each for each in kinds[::-1] if each != "BOOKMARK"), "DELETED") != "DELETED"
 
 
 def _watch_query(path: str) -> dict[str, str]:
     group, _, plural = path.split("/")[-3:]
-    return {"watch": "true", "fieldSelector": f"metadata.name={plural}.{group}"}
+    return {"fieldSelector": f"metadata.name={plural}.{group}"}

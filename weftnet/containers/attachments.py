@@ -129,6 +129,8 @@ class Attachments:
         self._macs = macs
         self._require_rules = require_rules
         self._admitting = admitting
+        #: Awaited before an attach returns, for other hosts to learn of its addresses.
+        self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
         self._queue = AttachQueue()
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
@@ -178,7 +180,13 @@ class Attachments:
                         if is_new:
                             await Detaching(locked, self.host, self.allocations).remove(record)
                         raise
+                    await self.announce()
                 return record
+
+    @property
+    def attaching(self) -> set[str]:
+        """The idents of the attaches in progress."""
+        return {each.ident for each in self._running.values()}
 
     async def detach(
         self,

@@ -718,7 +718,10 @@ class WarningCode(StrEnum):
     POLICY_STALE = (
         "policy-stale",
         _WARNING,
-        "Changes of network policy do not arrive. The last known policies stay enforced.",
+        (
+            "Changes of network policy do not arrive. The last known policies stay enforced. A new "
+            "pod starts only if the node can read its policies from the API server."
+        ),
         "Check that the node reaches the API server, and that the server accepts its requests.",
     )
     POLICY_VERSION_UNKNOWN = (

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Network
 
-from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import PeerName
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge.old_nodes import FEATURE
-from weftnet.policy.rules.addresses import Range, number_of, range_of
-from weftnet.policy.rules.fields import merged, subtract
 
 
 class PeerKinds:
@@ -27,6 +23,12 @@ class PeerKinds:
         others = (name for name, each in infos if FEATURE in each.features or not each.node)
         return peers.reachable().difference(others, [peers.ourself.name])
 
+    @cached_property
+    def with_records(self) -> frozenset[PeerName]:
+        """The reachable peers that read the records of Nodes."""
+        infos = self._mesh.peer_infos().items()
+        return self._mesh.peers.reachable().intersection(name for name, each in infos if each.pods)
+
     def outside(self, before: Iterable[int], nodes: Collection[str]) -> frozenset[int]:
         """Return the peers that are no Nodes; one that is unreachable stays what it was.
 
@@ -41,19 +43,3 @@ class PeerKinds:
             elif nodes and peer.nick:
                 found.add(peer.name)
         return frozenset(map(int, found))
-
-
-def addresses_of(pieces: Iterable[tuple[int, int]], plan: AddressPlan) -> tuple[Range, ...]:
-    """Return the addresses of both families for pieces of the ring, whose ends are exclusive."""
-    found = merged((start, end - 1) for start, end in pieces if start < end)
-    offsets = [0, *([number_of(str(plan.mapped(IPv4Address(0))))] if plan.prefix else [])]
-    return tuple((first + each, last + each) for each in offsets for first, last in found)
-
-
-def pod_ranges(
-    numbers: IPv4Network, plan: AddressPlan, without: Iterable[tuple[int, int]] = ()
-) -> tuple[Range, ...]:
-    """Return the addresses that pods may have, except those for some pieces of the ring."""
-    network, broadcast = range_of(numbers)
-    whole = [(network + 1, broadcast - 1), *([range_of(plan.prefix)] if plan.prefix else [])]
-    return tuple(subtract(whole, addresses_of(without, plan)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import time
+import random
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,7 @@ from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer
 from weftnet.base.shared_run import SharedRun
 from weftnet.base.trigger import Trigger
+from weftnet.cluster.events import NodeEvents, timestamp
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import Code
@@ -25,9 +26,8 @@ from weftnet.containers.records import Attachment
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import policy_controller
 from weftnet.host.service import HostService
-from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
-from weftnet.kube.peer_kinds import PeerKinds, addresses_of, pod_ranges
+from weftnet.kube.pod_ranges import RangeTracker
 from weftnet.kube.service import KubeService
 from weftnet.linux.netns import Netns
 from weftnet.options.common import DEFAULT_RANGE
@@ -46,8 +46,11 @@ from weftnet.policy.status import PolicyView, audit_warnings
 from weftnet.policy.watch.service import ClusterWatch
 
 _RETRY_S: Final = 60.0
-#: The pause after peers and ring were examined, in multiples of the time for that.
-_PAUSE_FACTOR: Final = 200
+#: A view that is stale for so long gets an Event.
+_STALE_S: Final = 10.0
+_STALE_POLL_S: Final = 2.0
+#: The rate at which all nodes together send that Event.
+_EVENTS_PER_S: Final = 50
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
 _MARK: Final = "K8S_POD_UID="
 
@@ -64,16 +67,12 @@ class PolicyPart:
         host: HostService,
         ipam: IpamService | None,
     ) -> None:
-        self._ipam = ipam
-        self._peers = PeerKinds(mesh.node)
-        self._outside = frozenset[int]()
-        self._ranges_changed = Trigger()
         self._nodes_listed = anyio.Event()
         self._attachments = attachments
         self._host = host
         self._kube = kube
         self._mesh = mesh.node
-        self._plan = parse_plan(options.ipalloc_range6, options.ip_families)
+        plan = self._plan = parse_plan(options.ipalloc_range6, options.ip_families)
         self._ends_connections = options.policy_end_connections
         self._preparing = SharedRun(self._prepare_host)
         modes = Modes(audit=options.policy_audit, own_node=options.policy_own_node)
@@ -91,25 +90,33 @@ class PolicyPart:
                 canonical_addresses(resolvers),
                 domain_minimum_s=options.policy_domain_min_ttl,
             ),
-            lambda listener: PodChannel(mesh.node, lambda: self._peers.old, listener),
+            lambda listener: PodChannel(mesh.node, lambda: self._ranges.peers.old, listener),
             self._own_host,
         )
         own = self.service.denials
-        self.cluster_denials = ClusterWatch(mesh.node, kube.api, kube.node_cache, own.recent)
+        self.cluster_denials = ClusterWatch(mesh.node, kube.node_cache, own.recent)
+        kube.denials_key = self.cluster_denials.key
         self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
-        self._range = IPv4Network(pod_range, strict=False)
-        mesh.signals.directory_changed.connect(self._on_peers)
-        mesh.signals.topology_changed.connect(lambda _: self._on_peers())
-        if ipam is not None:
-            clean = self.service.clean
-            ipam.ranges_changed.connect(lambda own: clean.set_owned(addresses_of(own, self._plan)))
-            ipam.committed.connect(lambda _: self._on_ring())
+        self._ranges = RangeTracker(
+            self.service,
+            kube,
+            mesh,
+            ipam,
+            attachments,
+            host,
+            IPv4Network(pod_range, strict=False),
+            plan,
+        )
+        attachments.announce = host.addresses.announce = self._ranges.announce
+        own_pods = self.service.own
+        mesh.signals.topology_changed.connect(lambda _: own_pods.mesh_changed(len(mesh.node.peers)))
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Enforce the policies until cancelled."""
         async with anyio.create_task_group() as tasks:
-            self._update_ranges()
-            tasks.start_soon(self._follow_ranges)
+            self._ranges.update()
+            tasks.start_soon(self._ranges.run)
+            tasks.start_soon(self._report_staleness)
             tasks.start_soon(self._follow_nodes)
             await tasks.start(self.service.run)
             self._attachments.registry.watch(lambda _: self._update_pods())
@@ -195,39 +202,29 @@ class PolicyPart:
 
         self._kube.node_cache.follow(note)
         await changed.wait()
-        self._ranges_changed.set()  # old routers are told from Nodes by their names
         while True:
             self.service.change_nodes(changes)
             self._nodes_listed.set()
             changes.clear()
             await changed.wait()
 
-    def _on_peers(self) -> None:
-        self._peers = PeerKinds(self._mesh)
-        self._ranges_changed.set()
-
-    def _on_ring(self) -> None:
-        if self._outside:
-            self._ranges_changed.set()
-
-    async def _follow_ranges(self) -> None:
+    async def _report_staleness(self) -> None:
+        """Send an Event for a stale view: while it lasts, or else once the API server is back."""
+        events, nodes = NodeEvents(self._kube.api, self._kube.node), self._kube.node_cache
+        message, is_sent = "", False
         while True:
-            await self._ranges_changed.wait()
-            begun_s = time.thread_time()
-            self._update_ranges()
-            await anyio.sleep((time.thread_time() - begun_s) * _PAUSE_FACTOR)
-
-    def _update_ranges(self) -> None:
-        """Leave the addresses of outside peers out of those that unknown pods may have."""
-        self._outside = self._peers.outside(self.service.outside_peers, self._kube.node_cache.nodes)
-        owners: dict[tuple[int, int], int] = {}
-        if (ipam := self._ipam) is not None and self._outside:
-            pieces = Ring(ipam.universe.range, 0, ipam.allocator.durable_ring).all_pieces()
-            owners = {piece: entry.peer for entry, piece in pieces if entry.peer in self._outside}
-        ranges = pod_ranges(self._range, self._plan, owners)
-        self.service.set_pod_ranges(
-            ranges, frozenset(owners.values()), has_all=ipam is not None and not owners
-        )
+            await anyio.sleep(_STALE_POLL_S)
+            stale_s, problem = self.service.staleness()
+            is_new = not message and stale_s >= _STALE_S
+            if is_new:
+                since = timestamp(before_s=stale_s)
+                message = f"changes of network policy have not arrived since {since}: {problem}"
+            if message and not is_sent and (is_new or not problem) and nodes.own is not None:
+                uid, text = nodes.own.uid, message if problem else f"{message}; now they do again"
+                await anyio.sleep(random.uniform(0, len(nodes.nodes) / _EVENTS_PER_S))
+                is_sent = await events.record("NetworkPolicyStale", text, uid, warning=True)
+            if is_sent and not problem:
+                message, is_sent = "", False
 
     async def has_taken_over(self) -> None:
         """Wait until our policies are enforced, and no controller of Weave Net runs any more."""

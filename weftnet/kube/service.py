@@ -66,6 +66,7 @@ log = logging.getLogger(__name__)
 _UNREADY_POLL_S: Final = (0.05, 1.0)
 
 #: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
+#: A stale view has an Event of its own, which is sent when that is possible.
 _NO_EVENT: Final = (
     WarningCode.OWNER_UNREACHABLE,
     WarningCode.API_UNREACHABLE,
@@ -100,6 +101,8 @@ class KubeService:
     ) -> None:
         self._mtu = mtu
         self._host_key = host_key
+        #: The key for the exchange of denied connections, which the Node lists too.
+        self.denials_key = ""
         settings = KubeSettings.of(os.environ, options)
         self._settings = settings
         self._expects_npc = options.expect_npc
@@ -163,9 +166,10 @@ class KubeService:
             tuple(str(each.address.ip) for each in self._host.exposed),
             has_ring=self._ipam is not None and self._ipam.allocator.has_ring,
             revision=self._settings.revision,
-            serves=self._setup.done.is_set(),
+            serves=self.serves,
             was_ready=self._readiness.reached.is_set(),
             host_key=self._host_key(),
+            denials_key=self.denials_key,
         )
 
     def _local_fault(self) -> str:
@@ -199,6 +203,11 @@ class KubeService:
             f"the IPAM ring has not arrived from the Node {seed}; check that its pod runs and can "
             "be reached, or delete that Node if it is gone"
         )
+
+    @property
+    def serves(self) -> bool:
+        """Whether the node has begun to serve pods."""
+        return self._setup.done.is_set()
 
     @property
     def node(self) -> str:

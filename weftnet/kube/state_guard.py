@@ -165,7 +165,8 @@ class StateGuard:
                     self._record = record
             except (ApiError, ConfigError) as err:
                 self._problem = str(err)
-                await anyio.sleep(max(backoff.next_delay(), getattr(err, "retry_after_s", 0.0)))
+                await anyio.sleep(getattr(err, "retry_after_s", 0.0))
+                await self._api.backoff.sleep(backoff.next_delay())
             else:
                 return verdict
 

@@ -37,7 +37,7 @@ class HostState(msgspec.Struct, frozen=True):
 
     ``aliases`` has the Node's address for each address of a host in the pod network. ``filtered``
     are the families whose bridged packets traverse the packet filter. ``refused`` has the policies
-    that the kernel does not take, with its reasons. ``pod_ranges`` is as in :class:`Rules`.
+    that the kernel does not take, with its reasons. The ranges are as in :class:`Rules`.
     """
 
     attached: tuple[Attached, ...] = ()
@@ -46,6 +46,7 @@ class HostState(msgspec.Struct, frozen=True):
     filtered: tuple[Family, ...] = tuple(Family)
     refused: Mapping[str, str] = {}
     pod_ranges: tuple[Range, ...] = ()
+    only_pods: tuple[Range, ...] = ()
 
 
 class Rounds:
@@ -105,8 +106,10 @@ class Rounds:
             self.written = replace(
                 self.written, namespaces=self._index.namespaces, aliases=host.aliases
             )
-        if host.pod_ranges != before.pod_ranges:
-            self.written = replace(self.written, pod_ranges=host.pod_ranges)
+        if (host.pod_ranges, host.only_pods) != (before.pod_ranges, before.only_pods):
+            self.written = replace(
+                self.written, pod_ranges=host.pod_ranges, only_pods=host.only_pods
+            )
         return self.written is not before
 
     def _compile(self) -> None:
@@ -150,6 +153,10 @@ class Rounds:
     def nodes(self) -> dict[str, Node]:
         """Return the Nodes by name; none unless a policy selects some."""
         return self._nodes.copy()
+
+    def pod(self, key: str) -> Pod | None:
+        """Return a pod with its current addresses."""
+        return self._index.pods.get(key)
 
     def pod_at(self, address: str) -> Pod | None:
         """Return the pod that has an address."""

@@ -8,7 +8,7 @@ Every change sets the same trigger. A round takes what has changed since the las
 transaction changes only what differs. A change during a round begins another.
 
 Until the policies are known, from the API or from the last run, the rules in the kernel are left
-untouched, and :meth:`PolicyService.wait_enforced` does not let pods start.
+untouched. :meth:`PolicyService.wait_enforced` lets a pod start only once its policies are verified.
 """
 
 from __future__ import annotations
@@ -44,16 +44,18 @@ from weftnet.policy.kernel.enforcer import Enforcer
 from weftnet.policy.kernel.refusals import Refusals
 from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.aliases import Host
-from weftnet.policy.knowledge.api_cache import ApiCache
+from weftnet.policy.knowledge.api_cache import LIST_S, ApiCache
 from weftnet.policy.knowledge.channel import Listener, PodChannel
+from weftnet.policy.knowledge.node_records import PodRanges
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.knowledge.saver import Saver
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
+from weftnet.policy.knowledge.verification import LAG_S
 from weftnet.policy.other_controllers import OtherControllers
+from weftnet.policy.own_pods import OwnPods
 from weftnet.policy.queries.live import Knowledge
 from weftnet.policy.rounds import HostState, Rounds
-from weftnet.policy.rules.addresses import Range
 from weftnet.policy.rules.modes import Modes
 from weftnet.policy.stale_flows import CleanAddresses, StaleFlows
 from weftnet.policy.status import PolicyCount, PolicyView
@@ -63,7 +65,7 @@ log = logging.getLogger(__name__)
 #: How long a pod's start waits for its rules, and for its labels as a part of that.
 ENFORCE_TIMEOUT_S: Final = 10.0
 LABELS_TIMEOUT_S: Final = 7.0
-#: How long the rules of an earlier process wait for the API, since they may be newer than the file.
+#: How long the first round waits for all lists, since earlier rules may be newer than the file.
 SYNC_TIMEOUT_S: Final = 5.0
 #: Minimum time between two rounds, so that a storm of changes does not starve other tasks.
 _PAUSE_S: Final = 0.02
@@ -122,11 +124,11 @@ class PolicyService:
         self._channel = channel(self)
         self._stale_flows = StaleFlows()
         self.clean = CleanAddresses()
-        self._pod_ranges: tuple[Range, ...] = ()
-        #: The peers that own addresses and are no Nodes.
-        self.outside_peers = frozenset[int]() if saved is None else saved.outside_peers
+        self.confirmations = self._channel.confirmations
+        self.ranges = PodRanges()
         self._node_addresses = () if saved is None else saved.node_addresses
         if saved is not None:
+            self.ranges = PodRanges(outside_peers=saved.outside_peers, records=saved.records)
             self._channel.restore(saved)
             for address, pod in saved.holders().items():
                 self._stale_flows.lost(address, pod)
@@ -140,6 +142,7 @@ class PolicyService:
         self._enforcer = Enforcer(self.domains.divert)
         self.rounds = Rounds(settings.modes, self.domains.sets)
         self._refusals = Refusals(self._enforcer, self.rounds.compiler)
+        self.own = OwnPods(self._cache, self.rounds, self._channel, settings.lookup.is_in_range)
         self._other_controllers = OtherControllers()
         self.denials = Denials(self.rounds, settings.lookup)
         #: The interfaces of this host's containers, None until the node knows them.
@@ -150,8 +153,6 @@ class PolicyService:
         #: Numbers of the last round that was requested, and of the last that was applied.
         self._requested = 0
         self._done = 0
-        #: Whether the cache held changes back from the last round that was applied.
-        self._was_held = False
         self._finished = Notification()
         #: Set once the policies from the API are enforced.
         self.established = anyio.Event()
@@ -173,7 +174,7 @@ class PolicyService:
         for address in () if is_first else here.keys() - self._here.keys():
             self._stale_flows.taken(address, here[address])
         self._here = here
-        self._channel.set_pods((each for each in self._attached if each.pod), self._cache.lacks)
+        self.own.set_attached(self._attached)
         self._changed.set()
 
     def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
@@ -181,44 +182,56 @@ class PolicyService:
         self._channel.aliases.change_nodes(nodes)
         self._update_own_host()
 
-    def set_pod_ranges(
-        self, ranges: tuple[Range, ...], outside_peers: frozenset[int], *, has_all: bool
-    ) -> None:
-        """Set the addresses that unknown pods may have, without those of ``outside_peers``.
-
-        Unless it ``has_all`` pods, a rule that denies all of them needs a watch of all.
-        """
-        self._cache.set_denies_unwatched(has_all)
-        if (ranges, outside_peers) != (self._pod_ranges, self.outside_peers):
-            self._pod_ranges, self.outside_peers = ranges, outside_peers
+    def set_ranges(self, ranges: PodRanges) -> None:
+        """Set what ring and peers say about the pods that are not watched."""
+        has_all = ranges.coverage.unrecorded is not None and not ranges.outside_peers
+        self._cache.set_coverage(ranges.coverage, denies_unwatched=has_all)
+        if ranges != self.ranges:
+            self.ranges = ranges
             self.on_knowledge()
 
     async def wait_enforced(self, new: Iterable[Attached] = ()) -> None:
-        """Wait until the rules for all attached pods are enforced.
+        """Wait until the rules for all attached pods are enforced, and those of ``new`` verified.
 
-        The API may report ``new`` pods later than the kubelet starts them. One whose labels do not
-        arrive in time is isolated until they do.
+        The API may report new pods later than the kubelet starts them. One whose labels do not
+        arrive in time is isolated until they do. One whose peers are not listed in time denies
+        these until they are.
 
         Raises:
             NotEnforcedError: this takes too long, or the kernel refuses the rules.
         """
-        pods = [each.ref for each in new if each.pod]
+        cache, pods = self._cache, [each.ref for each in new if each.pod]
+        labels_due, is_verified = anyio.current_time() + LABELS_TIMEOUT_S, False
         with anyio.move_on_after(ENFORCE_TIMEOUT_S):
-            with anyio.move_on_after(LABELS_TIMEOUT_S):
-                while self._cache.has_policies and any(map(self._cache.lacks, pods)):
-                    await self._api_changed.wait()
+            for pod in pods:
+                await cache.verifier.wait(pod)
+            is_verified = True
+            with anyio.CancelScope(deadline=labels_due):
+                if cache.has_policies and not await self._wait_while(cache.lacks, pods, LAG_S):
+                    await cache.refresh_own()
+                    await self._wait_while(cache.lacks, pods, math.inf)
+                await self._wait_while(cache.awaits_list, pods, LIST_S)
             await self.next_round(urgent=True)
-            while self._was_held:
-                while self._cache.is_loading:
-                    await self._api_changed.wait()
-                await self.next_round(urgent=True)
             return
-        reason = self._enforcer.problem or self._cache.problem() or "no response yet"
-        if not self._cache.is_known:
-            reason = f"the policies of the cluster are not known yet: {reason}"
-        if self._cache.is_loading:
-            reason = "the pods that policies select are still being listed"
+        if not cache.is_known:
+            problem = cache.problem() or "no response yet"
+            reason = f"the policies of the cluster are not known yet: {problem}"
+        elif not is_verified:
+            problem = cache.verifier.problem or "no response yet"
+            reason = f"the policies of this new pod cannot be read: {problem}"
+        else:
+            reason = self._enforcer.problem or "the kernel has not taken the rules yet"
         raise NotEnforcedError(f"network policy is not enforced: {reason}")
+
+    async def _wait_while(
+        self, condition: Callable[[PodRef], bool], pods: list[PodRef], timeout_s: float
+    ) -> bool:
+        """Wait until a condition on the API's objects holds for no pod; return False if it does."""
+        with anyio.move_on_after(timeout_s):
+            while any(map(condition, pods)):
+                await self._api_changed.wait()
+            return True
+        return False
 
     async def wait_confirmed(self, pods: Iterable[Attached]) -> None:
         """Wait, with a timeout, until old nodes have confirmed these new pods."""
@@ -257,7 +270,8 @@ class PolicyService:
                 self._reconcile,
                 self.clean.run,
                 partial(self._stale_flows.run, self.next_round),
-                partial(self._channel.old_nodes.confirm, self._apply_request),
+                partial(self.confirmations.confirm, self._apply_request),
+                self.own.run,
             ):
                 tasks.start_soon(task)
             task_status.started()
@@ -288,7 +302,12 @@ class PolicyService:
             for each in self.rounds.rules.policies
         )
         pods, repairs = self.rounds.tables.pods, self._enforcer.repairs
-        return PolicyView(counts, pods, repairs, self._warnings(), self.domains.counts())
+        domains, stale_s = self.domains.counts(), self._cache.stale_s()
+        return PolicyView(counts, pods, repairs, self._warnings(), domains, stale_s)
+
+    def staleness(self) -> tuple[float, str]:
+        """Return the age of a stale view of the API, and the reason; 0 and "" for a current one."""
+        return self._cache.stale_s(), self._cache.problem()
 
     def _warnings(self) -> tuple[NodeWarning, ...]:
         closed = self.rounds.compiler.closed
@@ -334,7 +353,9 @@ class PolicyService:
         self._api_changed.notify_all()
 
     async def _reconcile(self) -> None:
-        if await self._enforcer.has_tables():
+        if not self._cache.is_known or await self._enforcer.has_tables():
+            while not self._cache.is_known:
+                await self._changed.wait()
             with anyio.move_on_after(SYNC_TIMEOUT_S):
                 while not (self._cache.synced or self._cache.problem()):
                     await self._changed.wait(_QUICK_POLL_S)
@@ -345,9 +366,8 @@ class PolicyService:
             if self._attached is None or not self._cache.is_known:
                 continue
             number, synced = self._requested, self._cache.synced
-            is_held = self._cache.is_loading
             if await self._round(self._attached):
-                self._done, self._was_held = number, is_held
+                self._done = number
                 if synced:
                     self.established.set()
                 self._finished.notify_all()
@@ -368,7 +388,8 @@ class PolicyService:
             self._node_addresses,
             self._filtered,
             refused,
-            self._pod_ranges,
+            self.ranges.possible,
+            self.ranges.only_pods,
         )
         closed = self.rounds.compiler.closed
         try:
@@ -378,6 +399,8 @@ class PolicyService:
             if not await self._refusals.search():
                 await anyio.sleep(_RETRY_S)
             return False
+        finally:
+            self.own.after_round(api, claims)
         self._follow_moves()
         self.applied.emit(None if self._has_failed else self.rounds.changed)
         self._has_failed = False
@@ -415,7 +438,8 @@ class PolicyService:
             self._cache.snapshot(),
             announced=dict(claims.watched(has=True)),
             withdrawn=tuple(claims.watched(has=False)),
-            outside_peers=self.outside_peers,
+            outside_peers=self.ranges.outside_peers,
+            records=self.ranges.records,
             hosts=self._channel.aliases.current(),
             node_addresses=self._node_addresses,
         )
@@ -423,7 +447,7 @@ class PolicyService:
     # --- other tasks -----------------------------------------------------------------------------
 
     async def _apply_request(self, addresses: list[str]) -> None:
-        """Prepare for an old node's new pods; it withdraws no address, and lets none rest."""
+        """Apply what a node has announced. An old one withdraws no address, and lets none rest."""
         if self._may_filter:
             await self.next_round()
             await self._stale_flows.delete(addresses)
@@ -449,7 +473,8 @@ class PolicyService:
         """Expire claims, and follow this host's addresses even while its Node cannot be written."""
         while True:
             self._update_own_host()
-            self._channel.expire(api_is_down=bool(self._cache.problem()) or not self._cache.synced)
+            if self.rounds.has_run:  # or the restored claims would lack their pods
+                self._channel.expire()
             await anyio.sleep(_POLL_S)
 
     def _update_own_host(self) -> None:

@@ -45,7 +45,7 @@ class PolicyView(msgspec.Struct, frozen=True):
     """The state of the enforcement at one moment.
 
     ``pods`` is the number of this host's pods that policies select. ``repairs`` counts how often
-    another program had changed the rules.
+    another program had changed the rules. ``stale_s`` is the age of a stale view, else 0.
     """
 
     policies: tuple[PolicyCount, ...]
@@ -53,6 +53,7 @@ class PolicyView(msgspec.Struct, frozen=True):
     repairs: int
     warnings: tuple[NodeWarning, ...]
     domains: DomainCounts = DomainCounts()
+    stale_s: float = 0.0
 
 
 def audit_warnings(modes: Modes, namespaces: Namespaces) -> Iterator[NodeWarning]:

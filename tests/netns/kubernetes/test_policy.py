@@ -27,7 +27,7 @@ from weftnet.base.ip import pack
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.linux.packet_filter.conntrack import flow_addresses
-from weftnet.policy.knowledge.old_nodes import CONFIRM_S
+from weftnet.policy.knowledge.confirmations import CONFIRM_S
 from weftnet.policy.knowledge.snapshot import FILE
 from weftnet.policy.queries.cluster import decode_cluster
 from weftnet.policy.queries.matrix import Cell, find_matrix
@@ -129,7 +129,7 @@ async def test_a_deny_rule_holds_on_slow_nodes_of_any_release_and_spares_other_h
         container = cluster.lab.new_guest(outside, "guest")
         await container.attach()
         await until(partial(answers, container, second.name), "an outside container is no pod")
-        assert "watching all pods" in second.weft.stderr()
+        assert "watching all pods" not in second.weft.stderr()
         assert not reaches(client, shop.addresses[second.name])
 
 
@@ -281,8 +281,17 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     cluster.start(second)
     await until(lambda: bool(second.pids("router")), "a router", timeout_s=90)
     await second.wait_established(1)
-    late = shop.start(second, "late", "other")
-    assert not reaches(late, address)
-    assert not reaches(client, shop.addresses["late"])
+    # a pod that the node knows gets a new sandbox, and no other pod starts
+    name = f"other-{second.name}"
+    cluster.call(second, "DEL", strangers[1]).nothing()
+    again = shop.start(second, name, "other")
+    assert not reaches(again, address)
+    assert not reaches(client, shop.addresses[name])
     assert reaches(client, address)
+    with pytest.raises(AssertionError, match="the policies of this new pod cannot be read"):
+        shop.start(second, "late", "other")
+    assert "changes of network policy do not arrive" in await http_get(second, "/status")
+    stale = re.search(r"\nweft_policy_stale_seconds (.*)", await http_get(second, "/metrics"))
+    assert float(stale[1]) > 0
     cluster.api.is_silent = False
+    shop.start(second, "late", "other")

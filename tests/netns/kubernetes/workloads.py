@@ -105,6 +105,10 @@ class Shop:
         status = {"phase": "Running", "podIPs": [{"ip": self.addresses[name]}]}
         pods.put(pods.objects[f"shop/{name}"] | {"status": status})
 
+    def close_later(self, pods: list[Pod]) -> None:
+        """Let sandboxes end with the shop."""
+        self._pods += pods
+
     def spawn(self, pod: Pod, *argv: str) -> subprocess.Popen[str]:
         """Start a program in a pod; it ends with the shop."""
         argv = ("nsenter", f"--net={pod.netns}", *argv)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import random
 import socket
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -24,6 +26,7 @@ from weftnet.api.policy import DenialAccess
 from weftnet.api.server import ApiServer
 from weftnet.cluster.api import Api, Server
 from weftnet.cluster.node_cache import NodeCache
+from weftnet.cluster.own_node import Facts, OwnNode
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.policy.denials import Denials
@@ -72,7 +75,9 @@ async def three_nodes() -> AsyncIterator[Nodes]:
             if number != 2:
                 caches.append(cache := NodeCache(api, f"n{number}"))
                 own = Denials(Shop())
-                accesses.append(DenialAccess(own, ClusterWatch(mesh, api, cache, own.recent)))
+                accesses.append(DenialAccess(own, ClusterWatch(mesh, cache, own.recent)))
+                facts = partial(Facts, "", was_ready=True, denials_key=accesses[-1].cluster.key)
+                tasks.start_soon(OwnNode(api, cache, facts, random.Random()).run)
                 tasks.start_soon(cache.run)
                 tasks.start_soon(accesses[-1].cluster.run)
             await tasks.start(mesh.run)

@@ -93,7 +93,7 @@ async def test_the_key_is_restored_and_uninstall_removes_it() -> None:
 
         before = key()
         patches = nodes.api.requests.count(("PATCH", "/api/v1/nodes/n1/status"))
-        await remove_annotations(nodes.first.cluster._api, "n1")
+        await remove_annotations(nodes.first.cluster._nodes._api, "n1")
         await until(lambda: key() == before)
         assert nodes.api.requests.count(("PATCH", "/api/v1/nodes/n1/status")) == patches + 2
 

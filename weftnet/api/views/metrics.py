@@ -383,6 +383,11 @@ def policy_metrics(view: PolicyView) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "weft_policy_pods", "Pods of this host that policies are about.", value=view.pods
     )
+    yield GaugeMetricFamily(
+        "weft_policy_stale_seconds",
+        "Time for which changes of network policy have not arrived; 0 while they do.",
+        value=view.stale_s,
+    )
     yield CounterMetricFamily(
         "weft_policy_restored", "Times the rules were put back.", value=view.repairs
     )

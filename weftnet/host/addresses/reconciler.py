@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final, TypeVar
 
 import anyio
+import anyio.lowlevel
 from anyio.abc import TaskStatus
 from anyio.to_thread import run_sync
 
@@ -89,6 +90,8 @@ class BridgeAddresses:
         self._apply_rules = apply_rules
         self._require_rules = require_rules
         self._announcer = ArpAnnouncer()
+        #: Awaited before a request for an address returns, for other hosts to learn of it.
+        self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
         self._lock = anyio.Lock()
         self._changed = Trigger()
 
@@ -99,7 +102,9 @@ class BridgeAddresses:
     ) -> list[Interface]:
         """Expose an address for each of ``specs``; wait for allocation if necessary."""
         await self._grant(self.own, self._core.replace_refused(self._refused(), at_once=True))
-        return await self._drive(self._core.expose(specs, masquerade))
+        exposed = await self._drive(self._core.expose(specs, masquerade))
+        await self.announce()
+        return exposed
 
     async def join(
         self,
@@ -241,7 +246,9 @@ class BridgeAddresses:
         """Run a request for an address, which must not open an unprotected host to the overlay."""
         if bridge == self.own:
             await self._require_rules()
-        return await self._drive(steps)
+        granted = await self._drive(steps)
+        await self.announce()
+        return granted
 
     async def _attempt(
         self, steps: Steps[None], message: str, level: int = logging.WARNING

@@ -29,7 +29,7 @@ from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import request_node
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.cluster.store import Source, Store
-from weftnet.cluster.watching import list_once, reflect
+from weftnet.cluster.watching import list_once, reflect, share
 from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.rangeset import RangeSet
@@ -147,6 +147,8 @@ class AnnotationCache:
             {f"{leases.NAMESPACE}/{name_of(each[0])}": each for each in saved.leases.items()}
         )
         self._update()
+        share(api, self._own, self.pods_changed.emit)
+        share(api, self._namespaces, self._watched)
 
     async def run(self) -> None:
         """Watch the API until cancelled."""

@@ -59,6 +59,8 @@ _RESPONSES_WITH_ALL_MAX: Final = 8
 _MANY: Final = 16
 #: Limit of the records that have overtaken the topology.
 EARLY_MAX: Final = 1024
+#: Bytes by which a record may grow with its next number.
+_NUMBER_LEN: Final = 4
 
 
 class _Missing(msgspec.Struct):
@@ -122,6 +124,8 @@ class Directory:
         first = PeerInfo(ourself.name.octets, ourself.uid, 0, digests=True)
         info = first if self.own is None else self.own.info
         changed = msgspec.structs.replace(info, **fields)
+        if changed.pods and len(msgspec.msgpack.encode(changed)) > RECORD_LEN_MAX - _NUMBER_LEN:
+            changed = msgspec.structs.replace(changed, pods=b"")
         if self.own is not None and changed == info:
             return
         record = Record.of(msgspec.structs.replace(changed, number=info.number + 1))

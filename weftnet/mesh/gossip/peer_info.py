@@ -56,6 +56,8 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     #: While a network with host keys is unlocked: its public root key, and the peer's host key.
     root: _Key = b""
     key: _Key = b""
+    #: See docs/protocol/mesh.md#records-of-nodes. It is left out if the record has no room for it.
+    pods: bytes = b""
 
     @property
     def ips(self) -> tuple[str, ...]:

@@ -133,7 +133,7 @@ class Compiler:
         if rules.modes != self._rules.modes:
             self._known = {}
         self._rules = rules
-        hosts = Hosts(rules.aliases, node_addresses, rules.pod_ranges)
+        hosts = Hosts(rules.aliases, node_addresses, rules.pod_ranges, rules.only_pods)
         if hosts == self._hosts:
             return
         self._hosts = hosts

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from weftnet.base.ip import Family
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.policy.kernel.hosts import Hosts
+from weftnet.policy.kernel.hosts import Hosts, RangeSet
 from weftnet.policy.kernel.parts import Parts, Path, Traffic
 from weftnet.policy.kernel.tables import (
     BLOCKS,
@@ -36,6 +36,7 @@ from weftnet.policy.rules.addresses import Range, address_of, preferred, range_o
 from weftnet.policy.rules.fields import merged
 from weftnet.policy.rules.labels import EXISTS, NAME_LABEL, Requirement, Selector
 from weftnet.policy.rules.model import (
+    ALL_PODS,
     Action,
     Block,
     Direction,
@@ -95,11 +96,15 @@ class Matcher:
     @cached_property
     def _unattributed(self) -> Match:
         self.uses_hosts = True
-        if not (ranges := self._hosts.left_to_pods[self._family]):
+        if not (ranges := self._hosts.left_to_pods.get(self._family)):
             return []
         known = self._follow(self._parts.followed, "p", _ATTRIBUTED)
-        self._parts.sets[name := name_for("b", ranges)] = BLOCKS[self._family], frozenset(ranges)
-        return [match(self._peer, f"@{known}", "!="), match(self._peer, f"@{name}")]
+        return [match(self._peer, f"@{known}", "!="), self._is_within(ranges)]
+
+    def _is_within(self, ranges: RangeSet) -> Command:
+        name, elements = ranges
+        self._parts.sets[name] = BLOCKS[self._family], elements
+        return match(self._peer, f"@{name}")
 
     def pool(self, rules: Sequence[Rule]) -> tuple[list[Match], Sequence[Rule]]:
         """Return conditions for the blocks of rules with single ports, and all that is left."""
@@ -142,6 +147,10 @@ class Matcher:
         for wanted in [tuple(selectors)] if is_many else [(each,) for each in selectors]:
             name = self._follow(self._parts.followed, "p", wanted)
             yield [match(self._peer, f"@{name}")]
+        if ALL_PODS in selectors:
+            self.uses_hosts = True
+            if ranges := self._hosts.of_pods.get(self._family):
+                yield [self._is_within(ranges)]
         for domains in dict.fromkeys(each for each in rule.peers if isinstance(each, Domains)):
             name = self._follow(self._parts.domains, "d", domains)
             ends, used = {"concat": [self._saddr, self._daddr]}, name_in(self._family, USED_SET)

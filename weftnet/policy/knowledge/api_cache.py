@@ -1,8 +1,7 @@
 """Caches of the API objects that policies need.
 
-Which pods are watched depends on the policies of this node's pods. So a change of policies,
-namespaces or these pods is held back while the lists that it needs are read. Otherwise allowed
-peers would be denied for that time.
+Which pods are watched depends on the policies of this node's pods. No change waits for their lists:
+until one arrives, the pods in it are unattributed.
 """
 
 from __future__ import annotations
@@ -20,11 +19,13 @@ from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.cluster import store
 from weftnet.cluster.api import Api
-from weftnet.cluster.store import Source, Store
-from weftnet.cluster.watching import reflect
+from weftnet.cluster.store import Store
+from weftnet.cluster.watching import reflect, refresh, share
+from weftnet.policy.knowledge.node_records import Coverage
 from weftnet.policy.knowledge.pod_addresses import PodRef
-from weftnet.policy.knowledge.scopes import CLUSTER, Scopes, peers_of
+from weftnet.policy.knowledge.scopes import CLUSTER, Need, Scope, Scopes, is_by_records, peers_of
 from weftnet.policy.knowledge.snapshot import FORM, PARTIAL_FORM, ClusterSnapshot
+from weftnet.policy.knowledge.verification import CLUSTER_POLICIES, POLICIES, Verifier
 from weftnet.policy.knowledge.watched_pods import WatchedPods
 from weftnet.policy.rules import cluster_policy, network_policy, objects
 from weftnet.policy.rules.evaluator import denies_unattributed
@@ -35,9 +36,8 @@ from weftnet.policy.rules.objects import KnownPod
 
 log = logging.getLogger(__name__)
 
-#: Longest delay of changes, so that one tenant's stream of new selectors cannot hold back those of
-#: others. Only the list of all pods is awaited to its end: it may take minutes, and is needed once.
-HOLD_S: Final = 3.0
+#: A list that takes longer counts as late.
+LIST_S: Final = 3.0
 
 
 class ApiChanges(msgspec.Struct, frozen=True):
@@ -57,7 +57,7 @@ class ApiCache:
     """The namespaces and policies of the cluster, and the pods that concern the Node ``node``.
 
     ``on_change`` is called after each change. The snapshot saved by the last run is used until the
-    first lists are complete. Nodes are watched only once a policy selects some.
+    first lists are complete. Nodes count only once a policy selects some.
     """
 
     def __init__(
@@ -67,13 +67,9 @@ class ApiCache:
         self._on_change = on_change
         self._pods = WatchedPods(node, {} if saved is None else saved.pods)
         self._namespaces = Store(store.NAMESPACES, objects.read_namespace, journal=True)
-        self._policies = Store(
-            Source(network_policy.PATH), network_policy.read_network_policy, journal=True
-        )
+        self._policies = Store(POLICIES, network_policy.read_network_policy, journal=True)
         self._cluster_policies = Store(
-            Source(cluster_policy.PATH, optional=True),
-            cluster_policy.read_cluster_policy,
-            journal=True,
+            CLUSTER_POLICIES, cluster_policy.read_cluster_policy, journal=True
         )
         self._nodes = Store(store.NODES, objects.read_node, journal=True)
         self._nodes_selected = anyio.Event()
@@ -81,11 +77,15 @@ class ApiCache:
         #: False if the scopes may not fit the policies any more.
         self._is_planned = False
         self._denies_unwatched = True
+        self._coverage = Coverage()
+        self._uses_records = False
+        #: Since when lists are missing, and a policy that needs each scope.
+        self._missing_since = math.inf
+        self._needed_by: dict[Scope, str] = {}
         self._wake = Trigger()
-        self._held_until: float | None = None
         self._was_known = saved is not None
-        #: The lists without which changes were last let through; None before the first time.
-        self._skipped: list[Store[KnownPod]] | None = None
+        self._has_given_nodes = False
+        verified: set[PodRef] = set()
         if saved is not None:
             self._namespaces.replace_items(saved.namespaces)
             self._policies.replace_items(saved.policies)
@@ -93,18 +93,29 @@ class ApiCache:
             self._nodes.replace_items(saved.nodes)
             if any(map(selects_nodes, self.cluster_policies)):
                 self._nodes_selected.set()
+            verified = {PodRef(key, each.uid) for key, each in self.own.items()} - saved.unverified
+        self.verifier = Verifier(api, self._pods.own, verified, on_change)
+        #: The stores that other parts of the node list too.
+        self._shared: dict[Store[Any], Callable[[], None]] = {
+            self._pods.own: partial(self._on_pods, self._pods.own),
+            self._namespaces: self._on_namespaces,
+            self._nodes: self._on_nodes,
+        }
+        for each, on_store_change in self._shared.items():
+            share(api, each, on_store_change)
 
     async def run(self) -> None:
         """Watch the API until cancelled."""
-        api, own = self._api, self._pods.own
+        api = self._api
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(reflect, api, own, partial(self._on_pods, own))
-            tasks.start_soon(reflect, api, self._namespaces, self._on_namespaces)
+            for each in (self._pods.own, self._namespaces):
+                tasks.start_soon(reflect, api, each, self._shared[each])
             tasks.start_soon(reflect, api, self._policies, self._replan)
             tasks.start_soon(reflect, api, self._cluster_policies, self._on_cluster_policies)
             tasks.start_soon(self._watch_scopes)
+            tasks.start_soon(self.verifier.run)
             await self._nodes_selected.wait()
-            await reflect(api, self._nodes, self._notify)
+            await reflect(api, self._nodes, self._on_nodes)
 
     async def _watch_scopes(self) -> None:
         """Start and stop the watches of other nodes' pods."""
@@ -114,10 +125,9 @@ class ApiCache:
                 await reflect(self._api, pods, partial(self._on_pods, pods))
 
         running: dict[Store[KnownPod], anyio.CancelScope] = {}
-        was_loading = False
         async with anyio.create_task_group() as tasks:
             while True:
-                now, is_loading = anyio.current_time(), self.is_loading
+                now = anyio.current_time()
                 due = self._pods.expire(now, is_synced=self.synced)
                 wanted = set(self._pods.stores.values())
                 for each in running.keys() - wanted:
@@ -125,15 +135,15 @@ class ApiCache:
                 for each in wanted - running.keys():
                     running[each] = anyio.CancelScope()
                     tasks.start_soon(watch, each, running[each])
-                if not is_loading and (was_loading or self._pods.has_changes):
+                if self._pods.has_changes:
                     self._on_change()
-                was_loading = is_loading
-                await self._wake.wait(min(due - now, HOLD_S / 10 if is_loading else math.inf))
+                await self._wake.wait(due - now)
 
-    def set_denies_unwatched(self, denies: bool) -> None:
-        """Set whether Deny rules match the address of each pod that is not watched."""
-        if denies != self._denies_unwatched:
-            self._denies_unwatched = denies
+    def set_coverage(self, coverage: Coverage, *, denies_unwatched: bool) -> None:
+        """Set what the Nodes' records say, and whether Deny rules match all unwatched pods."""
+        if (coverage, denies_unwatched) != (self._coverage, self._denies_unwatched):
+            self._coverage, self._denies_unwatched = coverage, denies_unwatched
+            self._pods.set_removed(coverage.removed)
             self._replan()
 
     def _notify(self) -> None:
@@ -146,34 +156,63 @@ class ApiCache:
 
     def _on_pods(self, pods: Store[KnownPod]) -> None:
         self._pods.collect(pods, anyio.current_time())
-        self._is_planned &= pods is not self._pods.own
+        if pods is self._pods.own:
+            self._is_planned = False
+            self.verifier.pods_changed()
+        elif pods is self._pods.stores.get(CLUSTER) and len(self._pods.needed) > 1:
+            self._is_planned = False
         self._notify()
+
+    def _on_nodes(self) -> None:
+        if self._nodes_selected.is_set():
+            self._notify()
+        else:
+            self._nodes.take_changes()
 
     def _on_namespaces(self) -> None:
         self._scopes = Scopes(self._namespaces.items)
         self._replan()
 
     def _on_cluster_policies(self) -> None:
-        """Handle changed ClusterNetworkPolicies; one that selects Nodes waits for their list."""
+        """Handle changed ClusterNetworkPolicies; one that selects Nodes needs their list."""
         if not self._nodes_selected.is_set() and any(map(selects_nodes, self.cluster_policies)):
             self._nodes_selected.set()
-            self._was_known = False
+            self._was_known &= self._nodes.synced
         self._replan()
+
+    def _needs(self, pods: Iterable[KnownPod]) -> dict[Need, str]:
+        own = (each.pod for each in pods if each.has_network)
+        return peers_of(
+            own, self.policies, self._namespaces.items, denies_unwatched=self._denies_unwatched
+        )
 
     def _missing(self) -> list[Store[KnownPod]]:
         """Return the needed stores that lack their list."""
         if not self._is_planned:
             self._is_planned = True
-            own = (each.pod for each in self._pods.own.items.values() if each.has_network)
-            policies = (*self._policies.items.values(), *self.cluster_policies)
-            peers = peers_of(
-                own, policies, self._namespaces.items, denies_unwatched=self._denies_unwatched
-            )
-            scopes = self._scopes.covering(peers)
+            needs = self._needs(self.own.values())
+            self._uses_records = any(map(is_by_records, needs))
+            scopes = self._needed_by = self._scopes.covering(needs, self._coverage)
             if CLUSTER in scopes and CLUSTER not in self._pods.stores:
                 log.info("watching all pods of the cluster", extra=kv(policy=scopes[CLUSTER]))
             self._pods.require(scopes, anyio.current_time())
-        return [each for each in self._pods.needed if not each.synced]
+        missing = [each for each in self._pods.needed if not each.synced]
+        now = anyio.current_time()
+        self._missing_since = min(self._missing_since, now) if missing else math.inf
+        return missing
+
+    @property
+    def _is_partial(self) -> bool:
+        return bool(self._missing()) or (self._uses_records and not self._coverage.is_settled)
+
+    def awaits_list(self, pod: PodRef) -> bool:
+        """Return whether a list is under way that the policies of an own pod need."""
+        missing = [each for each in self._missing() if not each.problem]
+        if not missing or (known := self.own.get(pod.pod)) is None:
+            return False
+        scopes = Scopes(self._namespaces.items).covering(self._needs([known]), self._coverage)
+        stores = self._pods.stores
+        return any(stores.get(each, stores.get(CLUSTER)) in missing for each in scopes)
 
     @property
     def _inputs(self) -> tuple[Store[Any], ...]:
@@ -183,29 +222,33 @@ class ApiCache:
     @property
     def synced(self) -> bool:
         """True if every collection that is needed was read from the API."""
-        return all(each.synced for each in self._inputs) and not self._missing()
-
-    @property
-    def is_loading(self) -> bool:
-        """True while changes are held back, so that no pod may start."""
-        missing = set(self._missing()).difference(self._skipped or ())
-        if not (awaited := [each for each in missing if not each.problem]):
-            return False
-        if self._held_until is None:
-            self._held_until = anyio.current_time() + HOLD_S
-        return anyio.current_time() < self._held_until or self._pods.stores.get(CLUSTER) in awaited
+        return not self._is_partial and all(each.synced for each in self._inputs)
 
     @property
     def is_known(self) -> bool:
         """True if the policies of the cluster are known, from the API or from the last run."""
-        if not self._was_known:
-            self._was_known = all(each.synced for each in self._inputs) and not self.is_loading
+        self._was_known = self._was_known or all(each.synced for each in self._inputs)
         return self._was_known
+
+    def _failing(self) -> list[Store[Any]]:
+        return [each for each in (*self._inputs, *self._pods.stores.values()) if each.problem]
 
     def problem(self) -> str:
         """Return why the caches may be stale; "" if they are not."""
-        stores = (*self._inputs, *self._pods.stores.values())
-        return next((each.problem for each in stores if each.problem), "")
+        if failing := self._failing():
+            return failing[0].problem
+        if (missing := self._missing()) and anyio.current_time() - self._missing_since > LIST_S:
+            stores = self._pods.stores
+            policy = next(name for at, name in self._needed_by.items() if stores.get(at) in missing)
+            return f"the pods that {policy} needs are still being listed"
+        return ""
+
+    def stale_s(self) -> float:
+        """Return for how long there has been a :meth:`problem`, with the silence before it."""
+        if not self.problem():
+            return 0.0
+        since = min((each.current_at for each in self._failing()), default=self._missing_since)
+        return anyio.current_time() - since
 
     @property
     def is_version_unknown(self) -> bool:
@@ -217,26 +260,40 @@ class ApiCache:
         """True if the cluster has a policy of any kind."""
         return bool(self._policies.items or self._cluster_policies.items)
 
+    @property
+    def own(self) -> Mapping[str, KnownPod]:
+        """The pods of this Node."""
+        return self._pods.own.items
+
     def lacks(self, pod: PodRef) -> bool:
-        """Return whether an own pod's labels are yet to come from an API server that responds."""
-        known = self._pods.own.items.get(pod.pod)
+        """Return whether the labels of an own pod, or of its namespace, are not known."""
+        known = self.own.get(pod.pod)
         is_same = known is not None and pod.uid in ("", known.uid)
-        has_namespace = pod.pod.partition("/")[0] in self._namespaces.items
-        problem = self._pods.own.problem or self._namespaces.problem
-        return not (is_same and has_namespace) and not problem
+        return not (is_same and pod.pod.partition("/")[0] in self._namespaces.items)
+
+    def is_deleted(self, pod: PodRef) -> bool:
+        """Return whether an API server that responds has no such pod on this Node."""
+        return self.lacks(pod) and not (self._pods.own.problem or self._namespaces.problem)
+
+    async def refresh_own(self) -> None:
+        """Replace the watch of this Node's pods, which is behind the kubelet's."""
+        await refresh(self._api, self._pods.own)
 
     def take_changes(self) -> ApiChanges:
         """Return the objects that have changed since the last call."""
-        if self.is_loading and self._skipped is not None:
-            pods, nodes = self._pods.take_changes(with_own=False), self._nodes.take_changes()
-            return ApiChanges(pods, nodes=nodes, is_partial=bool(self._skipped))
-        self._skipped, self._held_until = self._missing(), None
+        is_partial = self._is_partial
+        nodes: dict[str, Node | None] = {}
+        if self._nodes_selected.is_set():
+            nodes = self._nodes.take_changes() | (
+                {} if self._has_given_nodes else self._nodes.items
+            )
+            self._has_given_nodes = True
         return ApiChanges(
-            self._pods.take_changes(with_own=True),
+            self._pods.take_changes(),
             self._namespaces.take_changes(),
             self._policies.take_changes() | self._cluster_policies.take_changes(),
-            self._nodes.take_changes(),
-            bool(self._skipped),
+            nodes,
+            is_partial,
         )
 
     def snapshot(self) -> ClusterSnapshot:
@@ -254,8 +311,14 @@ class ApiCache:
             namespaces=dict(self._namespaces.items),
             policies=dict(self._policies.items),
             cluster_policies=dict(self._cluster_policies.items),
-            nodes=dict(self._nodes.items),
+            nodes=dict(self._nodes.items) if self._nodes_selected.is_set() else {},
+            unverified=frozenset(self.verifier.unverified()),
         )
+
+    @property
+    def policies(self) -> Iterable[Policy]:
+        """All policies of both kinds."""
+        return (*self._policies.items.values(), *self.cluster_policies)
 
     @property
     def cluster_policies(self) -> Iterable[Policy]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, Protocol
 
 from weftnet.base.errors import RemoteProtocolError
@@ -22,14 +22,18 @@ from weftnet.policy.knowledge.announcements import (
     encode,
 )
 from weftnet.policy.knowledge.claims import BRIEF_S, KEEP_S, ClaimStore
+from weftnet.policy.knowledge.confirmations import Confirmations
 from weftnet.policy.knowledge.old_nodes import OldNodes
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
+from weftnet.policy.rules.objects import KnownPod
 
 log = logging.getLogger(__name__)
 
 #: Most withdrawals that are repeated to a new neighbour.
 _WITHDRAWN_MAX: Final = 256
+#: An address, a pod, and whether the pod has the address.
+_Fact = tuple[str, PodRef, bool]
 
 
 class Listener(Protocol):
@@ -56,20 +60,24 @@ class PodChannel:
         self.claims = ClaimStore()
         self.aliases = Aliases()
         self._own: tuple[Attached, ...] | None = None
+        #: The addresses of containers without a pod's name, such as Weave Net's pods.
+        self._unnamed: set[str] = set()
+        self._lasting: list[bytes] = []
         self._withdrawn: deque[tuple[float, Attached]] = deque(maxlen=_WITHDRAWN_MAX)
         self._host: Host = ((), ())
         self._gossip = mesh.channel(CHANNEL, self)
-        self.old_nodes = OldNodes(self._gossip, old_peers)
+        self.confirmations = Confirmations(self._gossip)
+        self.old_nodes = OldNodes(self._gossip, self.confirmations, old_peers)
 
-    def set_pods(self, pods: Iterable[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
-        """Set the pods of this host, and tell all nodes which have come and gone.
+    def set_pods(self, attached: Sequence[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
+        """Set the containers of this host, and tell all nodes which pods have come and gone.
 
         A pod that ``is_deleted`` from the API may have lost its address to another long ago.
         """
         kind = Kind.STATE if self._own is None else Kind.EVENT
-        before, self._own = self._own or (), tuple(pods)
-        now = self._mesh.now()
-        messages = []
+        before, self._own = self._own or (), tuple(each for each in attached if each.pod)
+        self._unnamed = {one for each in attached if not each.pod for one in each.addresses}
+        now, messages = self._mesh.now(), []
         for each in _without(before, self._own):
             self._withdrawn.append((now + KEEP_S, each))
             messages += encode(
@@ -77,13 +85,47 @@ class PodChannel:
             )
         if new := _without(self._own, before):
             messages += encode(new, kind=kind)
+        self._publish(messages)
+
+    def correct(
+        self, pods: Iterable[KnownPod], is_in_range: Callable[[str], bool], *, repeat: bool = False
+    ) -> None:
+        """Tell all nodes where API or claims differ from what this Node's ``pods`` have.
+
+        With ``repeat``, the claims that last go to all nodes too, since some may have missed them.
+        """
+        if self._own is None:
+            return
+        here = {one: each.ref for each in self._own for one in each.addresses}
+        attached: dict[str, list[str]] = {}
+        for address, ref in here.items():
+            attached.setdefault(ref.pod, []).append(address)
+        wrong: list[_Fact] = []
+        lasting: list[_Fact] = []
+        for pod in (each for each in pods if each.has_network):
+            ref, shown = PodRef(pod.pod.key, pod.uid), pod.pod.addresses
+            has = {each for each in attached.get(ref.pod, ()) if here[each].is_same(ref)}
+            said = dict.fromkeys(filter(is_in_range, shown), True) | self.claims.of_pod(pod)
+            wrong += (
+                (address, ref, address in has)
+                for address in (has | said.keys()) - self._unnamed
+                if said.get(address, address in shown) != (address in has)
+            )
+            # the claim of a further interface would expire, since the status has the first
+            kept = self.claims.lasting(pod) | dict.fromkeys(has.difference(shown), True)
+            lasting += ((address, ref, address in has) for address in kept.keys() - self._unnamed)
+        self._lasting = _encoded(dict.fromkeys((*lasting, *wrong)))
+        self._publish(self._lasting if repeat else _encoded(wrong))
+
+    def _publish(self, messages: list[bytes]) -> None:
+        now = self._mesh.now()
         if messages:
             self._gossip.broadcast(Blobs(tuple(messages)))
         for message in messages:
             self._receive(message, now)
 
     def restore(self, saved: ClusterSnapshot) -> None:
-        """Take over what an earlier process knew, until the API has had time to replace it."""
+        """Take over what an earlier process knew."""
         for claims, has in ((saved.withdrawn, False), (saved.announced.items(), True)):
             for address, pod in claims:
                 self.claims.put(address, pod, self._mesh.now() + BRIEF_S, has=has)
@@ -96,9 +138,9 @@ class PodChannel:
         self.old_nodes.repeat_host(host, self._mesh.now())
         self._notify()
 
-    def expire(self, *, api_is_down: bool) -> None:
+    def expire(self) -> None:
         """Drop expired claims."""
-        self.claims.expire(self._mesh.now(), api_is_down=api_is_down)
+        self.claims.expire(self._mesh.now())
         self._notify()
 
     def _notify(self) -> None:
@@ -136,8 +178,9 @@ class PodChannel:
             self.aliases.discard(address)
             for each in rivals:
                 # when a pod moves with its address, the two nodes' messages may overtake each other
-                lifetime_s = BRIEF_S if each.pod == pod.pod else KEEP_S
-                self.claims.put(address, each, now + lifetime_s, has=False)
+                is_guess = each.pod == pod.pod
+                until = now + (BRIEF_S if is_guess else KEEP_S)
+                self.claims.put(address, each, until, has=False, is_guess=is_guess)
                 self._listener.on_claim(address, each, has=False)
             self._listener.on_claim(address, pod, has=True)
         elif not (has or rivals) and (is_event or holder):
@@ -149,7 +192,7 @@ class PodChannel:
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
         """Handle a confirmation."""
         if (number := decode_confirmation(data)) is not None:
-            self.old_nodes.on_confirmation(source, number)
+            self.confirmations.on_confirmation(source, number)
 
     def on_broadcast(self, source: PeerName, data: bytes, now: float) -> GossipData | None:
         """Merge an announcement, and forward it even if it cannot be read."""
@@ -165,11 +208,19 @@ class PodChannel:
         """Return this host's pods and addresses, for a new neighbour that may have missed some."""
         own, now = self._own or (), self._mesh.now()
         gone = _without((each for until, each in self._withdrawn if now < until), own)
-        return Blobs(tuple(encode(own, *self._host, withdrawn=gone)))
+        return Blobs((*self._lasting, *encode(own, *self._host, withdrawn=gone)))
 
     def next_part(self, _rng: random.Random) -> GossipData | None:
-        """Return None: the API repairs what gets lost, so there is no periodic gossip."""
+        """Return None: the API and :meth:`correct` repair what gets lost."""
         return None
+
+
+def _encoded(facts: Collection[_Fact]) -> list[bytes]:
+    pods, withdrawn = (
+        [Attached("", (address,), ref.pod, ref.uid) for address, ref, has in facts if has is kind]
+        for kind in (True, False)
+    )
+    return encode(pods, withdrawn=withdrawn) if facts else []
 
 
 def _without(pods: Iterable[Attached], others: Iterable[Attached]) -> list[Attached]:

@@ -1,7 +1,10 @@
-"""The addresses that nodes have lately announced or withdrawn for their pods. Without I/O.
+"""The addresses that nodes have announced or withdrawn for their pods. Without I/O.
 
-The API reports the same some seconds later, so a claim expires. Most claims are of pods that this
-node does not watch. These are only kept, in case the API reports the pod after its node has.
+A claim of a watched pod *lasts* while the API shows that pod otherwise, and its node repeats it
+meanwhile. Any other claim is only kept for a while, in case the API reports the pod after its node
+has, or this node begins to watch the pod.
+
+Source of truth: docs/reference/policy.md#reused-addresses.
 """
 
 from __future__ import annotations
@@ -10,12 +13,14 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.policy.knowledge.pod_addresses import Claims, PodRef
+from weftnet.policy.rules.objects import KnownPod
 
-#: Lifetime of a claim.
+#: Lifetime of a claim that does not last.
 KEEP_S: Final = 180.0
-#: Lifetime of a claim that is inferred or restored, and the API's time to catch up after an outage.
+#: The same if it was restored, or is a guess.
 BRIEF_S: Final = 20.0
 #: Most pods with claims, unless they are watched, and most claims of one pod or for one address.
 _PODS_MAX: Final = 1 << 15
@@ -27,18 +32,20 @@ class _Claim(msgspec.Struct, frozen=True, gc=False):
     has: bool
     until: float
     is_event: bool
+    is_guess: bool
+    #: A withdrawal came before this announcement, and other nodes may have missed the latter.
+    has_returned: bool
 
 
 class ClaimStore:
-    """The unexpired claims of all nodes."""
+    """The claims of all nodes."""
 
     def __init__(self) -> None:
         self._by_address: dict[str, tuple[_Claim, ...]] = {}
         #: Pod → the address of each of its claims.
         self._by_pod: dict[str, list[str]] = {}
-        self._watched: set[str] = set()
+        self._watched: dict[str, KnownPod] = {}
         self._changed: set[str] = set()
-        self._held_until = 0.0
 
     @property
     def has_changes(self) -> bool:
@@ -46,14 +53,23 @@ class ClaimStore:
         return bool(self._changed)
 
     def put(
-        self, address: str, ref: PodRef, until: float, *, has: bool, is_event: bool = False
+        self,
+        address: str,
+        ref: PodRef,
+        until: float,
+        *,
+        has: bool,
+        is_event: bool = False,
+        is_guess: bool = False,
     ) -> None:
         """Record that a pod has an address, or has left it; with ``is_event``, just now."""
-        claims, new = self._by_address.get(address, ()), _Claim(ref, has, until, is_event)
+        claims = self._by_address.get(address, ())
         old = next((each for each in claims if each.ref == ref), None)
+        has_returned = has and old is not None and (old.has_returned or not old.has)
+        new = _Claim(ref, has, until, is_event, is_guess, has_returned)
         if old is not None and old.has is has and not is_event:
             if until > old.until:
-                new = _Claim(ref, has, until, old.is_event)
+                new = replace(new, is_event=old.is_event)
                 self._by_address[address] = tuple(new if each is old else each for each in claims)
             return
         if old is not None or len(claims) >= _EACH_MAX:
@@ -77,33 +93,61 @@ class ClaimStore:
         claims = reversed(self._by_address.get(address, ()))
         return next((each.ref.pod for each in claims if each.has and each.is_event), "")
 
-    def expire(self, now: float, *, api_is_down: bool) -> None:
-        """Drop expired claims; those of watched pods stay while the API cannot replace them."""
-        if api_is_down:
-            self._held_until = now + BRIEF_S
-        held = self._watched if now < self._held_until else ()
+    def of_pod(self, pod: KnownPod) -> dict[str, bool]:
+        """Return for each address whether a pod is said to have it, or to have left it."""
+        return {address: claim.has for address, claim in self._claims_of(pod)}
+
+    def lasting(self, pod: KnownPod) -> dict[str, bool]:
+        """Return those claims of a pod that the API cannot replace yet."""
+        claims, shown = dict(self._claims_of(pod)), pod.pod.addresses
+        left = {at for at, each in claims.items() if not (each.has or each.is_guess)}
+        is_outdated = left.issuperset(shown)
+        return {
+            address: each.has
+            for address, each in claims.items()
+            if is_outdated or (address in shown and (address in left or each.has_returned))
+        }
+
+    def _claims_of(self, pod: KnownPod) -> Iterator[tuple[str, _Claim]]:
+        ref = PodRef(pod.pod.key, pod.uid)
+        for address in self._by_pod.get(ref.pod, ()) if pod.has_network else ():
+            yield from ((address, one) for one in self._by_address[address] if one.ref.is_same(ref))
+
+    def expire(self, now: float) -> None:
+        """Drop the claims whose time is over, unless they last."""
         claims = self._by_address.items()
-        for address, claim in [
-            (at, one) for at, each in claims for one in each if one.until <= now
-        ]:
-            if claim.ref.pod not in held:
+        over = [(at, one) for at, each in claims for one in each if one.until <= now]
+        pods = filter(None, map(self._watched.get, {claim.ref.pod for _, claim in over}))
+        kept = {
+            id(claim)
+            for pod in pods
+            for lasting in [self.lasting(pod)]
+            for address, claim in self._claims_of(pod)
+            if address in lasting
+        }
+        for address, claim in over:
+            if id(claim) not in kept:
                 self._remove(address, claim)
 
-    def take_changes(self, pods: Mapping[str, object | None]) -> dict[str, Claims]:
+    def take_changes(self, pods: Mapping[str, KnownPod | None]) -> dict[str, Claims]:
         """Return the changed claims of watched pods by address, given the API's changed pods."""
         changed, self._changed = self._changed, set()
         for key, pod in pods.items():
             if (key in self._watched) is (pod is None):
-                self._watched ^= {key}
                 changed.update(self._by_pod.get(key, ()))
+            if pod is None:
+                self._watched.pop(key, None)
+            else:
+                self._watched[key] = pod
         return {each: self._of_watched(each) for each in changed}
 
     def watched(self, *, has: bool) -> Iterator[tuple[str, PodRef]]:
-        """Yield the announcements of watched pods, or their withdrawals."""
-        keys = self._by_pod.keys() & self._watched
+        """Yield the announcements of watched pods, or their withdrawals, also overruled ones."""
+        keys = self._by_pod.keys() & self._watched.keys()
         for address in {address for key in keys for address in self._by_pod[key]}:
-            claims = self._of_watched(address)
-            yield from ((address, ref) for ref in claims if claims[ref] is has)
+            for each in self._by_address[address]:
+                if each.ref.pod in keys and (each.has is has or each.has_returned):
+                    yield address, each.ref
 
     def _of_watched(self, address: str) -> Claims:
         claims = self._by_address.get(address, ())

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from weftnet.base.files import replace_file
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
+from weftnet.policy.knowledge.node_records import NodeRecord
 from weftnet.policy.knowledge.pod_addresses import PodAddresses, PodRef
 from weftnet.policy.rules.addresses import of_family, ranges_in
 from weftnet.policy.rules.fields import parse_block
@@ -43,7 +44,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     """The state of the cluster, with the objects by the names that the API gives them.
 
     The API lacks the rest: the ``announced`` pod and the Node of ``hosts`` by address, the
-    addresses of this host's Node, those that pods have left, and the peers that are no Nodes.
+    addresses of this host's Node, those that pods have left, the peers that are no Nodes, and the
+    ``records`` of those that are. The policies may be older than the ``unverified`` pods.
     """
 
     pods: Mapping[str, KnownPod]
@@ -57,13 +59,16 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     node_addresses: tuple[str, ...] = ()
     withdrawn: tuple[tuple[str, PodRef], ...] = ()
     outside_peers: frozenset[int] = frozenset()
+    records: Mapping[int, NodeRecord] = msgspec.field(default_factory=dict)
+    unverified: frozenset[PodRef] = frozenset()
 
     def holders(self) -> dict[str, PodRef]:
         """Return the pod that had each address."""
         assignment = PodAddresses()
-        claims = {address: {pod: True} for address, pod in self.announced.items()}
-        for address, pod in self.withdrawn:
-            claims.setdefault(address, {})[pod] = False
+        claims: dict[str, dict[PodRef, bool]] = {}
+        for found, has in ((self.withdrawn, False), (self.announced.items(), True)):
+            for address, pod in found:
+                claims.setdefault(address, {})[pod] = has
         assignment.change(self.pods, claims, ())
         return {address: pod for address, _, pod in assignment.moves if pod is not None}
 

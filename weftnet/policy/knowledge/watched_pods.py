@@ -1,7 +1,7 @@
 """The pods of this node and of some scopes, as one collection. Sans-IO.
 
 Scopes overlap, and each watch has its own lag. So a pod's record always comes from the first of:
-this node's pods, the whole cluster, the pod's namespace, a label selector, the last run.
+this node's pods, the whole cluster, the pod's namespace, any other scope, the last run.
 """
 
 from __future__ import annotations
@@ -33,17 +33,21 @@ class WatchedPods:
         self.needed: list[Store[KnownPod]] = []
         self._saved = {key: each for key, each in saved.items() if each.node != node}
         self._changed = set(saved)
+        self._removed = frozenset[str]()
         #: The ends of the scopes that are not needed any more, the first one first.
         self._unused: dict[Scope, float] = {}
         #: The times at which pods that have left a selector count as gone, likewise.
         self._moving: dict[str, float] = {}
 
     def require(self, scopes: Collection[Scope], now: float) -> None:
-        """Set the scopes that are needed."""
+        """Set the scopes that are needed; once all pods are listed, no other scope is."""
+        if CLUSTER in scopes and CLUSTER in self.stores and self.stores[CLUSTER].synced:
+            scopes = [CLUSTER]
         for scope in scopes:
             self._unused.pop(scope, None)
             if scope not in self.stores:
-                source = store.pods(scope.namespace, labels=scope.labels)
+                fields = f"spec.nodeName={scope.node}" if scope.node else ""
+                source = store.pods(scope.namespace, fields=fields, labels=scope.labels)
                 self.stores[scope] = Store(source, read_pod, journal=True)
         for scope in self.stores.keys() - set(scopes):
             self._unused.setdefault(scope, now + LINGER_S)
@@ -52,6 +56,14 @@ class WatchedPods:
         while len(self._unused) > SCOPES_MAX:
             self._drop(next(iter(self._unused)))
         self.needed = [self.stores[each] for each in scopes]
+
+    def set_removed(self, nodes: frozenset[str]) -> None:
+        """Set the Nodes whose addresses were taken over, so that their pods count as gone."""
+        changed, self._removed = nodes ^ self._removed, nodes
+        for items in (
+            (self._saved, *(each.items for each in self.stores.values())) if changed else ()
+        ):
+            self._changed.update(key for key, each in items.items() if each.node in changed)
 
     def expire(self, now: float, *, is_synced: bool) -> float:
         """Drop what is due; return the next such time.
@@ -86,6 +98,10 @@ class WatchedPods:
 
     def get(self, key: str) -> KnownPod | None:
         """Return a pod's record."""
+        found = self._find(key)
+        return None if found is None or found.node in self._removed else found
+
+    def _find(self, key: str) -> KnownPod | None:
         if (found := self.own.items.get(key)) is not None:
             return found
         for scope in (CLUSTER, Scope(key.partition("/")[0])):
@@ -104,8 +120,7 @@ class WatchedPods:
         """True if :meth:`take_changes` has something."""
         return bool(self._changed)
 
-    def take_changes(self, *, with_own: bool) -> dict[str, KnownPod | None]:
+    def take_changes(self) -> dict[str, KnownPod | None]:
         """Return the records that may have changed since the last call, None for a missing pod."""
-        changed = self._changed
-        self._changed = set() if with_own else changed & self.own.items.keys()
-        return {key: self.get(key) for key in changed - self._changed}
+        changed, self._changed = self._changed, set()
+        return {key: self.get(key) for key in changed}

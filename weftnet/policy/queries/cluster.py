@@ -85,6 +85,8 @@ class Cluster(msgspec.Struct, frozen=True):
     ip_families: str = "ipv4"
     #: The addresses that a node takes for those of unknown pods.
     pod_ranges: tuple[Range, ...] = ()
+    #: Those of them that nothing else has.
+    only_pods: tuple[Range, ...] = ()
 
     @property
     def families(self) -> tuple[Family, ...]:
@@ -116,7 +118,7 @@ class Cluster(msgspec.Struct, frozen=True):
         names = {pod.namespace for pod in pods}
         namespaces = {**{name: {NAME_LABEL: name} for name in names}, **self.namespaces}
         rules = Rules.of(self.policies, namespaces, self.aliases, self.nodes.values(), self.modes)
-        return replace(rules, pod_ranges=self.pod_ranges)
+        return replace(rules, pod_ranges=self.pod_ranges, only_pods=self.only_pods)
 
     def applied(self, files: Manifests, *, prune: bool = False) -> Cluster:
         """Return the cluster after files were applied. ``prune`` deletes all other policies."""

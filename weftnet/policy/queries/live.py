@@ -206,6 +206,7 @@ def _filled(cluster: Cluster, known: Knowledge, nodes: Iterable[ClusterNode]) ->
         },
         aliases=known.rules.aliases,
         pod_ranges=known.rules.pod_ranges,
+        only_pods=known.rules.only_pods,
         modes=known.rules.modes,
         notes=known.notes,
         resolved=known.resolved,

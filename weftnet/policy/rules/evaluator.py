@@ -13,7 +13,8 @@ ICMP errors of an allowed connection always pass. For each end the tiers are eva
 4. Baseline: as Admin. Where no rule matches, the connection is allowed.
 
 An *unattributed* address is one that a pod may have, though no known pod or host has it. It gets no
-more rights than any pod would: see :func:`denies_unattributed`.
+more rights than any pod would: see :func:`denies_unattributed`. If only a pod can have it, it
+matches a selector of all pods.
 
 The rules in the kernel (:mod:`weftnet.policy.kernel.compiler`) must give the same result.
 
@@ -30,6 +31,7 @@ import msgspec
 from weftnet.base.ip import Family
 from weftnet.policy.rules.addresses import Range, is_within, number_of
 from weftnet.policy.rules.model import (
+    ALL_PODS,
     PROTOCOLS,
     Action,
     Block,
@@ -137,7 +139,8 @@ class Rules(msgspec.Struct, frozen=True):
     """All policies of a cluster, in order, with what their selectors need.
 
     ``aliases`` maps the address of a host in the pod network to that of its Node, by which
-    policies know the host. ``pod_ranges`` are the addresses that unknown pods may have.
+    policies know the host. ``pod_ranges`` are the addresses that unknown pods may have, and
+    ``only_pods`` those that nothing else has.
     """
 
     policies: tuple[Policy, ...]
@@ -145,6 +148,7 @@ class Rules(msgspec.Struct, frozen=True):
     aliases: Mapping[str, str] = msgspec.field(default_factory=dict)
     modes: Modes = Modes()
     pod_ranges: tuple[Range, ...] = ()
+    only_pods: tuple[Range, ...] = ()
 
     @classmethod
     def of(
@@ -184,10 +188,11 @@ def denies_unattributed(rule: Rule, tier: Tier, direction: Direction) -> Rule | 
     """Return what a rule denies to unattributed addresses, as a rule; None for nothing.
 
     A Deny rule holds if it would for some pod. Skipping a Pass rule is safe unless a later rule of
-    the Admin tier accepts the address itself, which only egress rules can. So there it denies, too.
+    the Admin tier accepts the address itself, so there it denies, too. An egress rule can accept
+    any address, an ingress rule only one that is certainly a pod's.
     """
     is_egress = direction is Direction.EGRESS
-    is_unsafe_pass = rule.action is Action.PASS and tier is Tier.ADMIN and is_egress
+    is_unsafe_pass = rule.action is Action.PASS and tier is Tier.ADMIN
     if rule.action is not Action.DENY and not is_unsafe_pass:
         return None
     has_pods = any(isinstance(each, PodSelector) for each in rule.peers or ())
@@ -195,7 +200,8 @@ def denies_unattributed(rule: Rule, tier: Tier, direction: Direction) -> Rule | 
     if not (has_pods or has_names):
         return None
     ports = tuple(map(PortRange, PROTOCOLS)) if has_names else rule.ports
-    return Rule(rule.number, Action.DENY, None if has_pods else rule.peers, ports, rule.name)
+    pods = (ALL_PODS,) if is_unsafe_pass and not is_egress else None
+    return Rule(rule.number, Action.DENY, pods if has_pods else rule.peers, ports, rule.name)
 
 
 def decide(rules: Rules, connection: Connection) -> Decision:
@@ -287,7 +293,11 @@ def _is_peer(peer: Peer, rules: Rules, other: End, port: int) -> bool:
         return any(map(peer.matches, other.names))
     if isinstance(peer, Block):
         return _is_in_block(peer, rules, other, port)
-    return other.pod is not None and peer.matches(other.pod, rules.namespaces)
+    if other.pod is not None:
+        return peer.matches(other.pod, rules.namespaces)
+    if peer != ALL_PODS or other.is_node or not other.address:
+        return False
+    return is_within(number_of(other.address), rules.only_pods)
 
 
 def _is_in_block(block: Block, rules: Rules, other: End, port: int) -> bool:

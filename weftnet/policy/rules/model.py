@@ -107,6 +107,10 @@ class PodSelector(msgspec.Struct, frozen=True, tag=True):
         return self.pods.matches(pod.labels) and self.has_namespace(pod.namespace, namespaces)
 
 
+#: The peer of ``namespaceSelector: {}``.
+ALL_PODS: Final = PodSelector()
+
+
 class Block(msgspec.Struct, frozen=True, tag=True):
     """A set of addresses as ranges of their numbers, in order, and the user's text for it.
 

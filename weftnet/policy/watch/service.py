@@ -1,25 +1,20 @@
-"""The denials of all nodes: the collector on the mesh, and this node's key on its Node."""
+"""The denials of all nodes: the collector on the mesh."""
 
 from __future__ import annotations
 
 import logging
 import math
-import random
 from operator import attrgetter
 from typing import Final
 
 import anyio
 
-from weftnet.base.backoff import Backoff
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
-from weftnet.cluster.api import Api
-from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import DENIALS_KEY, ClusterNode
-from weftnet.cluster.own_node import patch_node
+from weftnet.cluster.nodes import ClusterNode
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.watch.collector import KEPT, TICK_S, Collector
@@ -40,9 +35,8 @@ _FIRST_S: Final = 0.5
 class ClusterWatch(UnicastOnly):
     """The denials of all nodes, which are fetched while somebody asks. ``own`` has this node's."""
 
-    def __init__(self, mesh: Mesh, api: Api, nodes: NodeCache, own: FairLog) -> None:
+    def __init__(self, mesh: Mesh, nodes: NodeCache, own: FairLog) -> None:
         self._mesh = mesh
-        self._api = api
         self._nodes = nodes
         self._collector = Collector(nodes.name, mesh.peers.ourself.name, own)
         #: Tells the cursors of this process from those of an earlier one.
@@ -53,17 +47,20 @@ class ClusterWatch(UnicastOnly):
         self._polled = Notification()
         self._gossip = mesh.channel(CHANNEL, self)
 
+    @property
+    def key(self) -> str:
+        """The text by which this node's Node has to list its key."""
+        return str(self._collector.contact)
+
     async def run(self) -> None:
-        """Publish the key, and poll while somebody watches, until cancelled."""
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._publish)
-            while True:
-                await self._watched.wait()
-                while self._mesh.now() < self._watched_until:
-                    for peer, query in self._current().poll(self._mesh.now()):
-                        self._gossip.send(peer, query)
-                    self._polled.notify_all()
-                    await anyio.sleep(TICK_S)
+        """Poll while somebody watches, until cancelled."""
+        while True:
+            await self._watched.wait()
+            while self._mesh.now() < self._watched_until:
+                for peer, query in self._current().poll(self._mesh.now()):
+                    self._gossip.send(peer, query)
+                self._polled.notify_all()
+                await anyio.sleep(TICK_S)
 
     async def after(self, cursor: str) -> ClusterDenials:
         """Return the denials after a cursor, all for an unknown one; wait briefly for new ones."""
@@ -105,22 +102,6 @@ class ClusterWatch(UnicastOnly):
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if node := new or old:
             self._collector.update_nodes({node.name: None if new is None else new.denials_key})
-
-    async def _publish(self) -> None:
-        """Keep the key on the Node, which may be edited or made anew."""
-        changed, text = self._nodes.subscribe_own(), str(self._collector.contact)
-        backoff = Backoff(2.0, 120.0, random.Random())
-        while True:
-            own = self._nodes.own
-            if own is None or own.denials_key == text:
-                backoff.reset()
-                await changed.wait()
-                continue
-            try:
-                await patch_node(self._api, own.name, {DENIALS_KEY: text})
-            except ApiError as err:
-                log.info("key for denials not published", extra=kv(reason=err))
-            await anyio.sleep(backoff.next_delay())
 
     # --- from the mesh (Gossiper) ----------------------------------------------------------------
 

@@ -1,0 +1,105 @@
+"""A rule for all pods, on whole nodes: no list of pods, and no access for what is no pod."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.server import NAMESPACES, PODS, POLICIES
+from tests.cni.calls.runtime import Pod
+from tests.netns.kube import add
+from tests.netns.kubernetes.workloads import Workload, open_shop, reaches
+from tests.netns.support import netns
+from tests.releases import RELEASES, built
+from tests.waiting import until
+from weftnet.cluster.nodes import DENIALS_KEY, PATH
+from weftnet.lab.guest import Guest
+from weftnet.lab.host import Host
+
+pytestmark = netns()
+
+
+async def answers(sender: Host | Guest, address: str) -> bool:
+    return (await sender.run("ping", "-c", "1", "-W", "1", address, check=False)).returncode == 0
+
+
+@pytest.mark.timeout(400)
+async def test_all_pods_pass_and_nothing_else(tmp_path: Path) -> None:
+    async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0") as opened:
+        cluster, shop, first, second = opened
+        old, outside = cluster.lab.hosts[2:]
+        api, sandboxes = cluster.api, [Pod(f"c{at}") for at in range(4)]
+        shop.close_later(sandboxes)
+        shop.policy("db", podSelector={}, ingress=[{"from": [{"namespaceSelector": {}}]}])
+        api.collections[NAMESPACES].put({"metadata": {"name": "blog"}})
+        shop.start(second, "db-0", "db")
+        address = shop.addresses["db-0"]
+        Workload(cluster, first, sandboxes[0], "blog/new", {}).start()
+        await until(partial(reaches, sandboxes[0], address), "a pod of any namespace passes")
+
+        # from their first packets
+        add(cluster, first, sandboxes[1])
+        assert not reaches(sandboxes[1], address)
+        assert not await answers(first, address)
+        await first.ask_weft("expose", "ip:10.32.9.9/12")
+        ping = ("ping", "-c", "1", "-W", "1", "-I", "10.32.9.9", address)
+        assert (await first.run(*ping, check=False)).returncode == 1
+
+        await outside.start_weft("--ipalloc-init", "observer", attach=False, peers=[first.address])
+        guest = cluster.lab.new_guest(outside, "guest")
+        await guest.attach()
+        await until(partial(answers, guest, await bridge_address(second)), "it is connected")
+        await until(partial(_is_denied, guest, address), "the donation has arrived")
+
+        old.code = await built(RELEASES["0.4.0"])
+        cluster.join(old)
+        cluster.start(old, ALLOWED_PEERS="0.0.0.0/0")
+        await cluster.serving(old)
+        Workload(cluster, old, sandboxes[2], "blog/old", {}).start()
+        add(cluster, old, sandboxes[3])
+        await until(partial(reaches, sandboxes[2], address), "a pod of an old node passes")
+        assert not reaches(sandboxes[3], address)
+
+        # the records outlast their nodes, and a restart without the API
+        key = api.annotation(second.name, DENIALS_KEY)
+        await second.stop_weft()
+        api.refuses = 503
+        api.abort_watches()
+        cluster.start(second, ALLOWED_PEERS="0.0.0.0/0")
+        await until(lambda: bool(second.pids("router")), "a router", timeout_s=90)
+        await second.wait_established(3)
+        for each in sandboxes[::2]:
+            await until(partial(reaches, each, address), "the pods still pass")
+        assert not any(reaches(each, address) for each in sandboxes[1::2])
+        assert not await answers(guest, address)
+        patches = api.requests.count(patch := ("PATCH", f"{PATH}/{second.name}/status"))
+        api.refuses = 0
+        await until(lambda: api.annotation(second.name, DENIALS_KEY) != key, "the Node is written")
+        assert api.requests.count(patch) == patches + 1
+
+        queries = api.collections[PODS].queries
+        assert all("fieldSelector" in each for each in queries), "no node has listed all pods"
+
+
+async def _is_denied(guest: Guest, address: str) -> bool:
+    return not await answers(guest, address)
+
+
+async def bridge_address(host: Host) -> str:
+    shown = await host.run("ip", "-4", "-o", "addr", "show", "dev", "weave")
+    return shown.stdout.split()[3].partition("/")[0]
+
+
+async def test_a_stale_view_is_an_event(tmp_path: Path) -> None:
+    def events() -> list[str]:
+        found = (each for each in api.events if each["reason"] == "NetworkPolicyStale")
+        return sorted(each["involvedObject"]["name"] for each in found)
+
+    async with open_shop(tmp_path) as (cluster, _, first, second):
+        api = cluster.api
+        api.collections[POLICIES].refuses = 429
+        api.abort_watches()
+        await until(lambda: events() == [first.name, second.name], "one Event for each node")
+        assert "(429)" in api.events[-1]["message"]

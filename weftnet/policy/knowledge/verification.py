@@ -1,0 +1,206 @@
+"""The proof that a node has the policies that existed when one of its pods was created.
+
+No watch can give that proof, since each has its own lag and may be dead. So once a pod is seen, the
+node reads the versions of what decides about it from the API server's current state: the policies
+of its namespace, the ClusterNetworkPolicies, and the Namespace. The pod is *verified* when the
+watches have delivered the same versions. That usually happens before the kubelet starts the pod.
+
+Source of truth: docs/design/watches.md#new-pods.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections import Counter
+from collections.abc import Callable, Iterable
+from typing import Final
+from urllib.parse import quote
+
+import anyio
+import msgspec
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.log import kv
+from weftnet.base.trigger import Notification, Trigger
+from weftnet.cluster import store
+from weftnet.cluster.api import TIMEOUT_S, Api
+from weftnet.cluster.errors import BACKOFF_S, NOT_FOUND, ApiError
+from weftnet.cluster.store import Source, Store
+from weftnet.cluster.watching import list_once, refresh, share
+from weftnet.policy.knowledge.pod_addresses import PodRef
+from weftnet.policy.rules import cluster_policy, network_policy
+from weftnet.policy.rules.objects import KnownPod
+
+log = logging.getLogger(__name__)
+
+POLICIES: Final = Source(network_policy.PATH)
+CLUSTER_POLICIES: Final = Source(cluster_policy.PATH, optional=True)
+#: How long a watch may be behind before it is replaced.
+LAG_S: Final = 1.0
+#: While a pod's start waits: the first time-out of a request, and the pauses between attempts.
+_URGENT_TIMEOUT_S: Final = 2.0
+_URGENT_PAUSES_S: Final = (0.1, 2.0)
+
+
+class _Meta(msgspec.Struct, rename="camel"):
+    resource_version: str = ""
+
+
+class _Object(msgspec.Struct):
+    metadata: _Meta
+
+
+def _read_version(raw: msgspec.Raw) -> str:
+    return msgspec.json.decode(raw, type=_Object).metadata.resource_version
+
+
+class Verifier:
+    """The verification of the pods in ``own``, except those that the last run has ``verified``.
+
+    ``on_verified`` is called when more pods are.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        own: Store[KnownPod],
+        verified: Iterable[PodRef],
+        on_verified: Callable[[], None],
+    ) -> None:
+        self._api = api
+        self._on_verified = on_verified
+        self._own = own
+        self._verified = set(verified)
+        #: The pods whose start waits; the watch may not have reported them.
+        self._starting = Counter[PodRef]()
+        #: The namespaces that a start is comparing.
+        self._busy: set[str] = set()
+        self._changed = Notification()
+        self._pods_changed = Trigger()
+        self._policies = Store(POLICIES, _read_version)
+        self._cluster_policies = Store(CLUSTER_POLICIES, _read_version)
+        self._namespaces = Store(store.NAMESPACES, _read_version)
+        for each in (self._policies, self._cluster_policies, self._namespaces):
+            share(api, each, self._changed.notify_all)
+        #: Why the last attempt has failed; "" after a success.
+        self.problem = ""
+
+    def pods_changed(self) -> None:
+        """Handle a change of ``own``."""
+        self._pods_changed.set()
+
+    def unverified(self) -> set[PodRef]:
+        """Return the pods that may not start yet."""
+        return self._pods() - self._verified
+
+    def _pods(self) -> set[PodRef]:
+        own = self._own.items.items()
+        return {PodRef(key, each.uid) for key, each in own if each.has_network} | {*self._starting}
+
+    async def run(self) -> None:
+        """Verify each new pod until cancelled."""
+        backoff = Backoff(*BACKOFF_S, random.SystemRandom())
+        while True:
+            self._verified &= self._pods()
+            if not (namespaces := {_namespace(each) for each in self.unverified()}):
+                backoff.reset()
+                await self._pods_changed.wait()
+                continue
+            try:
+                results = [await self._attempt(each, TIMEOUT_S) for each in sorted(namespaces)]
+            except ApiError as err:
+                results = [False]
+                await anyio.sleep(err.retry_after_s)
+            if not all(results):
+                await self._api.backoff.sleep(backoff.next_delay())
+
+    async def wait(self, pod: PodRef) -> None:
+        """Return once a pod is verified; try for that at once, whatever has failed before."""
+        namespace = _namespace(pod)
+        pauses, timeouts = Backoff(*_URGENT_PAUSES_S), Backoff(_URGENT_TIMEOUT_S, TIMEOUT_S)
+        self._starting[pod] += 1
+        try:
+            while pod not in self._verified:
+                if namespace in self._busy:
+                    await self._changed.wait()
+                    continue
+                self._busy.add(namespace)
+                try:
+                    if not await self._attempt(namespace, timeouts.next_delay()):
+                        await anyio.sleep(pauses.next_delay())
+                except ApiError as err:
+                    await anyio.sleep(max(pauses.next_delay(), err.retry_after_s))
+                finally:
+                    self._busy.remove(namespace)
+                    self._changed.notify_all()
+        finally:
+            self._starting -= Counter([pod])
+            if not pod.uid:  # the next pod of that name would look the same
+                self._verified.discard(pod)
+
+    async def _attempt(self, namespace: str, timeout_s: float) -> bool:
+        """Verify the present pods of a namespace; return False if a watch is behind.
+
+        Raises:
+            ApiError: a request has failed.
+        """
+        if not (pods := {each for each in self.unverified() if _namespace(each) == namespace}):
+            return True
+        group, _, plural = POLICIES.path.rpartition("/")
+        policies = Source(f"{group}/namespaces/{quote(namespace, safe='')}/{plural}")
+        labels = Source(store.NAMESPACES.path, f"metadata.name={namespace}")
+        try:
+            is_current = (
+                await self._compare(self._policies, policies, namespace, timeout_s)
+                and await self._compare(self._cluster_policies, CLUSTER_POLICIES, "", timeout_s)
+                and (
+                    not (self._policies.items or self._cluster_policies.items)
+                    or await self._compare(self._namespaces, labels, namespace, timeout_s)
+                )
+            )
+        except ApiError as err:
+            self.problem = str(err)
+            raise
+        if is_current:
+            self._verified |= pods
+            self.problem = ""
+            self._changed.notify_all()
+            self._on_verified()
+        return is_current
+
+    async def _compare(
+        self, watched: Store[str], part: Source, namespace: str, timeout_s: float
+    ) -> bool:
+        """Return whether a watch has the current state of a part; else have it replaced.
+
+        The part has the objects of a ``namespace``, or with "" all.
+        """
+        try:
+            current = await list_once(self._api, part, _read_version, timeout_s)
+        except ApiError as err:
+            if err.status != NOT_FOUND or not part.optional:
+                raise
+            current = dict(watched.items) if watched.is_unserved else {}
+
+        def differs() -> bool:
+            items = watched.items.items()
+            return not watched.synced or current != {
+                key: each for key, each in items if namespace in ("", key.partition("/")[0])
+            }
+
+        with anyio.move_on_after(0 if watched.problem else LAG_S):
+            while differs():
+                await self._changed.wait()
+        if not differs():
+            return True
+        path = watched.source.path
+        self.problem = watched.problem or f"the watch of {path} is behind the API server"
+        if watched.synced and not watched.problem:
+            log.warning("API watch is behind, and is replaced", extra=kv(path=path))
+        await refresh(self._api, watched)
+        return False
+
+
+def _namespace(pod: PodRef) -> str:
+    return pod.pod.partition("/")[0]

@@ -1,0 +1,113 @@
+"""What only this node knows about its pods, and has to tell the others."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import anyio
+
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
+from weftnet.policy.knowledge.api_cache import ApiCache, ApiChanges
+from weftnet.policy.knowledge.channel import PodChannel
+from weftnet.policy.knowledge.node_records import OwnAddresses
+from weftnet.policy.knowledge.pod_addresses import Attached, Claims
+from weftnet.policy.knowledge.scopes import has_range_rule, unbound_ports
+from weftnet.policy.rounds import Rounds
+
+_CORRECT_PAUSE_S: Final = 0.2
+#: The interval at which lasting claims are repeated.
+_REPEAT_S: Final = 60.0
+#: After a change of the mesh they are repeated sooner: once routes exist, later in a large one.
+_JOINED_S: Final = 2.0
+_JOINED_S_PER_PEER: Final = 0.01
+
+
+class OwnPods:
+    """The source of this node's claims that correct the API, and of its record."""
+
+    def __init__(
+        self,
+        cache: ApiCache,
+        rounds: Rounds,
+        channel: PodChannel,
+        is_in_range: Callable[[str], bool],
+    ) -> None:
+        self._cache = cache
+        self._rounds = rounds
+        self._channel = channel
+        self._is_in_range = is_in_range
+        self._attached: tuple[Attached, ...] = ()
+        #: The policies that let all pods pass, and for each policy the ports that it needs of all.
+        self._with_range_rule: set[str] = set()
+        self._unbound_ports: dict[str, set[str]] = {}
+        #: Emitted when :meth:`addresses` may have changed.
+        self.changed = Signal[[]]()
+        self._changed = Trigger()
+        self.changed.connect(self._changed.set)
+        self._mesh_changed = Trigger()
+        self._peers = 0
+
+    def set_attached(self, attached: tuple[Attached, ...]) -> None:
+        """Set the interfaces of this host's containers, and announce the pods among them."""
+        self._attached = attached
+        self._channel.set_pods(attached, self._cache.is_deleted)
+        self.changed.emit()
+
+    def mesh_changed(self, peers: int) -> None:
+        """Handle changed connections, which may lead to nodes that have missed claims."""
+        self._peers = peers
+        self._mesh_changed.set()
+
+    def after_round(self, api: ApiChanges, claims: Mapping[str, Claims]) -> None:
+        """Follow the changes that a round has taken."""
+        for key, policy in api.policies.items():
+            self._with_range_rule.discard(key)
+            self._unbound_ports.pop(key, None)
+            if policy is not None and has_range_rule(policy):
+                self._with_range_rule.add(key)
+            if policy is not None and (names := unbound_ports(policy)):
+                self._unbound_ports[key] = names
+        keys = {*api.pods, *(pod.pod for each in claims.values() for pod in each)}
+        is_gone = None in api.pods.values()
+        if api.policies or is_gone or not keys.isdisjoint(self._cache.own):
+            self.changed.emit()
+
+    @property
+    def is_range_used(self) -> bool:
+        """True if a policy of the cluster lets all pods pass by their addresses."""
+        return bool(self._with_range_rule)
+
+    def addresses(self) -> OwnAddresses | None:
+        """Return what this Node's record has to say; None before the first round."""
+        if not self._rounds.has_run:
+            return None
+        own = self._cache.own
+        # only the API knows the pods that Weave Net or another plugin has attached
+        pods = {at for pod in filter(None, map(self._rounds.pod, own)) for at in pod.addresses}
+        others: set[str] = set()
+        for each in self._attached:  # podman passes a pod's name too, but no UID
+            (pods if each.uid or each.pod in own else others).update(each.addresses)
+        names = {name for each in self._unbound_ports.values() for name in each}
+        ports = {
+            (port.name, each.pod.namespace)
+            for each in own.values()
+            for port in each.pod.ports
+            if each.has_network and port.name in names
+        }
+        return OwnAddresses(pods, others, ports)
+
+    async def run(self) -> None:
+        """Correct what the API shows of this Node's pods, until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._repeat)
+            while True:
+                await self._changed.wait(debounce_s=_CORRECT_PAUSE_S)
+                self._channel.correct(self._cache.own.values(), self._is_in_range)
+
+    async def _repeat(self) -> None:
+        while True:
+            pause_s = _JOINED_S + _JOINED_S_PER_PEER * self._peers
+            await self._mesh_changed.wait(_REPEAT_S, debounce_s=pause_s)
+            self._channel.correct(self._cache.own.values(), self._is_in_range, repeat=True)
