@@ -87,9 +87,10 @@ async def test_a_watch_without_bookmarks_is_replaced(
         assert len(server.queries) == 2, "bookmarks keep it"
         server.bookmarks_s, server.is_silent = 3600, True
         await until(lambda: "silent" in nodes.problem, "it is noticed")
-        assert anyio.current_time() - nodes.current_at >= 1
+        assert anyio.current_time() - nodes.stale_at >= 1
         server.is_silent = False
         await until(lambda: not nodes.problem, "it is replaced")
+        assert nodes.past_problem[0] >= 1
     assert "watch" in server.queries[2]
     assert len(server.ports) == 2
     assert [each.message for each in caplog.records][:1] == ["API watch failed"]

@@ -42,7 +42,7 @@ class Copy(Reflector):
 
     def page(self, body: bytes):
         self.data(body)
-        return self.page_ended()
+        return self.page_ended(0)
 
 
 @pytest.fixture

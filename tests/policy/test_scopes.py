@@ -214,7 +214,7 @@ async def test_a_slow_list_holds_up_no_denial_and_only_the_pod_that_needs_it() -
                 await node.service.wait_enforced([LOCAL])
             assert waiting.cancelled_caught
             late = "the pods that NetworkPolicy x/p needs are still being listed"
-            await until(lambda: node.service.staleness()[1] == late, "the status shows it")
+            await until(lambda: node.service._cache.problem() == late, "the status shows it")
             patch.setattr(service, "LIST_S", 0.1)
             await node.service.wait_enforced([LOCAL])
             api.collections[PODS].is_slow = False

@@ -93,7 +93,7 @@ class Reflector:
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
-        self._current_at: float | None = None
+        self._line_at = self._stale_at = 0.0
         #: True if the next request has to wait for the client's back-off.
         self.is_unavailable = False
         #: True if the last response said that the cluster lacks the collection.
@@ -115,7 +115,8 @@ class Reflector:
         if store in self._stores:
             return
         self._stores[store] = {}
-        self._report(self.problem, self._status)
+        store.problem, store.failure_status = self.problem, self._status
+        store.stale_at = self._stale_at
         self.refresh()
 
     def refresh(self) -> None:
@@ -171,7 +172,7 @@ class Reflector:
         except _MALFORMED as err:
             raise _malformed_list(err) from err
 
-    def page_ended(self) -> Changed:
+    def page_ended(self, now: float) -> Changed:
         """Process the end of a page. Raises as :meth:`data`."""
         parser, self._parser = self._parser, ListParser()
         try:
@@ -184,7 +185,7 @@ class Reflector:
         self._token = meta.token
         if self._token:
             return []
-        changed = self._complete(is_unserved=False)
+        changed = self._complete(now, is_unserved=False)
         self._version = meta.resource_version
         return changed
 
@@ -196,21 +197,21 @@ class Reflector:
                     known = store.items.get(key)  # so that a new list does not double the memory
                     listed[key] = known if known == record else record
 
-    def _complete(self, *, is_unserved: bool) -> Changed:
+    def _complete(self, now: float, *, is_unserved: bool) -> Changed:
         changed = []
         for store, listed in self._stores.items():
             if (not is_unserved and store.replace_items(listed)) or not store.synced:
                 changed.append(store)
             store.synced, store.is_unserved = True, is_unserved
         self._relist()
-        self._report("")
+        self._report("", now)
         return changed
 
     def watching(self, now: float) -> None:
         """Record that the server has accepted the watch."""
-        self._watch_began, self._has_response, self._current_at = now, True, now
+        self._watch_began, self._has_response = now, True
         self._lines = self._bookmarks = 0
-        self._report("")
+        self._report("", now)
 
     def line(self, line: bytes, now: float) -> Changed:
         """Process one watch event.
@@ -236,7 +237,7 @@ class Reflector:
             return []
         self._lines += 1
         self._pauses.reset()
-        self._relisted, self._silent, self._current_at = False, 0, now
+        self._relisted, self._silent, self._line_at = False, 0, now
         self._version = meta.resource_version or self._version
         if event.type == "BOOKMARK":
             self._bookmarks += 1
@@ -259,7 +260,7 @@ class Reflector:
             return
         self._silent += 1
         if self._bookmarks:
-            self._report(reason)
+            self._report(reason, self._line_at)
         if self._silent >= _SILENT_MAX:
             self._silent = 0
             self._relist(self._version)
@@ -279,9 +280,7 @@ class Reflector:
             self._relist()  # the server may not have reached the version yet
         if began is not None and now - began >= _GOOD_S:
             self._pauses.reset()
-        if self._current_at is None:
-            self._current_at = now
-        self._report(reason, status)
+        self._report(reason, now, status)
         self.is_unavailable = is_outage(status) and not (
             self._has_response or status in _OF_VERSION
         )
@@ -294,9 +293,9 @@ class Reflector:
 
         If it ``is_defined`` all the same, its objects exist in another API version, and stay.
         """
-        self.is_missing, self._current_at = True, now
+        self.is_missing = True
         self._not_before = now + self._pauses.next_delay()
-        return self._complete(is_unserved=is_defined)
+        return self._complete(now, is_unserved=is_defined)
 
     def definition_changed(self, now: float) -> None:
         """Request a missing collection soon, and again if it is not served yet."""
@@ -312,11 +311,14 @@ class Reflector:
         self._version, self._token, self._oldest = "", "", "" if self.source.paged else oldest
         self._stores = {each: {} for each in self._stores}
 
-    def _report(self, problem: str, status: int = 0) -> None:
-        self.problem, self._status = problem, status
+    def _report(self, problem: str, at: float, status: int = 0) -> None:
+        if not self.problem:
+            self._stale_at = at
         for each in self._stores:
-            each.problem, each.failure_status = problem, status
-            each.current_at = self._current_at or 0.0
+            if self.problem and not problem:
+                each.past_problem = at - self._stale_at, self.problem
+            each.problem, each.failure_status, each.stale_at = problem, status, self._stale_at
+        self.problem, self._status = problem, status
 
 
 def _malformed_list(err: Exception) -> ApiError:

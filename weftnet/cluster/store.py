@@ -69,8 +69,10 @@ class Store(Generic[T]):
         self.synced = False
         #: The last failure; "" while the records are kept up to date.
         self.problem = ""
-        #: With a ``problem``, the last time at which the records are known to have been current.
-        self.current_at = 0.0
+        #: With a ``problem``, the time since which the records may be stale.
+        self.stale_at = 0.0
+        #: The last problem that has ended, after the seconds that it took. The owner may reset it.
+        self.past_problem = 0.0, ""
         #: The HTTP status of the last failure.
         self.failure_status = 0
         #: True while the collection exists, but not in the API version that is requested.

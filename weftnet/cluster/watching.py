@@ -154,7 +154,7 @@ async def _list(api: Api, request: ApiRequest, reflector: Reflector) -> Changed:
     async with api.stream(reflector.source.path, request.query) as body:
         async for part in body:
             reflector.data(part)
-    return reflector.page_ended()
+    return reflector.page_ended(anyio.current_time())
 
 
 async def _watch(

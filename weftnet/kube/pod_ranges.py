@@ -86,7 +86,8 @@ class RangeTracker:
         self._kube.node_cache.follow(lambda *_: self._changed.set())
         self._policy.own.changed.connect(self._own_changed.set)
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._follow_host)
+            if self._ipam is not None:
+                tasks.start_soon(self._follow_host)
             while True:
                 await self._changed.wait()
                 begun_s = time.thread_time()
@@ -205,7 +206,11 @@ class RangeTracker:
         cache, peers = self._kube.node_cache, self._mesh.peers
         infos, old = self._mesh.peer_infos(), set(self._mesh.old_routers())
         present = {int(each) for each in peers.reachable()}
-        recorded = {each.node for each in infos.values() if each.pods and each.node}
+        recorded = {
+            each.node
+            for name, each in infos.items()
+            if int(name) in records or each.pods == PENDING
+        }
         unrecorded = {each.node for each in infos.values() if each.node} - recorded
         unrecorded.update(peer.nick.lower() for peer in map(peers.get, old) if peer)
         removed, absent = set(), set()

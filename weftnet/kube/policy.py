@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -16,7 +15,7 @@ from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer
 from weftnet.base.shared_run import SharedRun
 from weftnet.base.trigger import Trigger
-from weftnet.cluster.events import NodeEvents, timestamp
+from weftnet.cluster.events import NodeEvents
 from weftnet.cluster.nodes import ClusterNode
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import Code
@@ -46,11 +45,6 @@ from weftnet.policy.status import PolicyView, audit_warnings
 from weftnet.policy.watch.service import ClusterWatch
 
 _RETRY_S: Final = 60.0
-#: A view that is stale for so long gets an Event.
-_STALE_S: Final = 10.0
-_STALE_POLL_S: Final = 2.0
-#: The rate at which all nodes together send that Event.
-_EVENTS_PER_S: Final = 50
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
 _MARK: Final = "K8S_POD_UID="
 
@@ -116,7 +110,8 @@ class PolicyPart:
         async with anyio.create_task_group() as tasks:
             self._ranges.update()
             tasks.start_soon(self._ranges.run)
-            tasks.start_soon(self._report_staleness)
+            events = NodeEvents(self._kube.api, self._kube.node)
+            tasks.start_soon(self.service.stale_events.run, events, self._kube.node_cache)
             tasks.start_soon(self._follow_nodes)
             await tasks.start(self.service.run)
             self._attachments.registry.watch(lambda _: self._update_pods())
@@ -207,24 +202,6 @@ class PolicyPart:
             self._nodes_listed.set()
             changes.clear()
             await changed.wait()
-
-    async def _report_staleness(self) -> None:
-        """Send an Event for a stale view: while it lasts, or else once the API server is back."""
-        events, nodes = NodeEvents(self._kube.api, self._kube.node), self._kube.node_cache
-        message, is_sent = "", False
-        while True:
-            await anyio.sleep(_STALE_POLL_S)
-            stale_s, problem = self.service.staleness()
-            is_new = not message and stale_s >= _STALE_S
-            if is_new:
-                since = timestamp(before_s=stale_s)
-                message = f"changes of network policy have not arrived since {since}: {problem}"
-            if message and not is_sent and (is_new or not problem) and nodes.own is not None:
-                uid, text = nodes.own.uid, message if problem else f"{message}; now they do again"
-                await anyio.sleep(random.uniform(0, len(nodes.nodes) / _EVENTS_PER_S))
-                is_sent = await events.record("NetworkPolicyStale", text, uid, warning=True)
-            if is_sent and not problem:
-                message, is_sent = "", False
 
     async def has_taken_over(self) -> None:
         """Wait until our policies are enforced, and no controller of Weave Net runs any more."""

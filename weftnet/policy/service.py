@@ -57,6 +57,7 @@ from weftnet.policy.own_pods import OwnPods
 from weftnet.policy.queries.live import Knowledge
 from weftnet.policy.rounds import HostState, Rounds
 from weftnet.policy.rules.modes import Modes
+from weftnet.policy.stale_events import StaleEvents
 from weftnet.policy.stale_flows import CleanAddresses, StaleFlows
 from weftnet.policy.status import PolicyCount, PolicyView
 
@@ -143,6 +144,7 @@ class PolicyService:
         self.rounds = Rounds(settings.modes, self.domains.sets)
         self._refusals = Refusals(self._enforcer, self.rounds.compiler)
         self.own = OwnPods(self._cache, self.rounds, self._channel, settings.lookup.is_in_range)
+        self.stale_events = StaleEvents(self._cache)
         self._other_controllers = OtherControllers()
         self.denials = Denials(self.rounds, settings.lookup)
         #: The interfaces of this host's containers, None until the node knows them.
@@ -304,10 +306,6 @@ class PolicyService:
         pods, repairs = self.rounds.tables.pods, self._enforcer.repairs
         domains, stale_s = self.domains.counts(), self._cache.stale_s()
         return PolicyView(counts, pods, repairs, self._warnings(), domains, stale_s)
-
-    def staleness(self) -> tuple[float, str]:
-        """Return the age of a stale view of the API, and the reason; 0 and "" for a current one."""
-        return self._cache.stale_s(), self._cache.problem()
 
     def _warnings(self) -> tuple[NodeWarning, ...]:
         closed = self.rounds.compiler.closed

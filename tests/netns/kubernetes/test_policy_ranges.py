@@ -5,13 +5,14 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import add
 from tests.netns.kubernetes.workloads import Workload, open_shop, reaches
-from tests.netns.support import netns
+from tests.netns.support import http_get, netns
 from tests.releases import RELEASES, built
 from tests.waiting import until
 from weftnet.cluster.nodes import DENIALS_KEY, PATH
@@ -97,9 +98,25 @@ async def test_a_stale_view_is_an_event(tmp_path: Path) -> None:
         found = (each for each in api.events if each["reason"] == "NetworkPolicyStale")
         return sorted(each["involvedObject"]["name"] for each in found)
 
+    async def is_current(host: Host) -> bool:
+        return "\nweft_policy_stale_seconds 0.0\n" in await http_get(host, "/metrics")
+
     async with open_shop(tmp_path) as (cluster, _, first, second):
         api = cluster.api
         api.collections[POLICIES].refuses = 429
         api.abort_watches()
         await until(lambda: events() == [first.name, second.name], "one Event for each node")
-        assert "(429)" in api.events[-1]["message"]
+        assert "do not arrive" in api.events[-1]["message"]
+        api.collections[POLICIES].refuses = 0
+        for host in (first, second):
+            await until(partial(is_current, host), "the watch is back")
+        await anyio.sleep(3)
+        api.refuses, before = (
+            503,
+            api.requests.count(post := ("POST", f"{NAMESPACES}/default/events")),
+        )
+        api.abort_watches()
+        await until(lambda: api.requests.count(post) >= before + 2, "both have tried in vain")
+        api.refuses = 0
+        await until(lambda: len(events()) == 4, "they report the outage afterwards")
+        assert "did not arrive for" in api.events[-1]["message"]

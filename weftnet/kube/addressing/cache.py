@@ -24,7 +24,7 @@ from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.cluster import leases, store
-from weftnet.cluster.api import Api
+from weftnet.cluster.api import SILENCE_S, Api
 from weftnet.cluster.errors import ApiError
 from weftnet.cluster.node_cache import request_node
 from weftnet.cluster.nodes import ClusterNode
@@ -57,7 +57,7 @@ _RETRY_S: Final = 30.0
 _PAUSE_S: Final = 0.2
 _PAUSE_PER_RANGE_S: Final = 0.0005
 #: The time within which a watch delivers a Lease, or is found to be broken.
-_INTERIM_S: Final = 60.0
+_INTERIM_S: Final = SILENCE_S + 15.0
 _INTERIM_MAX: Final = 4096
 
 

@@ -247,8 +247,16 @@ class ApiCache:
         """Return for how long there has been a :meth:`problem`, with the silence before it."""
         if not self.problem():
             return 0.0
-        since = min((each.current_at for each in self._failing()), default=self._missing_since)
+        since = min((each.stale_at for each in self._failing()), default=self._missing_since)
         return anyio.current_time() - since
+
+    def take_past_problem(self) -> tuple[float, str]:
+        """Return seconds and text of the longest problem of a watch that has ended since."""
+        stores = (*self._inputs, *self._pods.stores.values())
+        longest = max(each.past_problem for each in stores)
+        for each in stores:
+            each.past_problem = 0.0, ""
+        return longest
 
     @property
     def is_version_unknown(self) -> bool:

@@ -196,7 +196,9 @@ class Verifier:
             return True
         path = watched.source.path
         self.problem = watched.problem or f"the watch of {path} is behind the API server"
-        if watched.synced and not watched.problem:
+        if not watched.problem:
+            if not watched.synced:
+                return False
             log.warning("API watch is behind, and is replaced", extra=kv(path=path))
         await refresh(self._api, watched)
         return False
