@@ -37,8 +37,10 @@ ALIASES: Final = {"10.40.0.1": "203.0.113.5", "10.32.255.254": "192.0.2.1"}
 UNATTRIBUTED: Final = "10.32.0.11"
 OUTSIDE: Final = ("192.0.2.9", "192.0.2.77", "198.51.100.7", "10.40.0.1", UNATTRIBUTED)
 POD_RANGES: Final = tuple(range_of(ip_network(each)) for each in both("10.32.0.0/12"))
-#: Those that nothing else has, with UNATTRIBUTED.
-ONLY_PODS: Final = tuple(range_of(ip_network(each)) for each in both("10.32.0.8/29"))
+#: Those that nothing else has: with UNATTRIBUTED, and around a host's address.
+ONLY_PODS: Final = tuple(
+    range_of(ip_network(each)) for each in both("10.32.0.8/29", "10.40.0.0/32", "10.40.0.2/31")
+)
 #: The addresses of the host under test: of its Node, of its bridge, and one that nobody announces.
 OWN: Final = ("192.0.2.1", "10.32.255.254", "198.51.100.200")
 #: The same in both families. The other host's Node has no IPv6 address.

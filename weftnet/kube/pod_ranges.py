@@ -22,6 +22,7 @@ from weftnet.control.membership.mesh_service import MeshService
 from weftnet.host.service import HostService
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
+from weftnet.ipam.store import Change
 from weftnet.kube.peer_kinds import PeerKinds
 from weftnet.kube.service import KubeService
 from weftnet.policy.knowledge.confirmations import CONFIRM_S
@@ -68,6 +69,8 @@ class RangeTracker:
         self._peer = int(mesh.node.options.name)
         self.peers = PeerKinds(mesh.node)
         self._owned: list[Range] = []
+        #: The owner of each token of the ring, at the last update.
+        self._tokens: dict[int, int] = {}
         self._own: NodeRecord | None = None
         #: The addresses of no pods that need no confirmation any more.
         self._confirmed: set[int] | None = None
@@ -79,7 +82,7 @@ class RangeTracker:
         if ipam is not None:
             mesh.node.describe(pods=PENDING)
             ipam.ranges_changed.connect(self._on_own_ranges)
-            ipam.committed.connect(lambda change: self._on_ipam(is_ring=bool(change.entries)))
+            ipam.committed.connect(self._on_ipam)
 
     async def run(self) -> None:
         """Follow this host and the others until cancelled; call :meth:`update` before."""
@@ -103,9 +106,10 @@ class RangeTracker:
         self._policy.clean.set_owned(in_families(self._owned, self._plan))
         self._own_changed.set()
 
-    def _on_ipam(self, *, is_ring: bool) -> None:
+    def _on_ipam(self, change: Change) -> None:
         self._own_changed.set()
-        if is_ring:
+        has_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
+        if has_moved or change.tokens_gone or change.reset:
             self._changed.set()
 
     # --- this Node's record ----------------------------------------------------------------------
@@ -180,7 +184,9 @@ class RangeTracker:
     def _pieces(self) -> list[tuple[int, Range]]:
         if (ipam := self._ipam) is None:
             return []
-        pieces = Ring(ipam.universe.range, 0, ipam.allocator.durable_ring).all_pieces()
+        entries = ipam.allocator.durable_ring
+        self._tokens = {each.token: each.peer for each in entries}
+        pieces = Ring(ipam.universe.range, 0, entries).all_pieces()
         return [(entry.peer, (start, end - 1)) for entry, (start, end) in pieces if start < end]
 
     def _records(self, owners: set[int]) -> dict[int, NodeRecord]:

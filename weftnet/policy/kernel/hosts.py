@@ -6,6 +6,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Final, NamedTuple
 
 from weftnet.base.ip import Family
 from weftnet.policy.kernel.tables import name_for
@@ -13,8 +14,20 @@ from weftnet.policy.rules.addresses import Range, address_of, number_of, ranges_
 from weftnet.policy.rules.fields import merged, subtract
 from weftnet.policy.rules.model import Block
 
-#: The name of a set, and the first and last address of each of its ranges.
-RangeSet = tuple[str, frozenset[tuple[str, str]]]
+#: A gap of up to so many addresses between two ranges counts as single holes.
+_HOLES_MAX: Final = 16
+
+
+class RangeSet(NamedTuple):
+    """Addresses as few ranges with many holes, each kind with the name of its set.
+
+    Each run of ``nft`` reads all sets of ranges from the kernel, but no set of single addresses.
+    """
+
+    ranges_name: str
+    ranges: frozenset[tuple[str, str]]
+    holes_name: str
+    holes: frozenset[str]
 
 
 @dataclass(frozen=True)
@@ -63,9 +76,18 @@ class Hosts:
 
 
 def _sets(ranges: Iterable[Range]) -> dict[Family, RangeSet]:
-    """Return a set for each family that has ranges."""
-    texts: dict[Family, list[tuple[str, str]]] = {}
-    for first, last in ranges:
-        ends = address_of(first), address_of(last)
-        texts.setdefault(Family.of(ends[0]), []).append(ends)
-    return {family: (name_for("b", each), frozenset(each)) for family, each in texts.items()}
+    """Return the sets for each family that has ranges."""
+    found, ordered = {}, list(ranges)
+    for family in Family:
+        spans: list[Range] = []
+        holes: list[str] = []
+        for first, last in ranges_in(ordered, family):
+            if spans and first - spans[-1][1] - 1 <= _HOLES_MAX:
+                holes += map(address_of, range(spans[-1][1] + 1, first))
+                spans[-1] = spans[-1][0], last
+            else:
+                spans.append((first, last))
+        if texts := [(address_of(first), address_of(last)) for first, last in spans]:
+            names = name_for("b", texts), name_for("h", holes)
+            found[family] = RangeSet(names[0], frozenset(texts), names[1], frozenset(holes))
+    return found

@@ -23,6 +23,7 @@ from weftnet.linux.packet_filter.nft import Command
 from weftnet.policy.kernel.hosts import Hosts, RangeSet
 from weftnet.policy.kernel.parts import Parts, Path, Traffic
 from weftnet.policy.kernel.tables import (
+    ADDRESSES,
     BLOCKS,
     PORT_NUMBERS,
     SERVICES,
@@ -99,12 +100,15 @@ class Matcher:
         if not (ranges := self._hosts.left_to_pods.get(self._family)):
             return []
         known = self._follow(self._parts.followed, "p", _ATTRIBUTED)
-        return [match(self._peer, f"@{known}", "!="), self._is_within(ranges)]
+        return [match(self._peer, f"@{known}", "!="), *self._is_within(ranges)]
 
-    def _is_within(self, ranges: RangeSet) -> Command:
-        name, elements = ranges
-        self._parts.sets[name] = BLOCKS[self._family], elements
-        return match(self._peer, f"@{name}")
+    def _is_within(self, found: RangeSet) -> Match:
+        self._parts.sets[found.ranges_name] = BLOCKS[self._family], found.ranges
+        conditions = [match(self._peer, f"@{found.ranges_name}")]
+        if found.holes:
+            self._parts.sets[found.holes_name] = ADDRESSES[self._family], found.holes
+            conditions.append(match(self._peer, f"@{found.holes_name}", "!="))
+        return conditions
 
     def pool(self, rules: Sequence[Rule]) -> tuple[list[Match], Sequence[Rule]]:
         """Return conditions for the blocks of rules with single ports, and all that is left."""
@@ -150,7 +154,7 @@ class Matcher:
         if ALL_PODS in selectors:
             self.uses_hosts = True
             if ranges := self._hosts.of_pods.get(self._family):
-                yield [self._is_within(ranges)]
+                yield self._is_within(ranges)
         for domains in dict.fromkeys(each for each in rule.peers if isinstance(each, Domains)):
             name = self._follow(self._parts.domains, "d", domains)
             ends, used = {"concat": [self._saddr, self._daddr]}, name_in(self._family, USED_SET)
