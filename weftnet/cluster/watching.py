@@ -92,7 +92,6 @@ async def list_once(
 
 async def _reflect(api: Api, shared: SharedWatch) -> None:
     reflector, path = shared.reflector, shared.reflector.source.path
-
     logged, definition = "", b""
 
     def log_problem() -> None:

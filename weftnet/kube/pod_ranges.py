@@ -39,7 +39,8 @@ from weftnet.policy.rules.addresses import Range, range_of
 from weftnet.policy.rules.fields import subtract
 from weftnet.policy.service import PolicyService
 
-#: The pause after peers and ring were examined, in multiples of the time for that.
+#: The pause after peers and ring were examined, in multiples of the time for that. It ends in time
+#: for a confirmation.
 _PAUSE_FACTOR: Final = 100
 _PUBLISH_PAUSE_S: Final = 0.05
 
@@ -95,7 +96,8 @@ class RangeTracker:
                 await self._changed.wait()
                 begun_s = time.thread_time()
                 self.update()
-                await anyio.sleep((time.thread_time() - begun_s) * _PAUSE_FACTOR)
+                pause_s = (time.thread_time() - begun_s) * _PAUSE_FACTOR
+                await anyio.sleep(min(pause_s, CONFIRM_S / 2))
 
     def _on_peers(self) -> None:
         self.peers = PeerKinds(self._mesh)

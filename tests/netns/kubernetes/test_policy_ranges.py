@@ -99,7 +99,7 @@ async def test_a_stale_view_is_an_event(tmp_path: Path) -> None:
         return sorted(each["involvedObject"]["name"] for each in found)
 
     async def is_current(host: Host) -> bool:
-        return "\nweft_policy_stale_seconds 0.0\n" in await http_get(host, "/metrics")
+        return "\nweft_policy_stale_seconds 0\n" in await http_get(host, "/metrics")
 
     async with open_shop(tmp_path) as (cluster, _, first, second):
         api = cluster.api
