@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -18,12 +23,26 @@ from tests.waiting import until
 from weftnet.cluster.nodes import DENIALS_KEY, PATH
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
+from weftnet.policy.knowledge.confirmations import CONFIRM_S
 
 pytestmark = netns()
 
 
 async def answers(sender: Host | Guest, address: str) -> bool:
     return (await sender.run("ping", "-c", "1", "-W", "1", address, check=False)).returncode == 0
+
+
+@contextmanager
+def late(host: Host) -> Iterator[None]:
+    """Stop a node's control for a part of the time for a confirmation."""
+    (control,) = host.pids("control")
+    os.kill(control, signal.SIGSTOP)
+    timer = threading.Timer(CONFIRM_S / 4, os.kill, (control, signal.SIGCONT))
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.join()
 
 
 @pytest.mark.timeout(400)
@@ -41,8 +60,9 @@ async def test_all_pods_pass_and_nothing_else(tmp_path: Path) -> None:
         await until(partial(reaches, sandboxes[0], address), "a pod of any namespace passes")
 
         # from their first packets
-        add(cluster, first, sandboxes[1])
-        assert not reaches(sandboxes[1], address)
+        with late(second):
+            add(cluster, first, sandboxes[1])
+            assert not reaches(sandboxes[1], address)
         assert not await answers(first, address)
         await first.ask_weft("expose", "ip:10.32.9.9/12")
         ping = ("ping", "-c", "1", "-W", "1", "-I", "10.32.9.9", address)
