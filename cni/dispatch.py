@@ -74,8 +74,8 @@ _PERMANENT: Final = (
 
 #: Raises CniError if a container may not start yet; its runtime then tries again.
 Admission = Callable[[Request], Awaitable[None]]
-#: Raises CniError if the node adds no containers yet.
-Precondition = Callable[[], Awaitable[None]]
+#: Raises CniError if the node cannot add this container yet.
+Precondition = Callable[[Call], Awaitable[None]]
 
 
 class Dispatcher:
@@ -179,7 +179,7 @@ class Dispatcher:
             with anyio.fail_after(timeout_s if command == "DEL" else timeout_s + _GRACE_S):
                 async with AsyncExitStack() as held:
                     if command == "ADD" and self._precondition is not None:
-                        await self._precondition()
+                        await self._precondition(call)
                     if command in _PER_ATTACHMENT:
                         await held.enter_async_context(self._locks.hold(call.container_id))
                         if command != "DEL":

@@ -94,6 +94,8 @@ class Reflector:
         self.problem = ""
         self._status = 0
         self._line_at = self._stale_at = 0.0
+        #: The first failure since then; later ones may be those of a server that is starting.
+        self._cause = ""
         #: True if the next request has to wait for the client's back-off.
         self.is_unavailable = False
         #: True if the last response said that the cluster lacks the collection.
@@ -313,10 +315,10 @@ class Reflector:
 
     def _report(self, problem: str, at: float, status: int = 0) -> None:
         if not self.problem:
-            self._stale_at = at
+            self._stale_at, self._cause = at, problem
         for each in self._stores:
             if self.problem and not problem:
-                each.past_problem = at - self._stale_at, self.problem
+                each.past_problem = at - self._stale_at, self._cause
             each.problem, each.failure_status, each.stale_at = problem, status, self._stale_at
         self.problem, self._status = problem, status
 

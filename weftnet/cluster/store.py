@@ -71,7 +71,7 @@ class Store(Generic[T]):
         self.problem = ""
         #: With a ``problem``, the time since which the records may be stale.
         self.stale_at = 0.0
-        #: The last problem that has ended, after the seconds that it took. The owner may reset it.
+        #: The seconds and the first failure of the last stale period. The owner may reset it.
         self.past_problem = 0.0, ""
         #: The HTTP status of the last failure.
         self.failure_status = 0

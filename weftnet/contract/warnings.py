@@ -720,7 +720,8 @@ class WarningCode(StrEnum):
         _WARNING,
         (
             "Changes of network policy do not arrive. The last known policies stay enforced. A new "
-            "pod starts only if the node can read its policies from the API server."
+            "pod starts only if the node can read its policies from the API server. The metric "
+            "`weft_policy_stale_seconds` and the Event `NetworkPolicyStale` show the same."
         ),
         "Check that the node reaches the API server, and that the server accepts its requests.",
     )

@@ -19,6 +19,7 @@ from weftnet.base.errors import CniError
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
 from weftnet.cni.codes import Code
+from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
 from weftnet.control.control import Part
@@ -165,10 +166,12 @@ class KubeControl(MeshControl):
             self._networks, self._kube.pod_mtu, self._admit, self._annotated, self._require_serving
         )
 
-    async def _require_serving(self) -> None:
+    async def _require_serving(self, call: Call) -> None:
         for warning in self._guard.warnings():
             raise CniError(Code.TRY_AGAIN, warning.text)
         await self._kube.admit()
+        if self._policy is not None:
+            await self._policy.verify(call.environment.args)
 
     async def _admit(self, request: Request) -> None:
         if self._policy is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -34,7 +35,7 @@ from weftnet.options.node import ControlOptions
 from weftnet.policy.faults import of_old_routers
 from weftnet.policy.knowledge.aliases import Host
 from weftnet.policy.knowledge.channel import PodChannel
-from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.queries.live import LiveQueries
 from weftnet.policy.revocation import Revoker
@@ -46,7 +47,7 @@ from weftnet.policy.watch.service import ClusterWatch
 
 _RETRY_S: Final = 60.0
 #: The part of CNI_ARGS that only runtimes of Kubernetes send.
-_MARK: Final = "K8S_POD_UID="
+_UID: Final = "K8S_POD_UID"
 
 
 class PolicyPart:
@@ -130,13 +131,25 @@ class PolicyPart:
         ]
         return replace(view, warnings=(*view.warnings, *audit, *of_old_routers(names)))
 
+    async def verify(self, args: Mapping[str, str]) -> None:
+        """Let the pod with these CNI_ARGS get its interface once its policies are verified.
+
+        Raises:
+            CniError: they cannot be; the runtime retries.
+        """
+        if _UID in args and (pod := _pod_of(args)).pod:
+            try:
+                await self.service.wait_verified(pod)
+            except NotEnforcedError as err:
+                raise CniError(Code.TRY_AGAIN, str(err)) from err
+
     async def admit(self, request: Request) -> None:
         """Let a new pod start once its rules are enforced; wait briefly for old nodes.
 
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.
         """
-        if _MARK not in request.variables.get("CNI_ARGS", ""):
+        if f"{_UID}=" not in request.variables.get("CNI_ARGS", ""):
             return
         container = request.variables.get("CNI_CONTAINERID", "")
         new = [
@@ -216,12 +229,12 @@ def _host_of(node: ClusterNode) -> Host:
     return first, canonical_addresses(node.bridge_addresses)
 
 
+def _pod_of(args: Mapping[str, str]) -> PodRef:
+    name = args.get("K8S_POD_NAME", "")
+    key = f"{args.get('K8S_POD_NAMESPACE', 'default')}/{name}" if name else ""
+    return PodRef(key, args.get(_UID, ""))
+
+
 def _attached(record: Attachment) -> Attached:
-    pod = CniRecord.of(record).pod
-    name = pod.get("K8S_POD_NAME", "")
-    return Attached(
-        record.host_ifname,
-        tuple(str(each.ip) for each in record.addresses),
-        f"{pod.get('K8S_POD_NAMESPACE', 'default')}/{name}" if name else "",
-        pod.get("K8S_POD_UID", ""),
-    )
+    pod, addresses = _pod_of(CniRecord.of(record).pod), (str(each.ip) for each in record.addresses)
+    return Attached(record.host_ifname, tuple(addresses), pod.pod, pod.uid)

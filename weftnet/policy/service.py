@@ -192,6 +192,23 @@ class PolicyService:
             self.ranges = ranges
             self.on_knowledge()
 
+    async def wait_verified(self, pod: PodRef) -> None:
+        """Wait until the node has the policies that existed when a pod was created.
+
+        Raises:
+            NotEnforcedError: this takes too long.
+        """
+        with anyio.move_on_after(ENFORCE_TIMEOUT_S):
+            return await self._cache.verifier.wait(pod)
+        problem = self._cache.verifier.problem or "no response yet"
+        raise self._not_enforced(f"the policies of this new pod cannot be read: {problem}")
+
+    def _not_enforced(self, reason: str) -> NotEnforcedError:
+        if not self._cache.is_known:
+            problem = self._cache.problem() or "no response yet"
+            reason = f"the policies of the cluster are not known yet: {problem}"
+        return NotEnforcedError(f"network policy is not enforced: {reason}")
+
     async def wait_enforced(self, new: Iterable[Attached] = ()) -> None:
         """Wait until the rules for all attached pods are enforced, and those of ``new`` verified.
 
@@ -203,27 +220,17 @@ class PolicyService:
             NotEnforcedError: this takes too long, or the kernel refuses the rules.
         """
         cache, pods = self._cache, [each.ref for each in new if each.pod]
-        labels_due, is_verified = anyio.current_time() + LABELS_TIMEOUT_S, False
+        for pod in pods:
+            await self.wait_verified(pod)
         with anyio.move_on_after(ENFORCE_TIMEOUT_S):
-            for pod in pods:
-                await cache.verifier.wait(pod)
-            is_verified = True
-            with anyio.CancelScope(deadline=labels_due):
+            with anyio.move_on_after(LABELS_TIMEOUT_S):
                 if cache.has_policies and not await self._wait_while(cache.lacks, pods, LAG_S):
                     await cache.refresh_own()
                     await self._wait_while(cache.lacks, pods, math.inf)
                 await self._wait_while(cache.awaits_list, pods, LIST_S)
             await self.next_round(urgent=True)
             return
-        if not cache.is_known:
-            problem = cache.problem() or "no response yet"
-            reason = f"the policies of the cluster are not known yet: {problem}"
-        elif not is_verified:
-            problem = cache.verifier.problem or "no response yet"
-            reason = f"the policies of this new pod cannot be read: {problem}"
-        else:
-            reason = self._enforcer.problem or "the kernel has not taken the rules yet"
-        raise NotEnforcedError(f"network policy is not enforced: {reason}")
+        raise self._not_enforced(self._enforcer.problem or "the kernel has not taken the rules yet")
 
     async def _wait_while(
         self, condition: Callable[[PodRef], bool], pods: list[PodRef], timeout_s: float

@@ -248,7 +248,7 @@ class ApiCache:
         if not self.problem():
             return 0.0
         since = min((each.stale_at for each in self._failing()), default=self._missing_since)
-        return anyio.current_time() - since
+        return round(anyio.current_time() - since, 3)
 
     def take_past_problem(self) -> tuple[float, str]:
         """Return seconds and text of the longest problem of a watch that has ended since."""

@@ -169,7 +169,14 @@ def _at_address(cluster: Cluster, address: str) -> Party:
         if address in service.cluster_ips:
             return _behind(cluster, service)
     first, last = cluster.pod_addresses(Family.of(address))
-    if is_within(number_of(address), cluster.pod_ranges):
+    if is_within(number_of(address), cluster.only_pods):
+        assumed = (
+            f"{address} is a pod without known labels and policies; only a pod can have it, and "
+            f"none in {cluster.origin} has it yet"
+        )
+    elif cluster.only_pods and is_within(number_of(address), cluster.pod_ranges):
+        assumed = f"{address} is a container or host on a Node; no pod in {cluster.origin} has it"
+    elif is_within(number_of(address), cluster.pod_ranges):
         assumed = f"{address} may be a new pod; none in {cluster.origin} has it yet"
     elif first <= number_of(address) <= last:
         assumed = f"{address} is no pod, though in their range; none in {cluster.origin} has it"
