@@ -9,8 +9,8 @@ from itertools import product
 import pytest
 from msgspec.structs import replace
 
-from tests.policy.chance import ALIASES, POD_RANGES, PORTS, UNATTRIBUTED, Chance
-from tests.policy.world import World, cluster_policy
+from tests.policy.chance import ALIASES, ONLY_PODS, POD_RANGES, PORTS, UNATTRIBUTED, Chance
+from tests.policy.world import World, cluster_policy, policy
 from weftnet.policy.knowledge.scopes import CLUSTER, Need, is_by_records, peers_of
 from weftnet.policy.rules.describe import describe_verdict
 from weftnet.policy.rules.evaluator import Connection, End, Rules, decide
@@ -67,3 +67,15 @@ def test_hosts_and_known_pods_are_not_concerned(action: str) -> None:
     assert not unknown.allowed
     assert "the other end may be such a pod" in describe_verdict(unknown)
     assert all(each.allowed for each in others)
+
+
+def test_a_rule_for_all_pods_matches_the_addresses_that_only_pods_have() -> None:
+    world = World(policy("{podSelector: {}, ingress: [{from: [{namespaceSelector: {}}]}]}"))
+    rules = Rules.of(world.read.policies, world.namespaces, ALIASES)
+    rules = replace(rules, pod_ranges=POD_RANGES, only_pods=ONLY_PODS)
+    allowed = [
+        each
+        for each in (UNATTRIBUTED, "10.33.0.1", "192.0.2.9", *ALIASES)
+        if decide(rules, Connection(End(each), world.end("x/a"), TCP, 80)).allowed
+    ]
+    assert allowed == [UNATTRIBUTED]

@@ -175,7 +175,7 @@ def _at_address(cluster: Cluster, address: str) -> Party:
             f"none in {cluster.origin} has it yet"
         )
     elif cluster.only_pods and is_within(number_of(address), cluster.pod_ranges):
-        assumed = f"{address} is a container or host on a Node; no pod in {cluster.origin} has it"
+        assumed = f"{address} may be a container that is no pod; no pod in {cluster.origin} has it"
     elif is_within(number_of(address), cluster.pod_ranges):
         assumed = f"{address} may be a new pod; none in {cluster.origin} has it yet"
     elif first <= number_of(address) <= last:
