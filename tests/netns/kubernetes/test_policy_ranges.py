@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import threading
 from collections.abc import Iterator
@@ -24,6 +25,7 @@ from weftnet.cluster.nodes import DENIALS_KEY, PATH
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.policy.knowledge.confirmations import CONFIRM_S
+from weftnet.policy.stale_events import STALE_S
 
 pytestmark = netns()
 
@@ -114,29 +116,32 @@ async def bridge_address(host: Host) -> str:
 
 
 async def test_a_stale_view_is_an_event(tmp_path: Path) -> None:
-    def events() -> list[str]:
+    def reporters(status: int) -> list[str]:
         found = (each for each in api.events if each["reason"] == "NetworkPolicyStale")
+        found = (each for each in found if f"({status})" in each["message"])
         return sorted(each["involvedObject"]["name"] for each in found)
 
-    async def is_current(host: Host) -> bool:
-        return "\nweft_policy_stale_seconds 0\n" in await http_get(host, "/metrics")
+    async def ages() -> list[float]:
+        metrics = [await http_get(host, "/metrics") for host in hosts]
+        return [float(re.search(r"\nweft_policy_stale_seconds (.*)", one)[1]) for one in metrics]
 
-    async with open_shop(tmp_path) as (cluster, _, first, second):
-        api = cluster.api
+    async def are_current() -> bool:
+        return not any(await ages())
+
+    async def have_tried_in_vain() -> bool:
+        return min(await ages()) > STALE_S + 4
+
+    async with open_shop(tmp_path) as (cluster, _, *hosts):
+        api, names = cluster.api, [each.name for each in hosts]
         api.collections[POLICIES].refuses = 429
         api.abort_watches()
-        await until(lambda: events() == [first.name, second.name], "one Event for each node")
-        assert "do not arrive" in api.events[-1]["message"]
+        await until(lambda: reporters(429) == names, "one Event for each node")
         api.collections[POLICIES].refuses = 0
-        for host in (first, second):
-            await until(partial(is_current, host), "the watch is back")
-        await anyio.sleep(3)
-        api.refuses, before = (
-            503,
-            api.requests.count(post := ("POST", f"{NAMESPACES}/default/events")),
-        )
+        await until(are_current, "the watches are back")
+        await anyio.sleep(5)  # or the nodes, which poll, would see one stale period
+        api.refuses = 503
         api.abort_watches()
-        await until(lambda: api.requests.count(post) >= before + 2, "both have tried in vain")
+        await until(have_tried_in_vain, "the outage lasts")
         api.refuses = 0
-        await until(lambda: len(events()) == 4, "they report the outage afterwards")
-        assert "did not arrive for" in api.events[-1]["message"]
+        await until(lambda: reporters(503) == names, "they report the outage afterwards")
+        assert reporters(429) == names
