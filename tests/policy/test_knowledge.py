@@ -190,7 +190,7 @@ OLD, NEW = "10.32.0.1", "10.32.0.2"
 
 
 @pytest.mark.parametrize(
-    ("shown", "said", "lasting"),
+    ("shown", "said", "persistent"),
     [
         ((), [(NEW, True)], {NEW: True}),
         ((NEW,), [(NEW, True)], {}),
@@ -201,14 +201,14 @@ OLD, NEW = "10.32.0.1", "10.32.0.2"
         ((OLD,), [(OLD, False), (OLD, True)], {OLD: True}),  # others may have only the first
     ],
 )
-def test_a_claim_lasts_until_the_api_has_caught_up(shown, said, lasting) -> None:
+def test_a_claim_lasts_until_the_api_has_caught_up(shown, said, persistent) -> None:
     claims, pod = ClaimStore(), known("a", *shown, uid=POD.uid)
     claims.take_changes({"x/a": pod})
     for address, has in said:
         for each in (POD.ref, PodRef("x/unwatched", ""), PodRef("x/a", "earlier")):
             claims.put(address, each, 10.0, has=has)
     claims.expire(1e9)
-    assert claims.of_pod(pod) == lasting
+    assert claims.of_pod(pod) == persistent
     assert {each for at in (OLD, NEW) for each in claims.holders(at)} <= {POD.ref}
     claims.take_changes({"x/a": None})
     claims.expire(1e9)

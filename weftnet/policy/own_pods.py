@@ -17,7 +17,7 @@ from weftnet.policy.knowledge.scopes import has_range_rule, unbound_ports
 from weftnet.policy.rounds import Rounds
 
 _CORRECT_PAUSE_S: Final = 0.2
-#: The interval at which lasting claims are repeated.
+#: The interval at which persistent claims are repeated.
 _REPEAT_S: Final = 60.0
 #: After a change of the mesh they are repeated sooner: once routes exist, later in a large one.
 _JOINED_S: Final = 2.0

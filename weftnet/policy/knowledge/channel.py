@@ -62,7 +62,7 @@ class PodChannel:
         self._own: tuple[Attached, ...] | None = None
         #: The addresses of containers without a pod's name, such as Weave Net's pods.
         self._unnamed: set[str] = set()
-        self._lasting: list[bytes] = []
+        self._persistent: list[bytes] = []
         self._withdrawn: deque[tuple[float, Attached]] = deque(maxlen=_WITHDRAWN_MAX)
         self._host: Host = ((), ())
         self._gossip = mesh.channel(CHANNEL, self)
@@ -92,7 +92,7 @@ class PodChannel:
     ) -> None:
         """Tell all nodes where API or claims differ from what this Node's ``pods`` have.
 
-        With ``repeat``, the claims that last go to all nodes too, since some may have missed them.
+        With ``repeat``, persistent claims go to all nodes too, since some may have missed them.
         """
         if self._own is None:
             return
@@ -101,7 +101,7 @@ class PodChannel:
         for address, ref in here.items():
             attached.setdefault(ref.pod, []).append(address)
         wrong: list[_Fact] = []
-        lasting: list[_Fact] = []
+        persistent: list[_Fact] = []
         for pod in (each for each in pods if each.has_network):
             ref, shown = PodRef(pod.pod.key, pod.uid), pod.pod.addresses
             has = {each for each in attached.get(ref.pod, ()) if here[each].is_same(ref)}
@@ -112,10 +112,12 @@ class PodChannel:
                 if said.get(address, address in shown) != (address in has)
             )
             # the claim of a further interface would expire, since the status has the first
-            kept = self.claims.lasting(pod) | dict.fromkeys(has.difference(shown), True)
-            lasting += ((address, ref, address in has) for address in kept.keys() - self._unnamed)
-        self._lasting = _encoded(dict.fromkeys((*lasting, *wrong)))
-        self._publish(self._lasting if repeat else _encoded(wrong))
+            kept = self.claims.persistent(pod) | dict.fromkeys(has.difference(shown), True)
+            persistent += (
+                (address, ref, address in has) for address in kept.keys() - self._unnamed
+            )
+        self._persistent = _encoded(dict.fromkeys((*persistent, *wrong)))
+        self._publish(self._persistent if repeat else _encoded(wrong))
 
     def _publish(self, messages: list[bytes]) -> None:
         now = self._mesh.now()
@@ -208,7 +210,7 @@ class PodChannel:
         """Return this host's pods and addresses, for a new neighbour that may have missed some."""
         own, now = self._own or (), self._mesh.now()
         gone = _without((each for until, each in self._withdrawn if now < until), own)
-        return Blobs((*self._lasting, *encode(own, *self._host, withdrawn=gone)))
+        return Blobs((*self._persistent, *encode(own, *self._host, withdrawn=gone)))
 
     def next_part(self, _rng: random.Random) -> GossipData | None:
         """Return None: the API and :meth:`correct` repair what gets lost."""

@@ -1,6 +1,6 @@
 """The addresses that nodes have announced or withdrawn for their pods. Without I/O.
 
-A claim of a watched pod *lasts* while the API shows that pod otherwise, and its node repeats it
+A claim of a watched pod is *persistent* while the API shows that pod otherwise. Its node repeats it
 meanwhile. Any other claim is only kept for a while, in case the API reports the pod after its node
 has, or this node begins to watch the pod.
 
@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from weftnet.policy.knowledge.pod_addresses import Claims, PodRef
 from weftnet.policy.rules.objects import KnownPod
 
-#: Lifetime of a claim that does not last.
+#: Lifetime of a claim that is not persistent.
 KEEP_S: Final = 180.0
 #: The same if it was restored, or is a guess.
 BRIEF_S: Final = 20.0
@@ -97,7 +97,7 @@ class ClaimStore:
         """Return for each address whether a pod is said to have it, or to have left it."""
         return {address: claim.has for address, claim in self._claims_of(pod)}
 
-    def lasting(self, pod: KnownPod) -> dict[str, bool]:
+    def persistent(self, pod: KnownPod) -> dict[str, bool]:
         """Return those claims of a pod that the API cannot replace yet."""
         claims, shown = dict(self._claims_of(pod)), pod.pod.addresses
         left = {at for at, each in claims.items() if not (each.has or each.is_guess)}
@@ -114,16 +114,16 @@ class ClaimStore:
             yield from ((address, one) for one in self._by_address[address] if one.ref.is_same(ref))
 
     def expire(self, now: float) -> None:
-        """Drop the claims whose time is over, unless they last."""
+        """Drop the claims whose time is over, unless they are persistent."""
         claims = self._by_address.items()
         over = [(at, one) for at, each in claims for one in each if one.until <= now]
         pods = filter(None, map(self._watched.get, {claim.ref.pod for _, claim in over}))
         kept = {
             id(claim)
             for pod in pods
-            for lasting in [self.lasting(pod)]
+            for persistent in [self.persistent(pod)]
             for address, claim in self._claims_of(pod)
-            if address in lasting
+            if address in persistent
         }
         for address, claim in over:
             if id(claim) not in kept:
