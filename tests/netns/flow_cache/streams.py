@@ -52,6 +52,14 @@ def transfer(ends: Sequence[socket.socket], length: int) -> None:
             received += len(data)
 
 
+def transfer_for(ends: Sequence[socket.socket], seconds: float) -> None:
+    """Send at least 100 MB from the first end to the second, for at least ``seconds``."""
+    until = time.monotonic() + seconds
+    transfer(ends, 100_000_000)
+    while time.monotonic() < until:
+        transfer(ends, 10_000_000)
+
+
 def transfer_cached(network: Network, plan: Plan, length: int, direction: int = 0) -> None:
     """Transfer bytes over a running flow, and check that most packets have passed no bridge."""
     ends = network.flows[plan].ends

@@ -31,7 +31,7 @@ from tests.netns.flow_cache.network import (
     Network,
 )
 from tests.netns.flow_cache.pair import FOLLOWS_S, MESSAGES, NetworkPair, find_broken
-from tests.netns.flow_cache.streams import connected, drain, transfer, transfer_cached
+from tests.netns.flow_cache.streams import connected, drain, transfer, transfer_cached, transfer_for
 from tests.netns.support import netns, new_container
 from weftnet.base.ip import Family
 from weftnet.lab.container import Container
@@ -115,9 +115,9 @@ async def test_a_container_that_forwards(pair: NetworkPair) -> None:
         gateway.call(lambda: socket.create_server(("", port))),
         connected(network.pods["a"], behind, "192.0.2.2", port) as ends,
     ):
-        for _ in range(10):
-            network.count_uncached()
-            transfer(ends, 10_000_000)
+        transfer_for(ends, FOLLOWS_S)  # a flow that is admitted busy may miss its first period
+        network.count_uncached()
+        transfer_for(ends, FOLLOWS_S)
         uncached = network.count_uncached()
     gateway.ip("link del inner")
     assert uncached["h1", REMOTE_TCP.number] * 10 < uncached["h2", REMOTE_TCP.number]
