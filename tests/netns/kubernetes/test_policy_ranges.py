@@ -115,6 +115,7 @@ async def bridge_address(host: Host) -> str:
     return shown.stdout.split()[3].partition("/")[0]
 
 
+@pytest.mark.daily
 async def test_a_stale_view_is_an_event(tmp_path: Path) -> None:
     def reporters(status: int) -> list[str]:
         found = (each for each in api.events if each["reason"] == "NetworkPolicyStale")
