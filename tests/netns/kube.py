@@ -113,6 +113,16 @@ class Cluster(Kubelets):
         unavailable = {"type": "NetworkUnavailable", "status": "True"}
         self.api.add_node(host.name, host.address, uid, conditions=[unavailable])
 
+    async def start_all(self) -> None:
+        """Make each host a Node, and wait until it serves and is connected to all others."""
+        hosts = self.lab.hosts
+        for host in hosts:
+            self.join(host)
+            self.start(host)
+        for host in hosts:
+            await self.serving(host)
+            await host.wait_established(len(hosts) - 1)
+
     async def kill(self, host: Host) -> None:
         """Kill the host's pod."""
         assert host.weft is not None

@@ -39,7 +39,7 @@ class _Events:
         self._sent: dict[tuple[str, str], float] = {}
 
     async def _send(self, about: dict[str, str], reason: str, message: str, warning: bool) -> bool:
-        """Return False if the event is worth another attempt."""
+        """Send an event; return False if an outage has prevented that."""
         now, key = anyio.current_time(), (about["uid"], message)
         self._sent = {each: at for each, at in self._sent.items() if now - at < REPEAT_S}
         if key in self._sent or len(self._sent) >= self._limit:

@@ -93,8 +93,9 @@ class Reflector:
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
+        #: When the watch's last line arrived, and since when the stores are, or last were, stale.
         self._line_at = self._stale_at = 0.0
-        #: The first failure since then; later ones may be those of a server that is starting.
+        #: The first failure of that period; later ones may be those of a server that is starting.
         self._cause = ""
         #: True if the next request has to wait for the client's back-off.
         self.is_unavailable = False

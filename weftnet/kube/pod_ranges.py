@@ -43,6 +43,8 @@ from weftnet.policy.service import PolicyService
 #: for a confirmation.
 _PAUSE_FACTOR: Final = 100
 _PUBLISH_PAUSE_S: Final = 0.05
+#: The interval of attempts until the first record is published.
+_FIRST_RECORD_S: Final = 0.5
 
 
 class RangeTracker:
@@ -135,7 +137,7 @@ class RangeTracker:
         while True:
             self._publish()
             await anyio.sleep(_PUBLISH_PAUSE_S)
-            await self._own_changed.wait(_PUBLISH_PAUSE_S * 10 if self._own is None else None)
+            await self._own_changed.wait(_FIRST_RECORD_S if self._own is None else None)
 
     def _publish(self, request: int = 0) -> None:
         """Describe this host, once its pods are known and it has its address."""

@@ -1,4 +1,4 @@
-"""What only this node knows about its pods, and has to tell the others."""
+"""What only this node knows about its pods, and announces to the others."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class OwnPods:
         self._mesh_changed.set()
 
     def after_round(self, api: ApiChanges, claims: Mapping[str, Claims]) -> None:
-        """Follow the changes that a round has taken."""
+        """Process the changes that a round has taken."""
         for key, policy in api.policies.items():
             self._with_range_rule.discard(key)
             self._unbound_ports.pop(key, None)

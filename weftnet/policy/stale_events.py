@@ -36,7 +36,7 @@ class StaleEvents:
 
         cache = self._cache
         while True:
-            is_sent = None
+            is_sent = None  # until the one attempt that is made while the view is stale
             while problem := cache.problem():
                 if is_sent is None and (stale_s := cache.stale_s()) >= STALE_S:
                     is_sent = await send(timestamp(stale_s), f"do not arrive: {problem}")

@@ -64,12 +64,7 @@ async def test_no_packet_passes_that_the_oracle_denies(tmp_path: Path, seed: int
     async with Lab(2, containers=0) as lab:
         with Cluster(lab, tmp_path) as cluster, ExitStack() as held:
             world = Changing(cluster, rng, held)
-            for host in lab.hosts:
-                cluster.join(host)
-                cluster.start(host)
-            for host in lab.hosts:
-                await cluster.serving(host)
-                await host.wait_established(1)
+            await cluster.start_all()
             try:
                 world.populate()
                 await _agrees(world)

@@ -95,12 +95,7 @@ async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
             closing(Pod("one")) as one,
             closing(Pod("two")) as two,
         ):
-            for each in lab.hosts:
-                cluster.join(each)
-                cluster.start(each)
-            for each in lab.hosts:
-                await cluster.serving(each)
-                await each.wait_established(1)
+            await cluster.start_all()
             address = cluster.call(lab.hosts[1], "ADD", one).result["ips"][0]["address"]
             written = (host.run_path / "net.d" / CONFLIST).stat()
             old, ready = host.weft, host.run_path / "ready"

@@ -70,7 +70,7 @@ class PodChannel:
         self.old_nodes = OldNodes(self._gossip, self.confirmations, old_peers)
 
     def set_pods(self, attached: Sequence[Attached], is_deleted: Callable[[PodRef], bool]) -> None:
-        """Set the containers of this host, and tell all nodes which pods have come and gone.
+        """Set the containers of this host, and announce which pods have come and gone.
 
         A pod that ``is_deleted`` from the API may have lost its address to another long ago.
         """
@@ -90,7 +90,7 @@ class PodChannel:
     def correct(
         self, pods: Iterable[KnownPod], is_in_range: Callable[[str], bool], *, repeat: bool = False
     ) -> None:
-        """Tell all nodes where API or claims differ from what this Node's ``pods`` have.
+        """Broadcast where API or claims differ from what this Node's ``pods`` have.
 
         With ``repeat``, persistent claims go to all nodes too, since some may have missed them.
         """

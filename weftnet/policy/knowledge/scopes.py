@@ -140,7 +140,7 @@ def _needs(rule: Rule, direction: Direction, *, denies_others: bool) -> Sequence
         return [ALL_PODS] if rule.action is Action.PASS else []
     if denies_others or not selectors:
         return selectors
-    return [CLUSTER]  # any other pod has to be told from a new one that the rule selects
+    return [CLUSTER]  # any other pod must be distinguished from a new one that is selected
 
 
 class Scopes:
