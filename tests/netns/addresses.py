@@ -21,6 +21,9 @@ from weftnet.lab.lab import Lab
 #: For what takes a second on an idle machine.
 PATIENCE_S = 45.0
 RANGE = ("--ipalloc-range", "10.32.0.0/16")
+#: A command after which only announcements change a container's neighbour cache. Otherwise an entry
+#: fails if its probe goes to a holder that has just left, and in IPv6 then ignores announcements.
+STOP_PROBING = ("sh", "-c", "echo 3600 | tee /proc/sys/net/ipv?/neigh/*/delay_first_probe_time")
 
 Ring = list[tuple[int, str]]
 

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from tests.netns.addresses import (
+    STOP_PROBING,
     ask,
     clean,
     host_reaches,
@@ -99,8 +100,9 @@ async def test_a_reused_address_is_reachable_at_once() -> None:
         old, new = lab.new_guest(first, "old"), lab.new_guest(first, "new")
         near, far = lab.new_guest(first, "near"), lab.new_guest(second, "far")
         await old.attach("10.32.0.77/12")
-        await near.attach()
-        await far.attach()
+        for guest in (near, far):
+            await guest.attach()
+            await guest.run(*STOP_PROBING)
         await until_all_reach([old, near, far])
         before = await _neighbour(far, old.ipv4)
         await old.detach("10.32.0.77/12")

@@ -15,6 +15,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from tests.netns.addresses import STOP_PROBING
 from tests.netns.support import counters, http_get, netns
 from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
@@ -230,7 +231,9 @@ async def test_a_mac_that_moves_is_followed(network: Network) -> None:
 
 
 async def test_a_reused_address_is_announced_only_after_another_mac(network: Network) -> None:
-    client, host = network.pods[0], network.hosts[3]
+    client, host = await network.start_pod(network.hosts[0]), network.hosts[3]
+    await client.run(*STOP_PROBING)
+    await settled(client)
     pod = await network.start_pod(host)
     derived, words = mac_of(pod), (f"{pod.ipv4}/12",)
     pod.ip("link set ethwe address 0a:00:00:00:00:07")

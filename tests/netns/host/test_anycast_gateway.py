@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.cni.calls.runtime import STUB, Pod
-from tests.netns.addresses import seeds
+from tests.netns.addresses import STOP_PROBING, seeds
 from tests.netns.containers.cni_calls import call
 from tests.netns.support import netns
 from tests.waiting import until
@@ -50,6 +50,8 @@ async def test_neighbour_caches_follow_the_gateway(tmp_path: Path) -> None:
 
             remote = call(plugin, first, "ADD", one, **SHOP).result
             assert call(plugin, second, "ADD", two, **SHOP).result
+            one.run(*STOP_PROBING)
+            two.run(*STOP_PROBING)
             ping()
             await follow(*bridges)
             for each in remote["ips"]:
@@ -62,20 +64,10 @@ async def test_neighbour_caches_follow_the_gateway(tmp_path: Path) -> None:
             await router.detach(ROUTER)
             await follow(*bridges)
 
+            stale = ("lladdr", mac, "dev", "weave", "nud", "stale")
             for host in lab.hosts:  # as if their entries for the last holder had stayed
                 for address in GATEWAYS:
-                    await host.run(
-                        "ip",
-                        "neigh",
-                        "replace",
-                        address,
-                        "lladdr",
-                        mac,
-                        "dev",
-                        "weave",
-                        "nud",
-                        "stale",
-                    )
+                    await host.run("ip", "neigh", "replace", address, *stale)
             await first.expose(ROUTER)
             await follow(bridges[0], bridges[0])
             await first.weft_command("hide", "--http-addr", first.http_socket, ROUTER)
