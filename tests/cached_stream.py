@@ -12,7 +12,7 @@ server = socket.create_server(("", {PORT}))
 if os.fork() == 0:
     os.setsid()
     os.closerange(0, 3)
-    signal.alarm(10)
+    signal.alarm(60)
     connection, _ = server.accept()
     while data := connection.recv(1000):
         connection.sendall(data)

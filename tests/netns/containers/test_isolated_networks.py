@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import socket
 import struct
 from contextlib import ExitStack, closing
@@ -122,8 +121,10 @@ async def test_isolation_with_only_ipv6_after_a_flush_and_for_cached_flows() -> 
             await until(lambda: not any(map(receiving, across)))
 
             async def are_cached() -> bool:
-                cache = json.loads(await first.weft_status("--json"))["Router"]["FlowCache"]
-                return [*map(receiving, within)] == [2, 2] and cache["Flows"] >= len(within)
+                if [*map(receiving, within)] != [2, 2]:
+                    return False
+                # at once, since a flow leaves the cache after an idle second
+                return bool((await first.report())["FlowCache"]["Flows"] >= len(within))
 
             # the port leaves the network, and the container sets its address again by hand
             (address,) = db.addresses(Family.IPV6)

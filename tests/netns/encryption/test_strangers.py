@@ -28,7 +28,7 @@ async def test_a_wrong_password_is_refused_and_named_without_a_storm() -> None:
             dials = [packet for packet in capture.packets() if _is_syn(packet.data)]
         assert 1 <= len(dials) <= 5
         (target,) = await second.connections()
-        assert target["State"] in ("failed", "connecting", "waiting")
+        assert target["State"] in ("failed", "retrying")
         assert "password" in target["Error"]
         assert "password" in await second.weft_status("connections")
         assert await first.connections() == []
