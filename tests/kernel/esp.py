@@ -94,6 +94,7 @@ def unencrypted(packets: list[Packet]) -> list[bytes]:
         if _WORDS in each.data
         or (
             _protocol(each) == socket.IPPROTO_UDP
+            and not int.from_bytes(each.data[20:22], "big") & 0x1FFF  # no ports in later fragments
             and int.from_bytes(each.data[36:38], "big") == _VXLAN
         )
     ]

@@ -64,6 +64,7 @@ def vxlan_frames(packets: list[bytes]) -> list[bytes]:
         for packet in packets
         if packet[12:14] == b"\x08\x00"
         and packet[23] == socket.IPPROTO_UDP
+        and not int.from_bytes(packet[20:22], "big") & 0x1FFF  # later fragments have no ports
         and int.from_bytes(packet[36:38], "big") == VXLAN_PORT
     ]
 
