@@ -57,7 +57,7 @@ anyio.run(main)
 COMMAND = ("env", "--default-signal", sys.executable, "-c", LAB)
 
 
-def _outside() -> tuple[str, str, list[str], str]:
+def _outside() -> set[str]:
     """Return everything outside of the lab's namespaces that a lab might leave."""
     names = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
     links = subprocess.run(["ip", "-o", "link"], capture_output=True, text=True, check=True).stdout
@@ -67,7 +67,7 @@ def _outside() -> tuple[str, str, list[str], str]:
         for directory in (tempfile.gettempdir(), "/run")
         for path in Path(directory).glob("*weft*")
     )
-    return names, links, own, mounts
+    return {*names.splitlines(), *links.splitlines(), *own, *mounts.splitlines()}
 
 
 class Running:
@@ -157,10 +157,10 @@ def check_invisible(how: str) -> None:
     witness = Namespaces()
     lab = Running(witness)
     try:
-        assert _outside() == before  # not even while it runs
+        assert not (changed := _outside() ^ before), changed  # not even while it runs
         lab.end(how)
         until_sync(lambda: not processes(lab.token))
-        assert _outside() == before
+        assert not (changed := _outside() ^ before), changed
     finally:
         lab.close()
         witness.close()
