@@ -57,7 +57,7 @@ anyio.run(main)
 COMMAND = ("env", "--default-signal", sys.executable, "-c", LAB)
 
 
-def _outside() -> set[str]:
+def _outside() -> tuple[str, str, list[str], str]:
     """Return everything outside of the lab's namespaces that a lab might leave."""
     names = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
     links = subprocess.run(["ip", "-o", "link"], capture_output=True, text=True, check=True).stdout
@@ -67,7 +67,7 @@ def _outside() -> set[str]:
         for directory in (tempfile.gettempdir(), "/run")
         for path in Path(directory).glob("*weft*")
     )
-    return {*names.splitlines(), *links.splitlines(), *own, *mounts.splitlines()}
+    return names, links, own, mounts
 
 
 class Running:
@@ -157,10 +157,10 @@ def check_invisible(how: str) -> None:
     witness = Namespaces()
     lab = Running(witness)
     try:
-        assert not (changed := _outside() ^ before), changed  # not even while it runs
+        assert (now := _outside()) == before, (before, now)  # not even while it runs
         lab.end(how)
         until_sync(lambda: not processes(lab.token))
-        assert not (changed := _outside() ^ before), changed
+        assert (now := _outside()) == before, (before, now)
     finally:
         lab.close()
         witness.close()

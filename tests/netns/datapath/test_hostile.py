@@ -184,18 +184,17 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
             for number in itertools.islice(numbers, per_datagram)
         )
 
-    async def metric(name: str) -> float:
-        """Read a metric; the report takes seconds to list so many addresses."""
-        (value,) = re.findall(rf"^{name} (.+)$", await http_get(victim, "/metrics"), re.MULTILINE)
-        return float(value)
-
     async def full() -> bool:
         """Forge some more new addresses. An overloaded router sheds a part of them."""
         _forge(lab.hosts[0], victim, [datagram() for _ in range(500)])
-        return await metric("weft_fdb_full_total") > 0
+        # not from the report, which takes seconds to list so many addresses
+        metrics = await http_get(victim, "/metrics")
+        (refused,) = re.findall(r"^weft_fdb_full_total (.+)$", metrics, re.MULTILINE)
+        return float(refused) > 0
 
     await until(full, "the FDB is full", poll_s=0.2)
-    assert await metric("weft_macs") == FDB_CAPACITY
+    report = await victim.report()
+    assert report["Router"]["MACsTotal"] == FDB_CAPACITY
     assert (await one.ping(other, count=20)).lost == 0
     # An address that no longer fits is reached by flooding.
     container = new_container(lab, victim, 9)
