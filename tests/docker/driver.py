@@ -25,13 +25,13 @@ class Listing:
     def __init__(self):
         self.listed, self.is_up = {}, True
 
-    def networks(self):
+    async def networks(self):
         if not self.is_up:
             raise EngineError("no response")
         return [*self.listed.values()]
 
-    def network(self, ident):
-        return next((each for each in self.networks() if each.id == ident), None)
+    async def network(self, ident):
+        return next((each for each in await self.networks() if each.id == ident), None)
 
 
 class Driver:

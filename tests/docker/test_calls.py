@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tests.containers.fake_addresses import FakeAddresses
 from tests.docker.driver import ID, Driver
-from weftnet.docker.settings import MTU, MULTICAST, Network
+from weftnet.docker.settings import MTU, MULTICAST, PREFIX, Network
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -58,16 +58,25 @@ async def test_the_settings_of_a_network_are_stored(driver):
         gateways=("10.40.0.9/16",),
         subnet="10.40.0.0/16",
         inherited=False,
+        prefix="",
     )
     await driver.call("NetworkDriver.DeleteNetwork", {"NetworkID": ID})
     assert Driver(driver.state, driver.addresses).networks.get(ID) == Network()
+
+
+@pytest.mark.parametrize("prefix", ["a" * 14, "../all", "eth%d", "my net"])
+async def test_an_invalid_interface_prefix_is_refused(driver, prefix):
+    pool = await driver.request_pool()
+    assert PREFIX in await driver.create("a", pool, options={PREFIX: prefix})
+    assert not await driver.create("a", pool, options={PREFIX: "net"})
+    assert driver.networks.get("a" * 9).prefix == "net"
 
 
 TEXT = st.text(max_size=12) | st.sampled_from(
     ["10.40.0.0/16", "::/0", "0.0.0.0/0", "named-0.0.0.1", "weavelocal", "10.40.0.1", POOL, ID]
 )
 POOL_DATA = st.dictionaries(st.sampled_from(["Pool", "Gateway", "AddressSpace"]), TEXT)
-GENERIC = st.dictionaries(st.sampled_from([MTU, MULTICAST]), TEXT | st.integers())
+GENERIC = st.dictionaries(st.sampled_from([MTU, MULTICAST, PREFIX]), TEXT | st.integers())
 BODIES = st.binary(max_size=40) | st.fixed_dictionaries(
     {"NetworkID": TEXT, "PoolID": TEXT},
     optional={

@@ -44,7 +44,7 @@ async def test_at_boot_the_name_comes_from_the_state_file(driver):
 
 async def test_without_its_state_a_placeholder_stays_isolated_in_its_subnet(driver, tmp_path):
     await driver.create("a", pool := await driver.request_pool(), internal=True)
-    driver.engine.network("a" * 9).containers = {"db": Member(address="10.44.4.7/22")}
+    driver.engine.listed["a" * 9].containers = {"db": Member(address="10.44.4.7/22")}
     with StateStore.open(f"{tmp_path}/new-") as state:
         again = Driver(state, FakeAddresses(), driver.engine)
         driver.engine.is_up = False
@@ -82,7 +82,7 @@ async def test_a_comparison_releases_what_docker_lacks_but_not_what_it_is_creati
 async def test_a_late_listing_does_not_bring_a_network_back(driver):
     await driver.create("a", await driver.request_pool(SUBNET))
     await driver.call("NetworkDriver.DeleteNetwork", {"NetworkID": "a" * 9})
-    await driver.networks.compare(set(), driver.engine.networks())
+    await driver.networks.compare(set(), await driver.engine.networks())
     assert driver.networks.names() == []
 
 

@@ -1,4 +1,4 @@
-"""The requests to Docker's API that the driver needs. They block.
+"""The requests to Docker's API that the driver needs.
 
 A path without a version means the daemon's newest. The fields that are read have been there since
 API 1.24, except ``EnableIPv4`` and ``DefaultAddressPools``.
@@ -10,12 +10,16 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Callable, Iterator
+from functools import partial
 from http import HTTPStatus
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
+import anyio
+import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import WeftError
@@ -28,6 +32,9 @@ _T = TypeVar("_T")
 
 #: Docker responds about a container only after its start, which may wait for an address.
 _TIMEOUT_S: Final = 60.0
+_DEADLINE_S: Final = 10.0
+#: A request about a container that is starting occupies its thread until the start is over.
+WAITING_MAX: Final = 8
 #: The API of Docker 28, the first with networks that have no IPv4.
 _OPTIONAL_IPV4: Final = [1, 48]
 
@@ -133,101 +140,128 @@ class Engine:
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
+        self._waiting = anyio.CapacityLimiter(WAITING_MAX)
 
-    def needs_ipv4(self) -> bool:
+    async def needs_ipv4(self) -> bool:
         """Return whether every network of this Docker has IPv4."""
-        version = str((self._get("/version", dict[str, Any]) or {}).get("ApiVersion"))
+        version = str((await self._get("/version", dict[str, Any]) or {}).get("ApiVersion"))
         return [int(part) for part in version.split(".") if part.isdecimal()] < _OPTIONAL_IPV4
 
-    def default_pools(self) -> list[DefaultPool]:
+    async def default_pools(self) -> list[DefaultPool]:
         """Return this daemon's ``default-address-pools``."""
-        pools = (self._get("/info", _Info) or _Info()).default_address_pools or _BUILT_IN
+        pools = (await self._get("/info", _Info) or _Info()).default_address_pools or _BUILT_IN
         return [*pools, *(() if any(":" in each.base for each in pools) else _BUILT_IN6)]
 
-    def networks(self) -> list[NetworkInfo]:
+    async def networks(self) -> list[NetworkInfo]:
         """Return the networks of the driver, with their endpoints."""
-        if (listed := self._get("/networks", list[NetworkInfo])) is None:
+        if (listed := await self._get("/networks", list[NetworkInfo])) is None:
             raise EngineError("Docker does not list its networks")
-        found = (self.network(each.id) for each in listed if each.driver in DRIVERS)
+        found = [await self.network(each.id) for each in listed if each.driver in DRIVERS]
         return [each for each in found if each is not None]
 
-    def network(self, name: str) -> NetworkInfo | None:
+    async def network(self, name: str) -> NetworkInfo | None:
         """Return the network with this name or id."""
-        return self._get(f"/networks/{quote(name)}", NetworkInfo)
+        return await self._get(f"/networks/{quote(name)}", NetworkInfo)
 
-    def create_network(self, spec: NetworkSpec) -> None:
+    async def create_network(self, spec: NetworkSpec) -> None:
         """Create a network."""
-        # before API 1.44, Docker makes a second network of the same name unless asked to check
-        self._send("POST", "/networks/create", msgspec.to_builtins(spec) | {"CheckDuplicate": True})
+        await self._in_thread(partial(self._create, spec), waits=True)
 
-    def remove_network(self, ident: str) -> None:
+    async def replace_network(self, ident: str, spec: NetworkSpec) -> None:
+        """Remove a network and create another; a cancellation does not come between the two."""
+
+        def both() -> None:
+            self._request("DELETE", f"/networks/{quote(ident)}")
+            self._create(spec)
+
+        await self._in_thread(both, waits=True)
+
+    async def remove_network(self, ident: str) -> None:
         """Remove a network; Docker refuses while it has endpoints."""
-        self._send("DELETE", f"/networks/{quote(ident)}")
+        await self._send("DELETE", f"/networks/{quote(ident)}")
 
-    def disconnect(self, network: str, container: str) -> None:
+    async def disconnect(self, network: str, container: str) -> None:
         """Disconnect a container from a network, whether or not it runs."""
         body = {"Container": container, "Force": True}
-        self._send("POST", f"/networks/{quote(network)}/disconnect", body)
+        await self._send("POST", f"/networks/{quote(network)}/disconnect", body)
 
-    def container(self, ident: str) -> dict[str, Any] | None:
+    async def container(self, ident: str) -> dict[str, Any] | None:
         """Return the description of a container."""
-        return self._get(f"/containers/{quote(ident)}/json", dict[str, Any])
+        return await self._get(f"/containers/{quote(ident)}/json", dict[str, Any], waits=True)
 
-    def is_preferred(self, network: str, endpoint: str) -> bool:
+    async def is_preferred(self, network: str, endpoint: str) -> bool:
         """Return whether an endpoint has its container's highest ``gw_priority``, above 0.
 
         Unlike an inspection, these requests do not wait for the end of the container's start.
         """
-        if (info := self.network(network)) is None:
+        if (info := await self.network(network)) is None:
             return False
         ids = [key for key, one in (info.containers or {}).items() if one.endpoint == endpoint]
         path = f"/containers/json?all=1&filters={quote(json.dumps({'id': ids}))}"
-        for listed in (self._get(path, list[_Listed]) if ids else None) or ():
+        for listed in (await self._get(path, list[_Listed]) if ids else None) or ():
             members = (listed.network_settings or _Joined()).networks or {}
             own = members.pop(info.name, Member()).gw_priority
             return own > max([0, *(each.gw_priority for each in members.values())])
         return False
 
-    def stopped(self) -> list[str]:
+    async def stopped(self) -> list[str]:
         """Return the ids of the containers that have exited."""
         filters = quote(json.dumps({"status": ["exited"]}))
-        found = self._get(f"/containers/json?all=1&filters={filters}", list[dict[str, Any]])
+        found = await self._get(f"/containers/json?all=1&filters={filters}", list[dict[str, Any]])
         return [str(each.get("Id")) for each in found or ()]
 
-    def names_on(self, network: str) -> list[str]:
+    async def names_on(self, network: str) -> list[str]:
         """Return the names of the containers of a network, whether or not they run."""
         filters = quote(json.dumps({"network": [network]}))
-        found = self._get(f"/containers/json?all=1&filters={filters}", list[_Listed])
+        found = await self._get(f"/containers/json?all=1&filters={filters}", list[_Listed])
         return sorted(name.lstrip("/") for each in found or () for name in each.names or ())
 
-    def start(self, ident: str) -> None:
+    async def start(self, ident: str) -> None:
         """Start a container."""
-        self._send("POST", f"/containers/{quote(ident)}/start")
+        await self._send("POST", f"/containers/{quote(ident)}/start")
 
-    def _get(self, path: str, kind: type[_T]) -> _T | None:
-        response = request(self.socket, "GET", path, timeout_s=_TIMEOUT_S)
+    async def _get(self, path: str, kind: type[_T], *, waits: bool = False) -> _T | None:
+        response = await self._in_thread(partial(self._request, "GET", path), waits=waits)
         if response.status == HTTPStatus.NOT_FOUND:
             return None
-        _check(response)
         try:
             return msgspec.json.decode(response.content, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError) as err:
             raise EngineError(f"cannot read Docker's response to {response.path}: {err}") from err
 
-    def _send(self, method: str, path: str, body: object = None) -> None:
+    async def _send(self, method: str, path: str, body: object = None) -> None:
+        await self._in_thread(partial(self._request, method, path, body), waits=True)
+
+    async def _in_thread(self, call: Callable[[], _T], *, waits: bool) -> _T:
+        """Run a call; those that may wait for a container's start leave threads to the others."""
+        limiter = self._waiting if waits else None
+        return await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
+
+    def _create(self, spec: NetworkSpec) -> None:
+        # before API 1.44, Docker makes a second network of the same name unless asked to check
+        body = msgspec.to_builtins(spec) | {"CheckDuplicate": True}
+        self._request("POST", "/networks/create", body)
+
+    def _request(self, method: str, path: str, body: object = None) -> Response:
         content = "" if body is None else json.dumps(body)
-        headers = {"Content-Type": "application/json"}
-        _check(
-            request(
-                self.socket, method, path, headers=headers, content=content, timeout_s=_TIMEOUT_S
-            )
+        headers = {} if method == "GET" else {"Content-Type": "application/json"}
+        response = request(
+            self.socket, method, path, headers=headers, content=content, timeout_s=_TIMEOUT_S
         )
+        is_missing = (method, response.status) == ("GET", HTTPStatus.NOT_FOUND)
+        if response.status >= HTTPStatus.BAD_REQUEST and not is_missing:
+            try:
+                reason = msgspec.json.decode(response.content, type=dict[str, str])["message"]
+            except (msgspec.DecodeError, UnicodeDecodeError, KeyError):
+                reason = f"HTTP status {response.status}"
+            raise EngineError(" ".join(reason.split()))
+        return response
 
 
-def _check(response: Response) -> None:
-    if response.status >= HTTPStatus.BAD_REQUEST:
-        try:
-            reason = msgspec.json.decode(response.content, type=dict[str, str])["message"]
-        except (msgspec.DecodeError, UnicodeDecodeError, KeyError):
-            reason = f"HTTP status {response.status}"
-        raise EngineError(" ".join(reason.split()))
+@contextlib.contextmanager
+def api_deadline() -> Iterator[None]:
+    """Limit the requests within a call of Docker, whose API at boot waits for that call."""
+    with anyio.move_on_after(_DEADLINE_S):
+        yield
+        return
+    raise EngineError("Docker's API does not respond about its networks; try again once it does")

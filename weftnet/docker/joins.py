@@ -78,9 +78,10 @@ class Joins:
         duty = replace(await self._duty(request, record), placed=self._conflicts(path, record))
         options = self._options.get(port, EndpointOptions())
         has_ipv4 = record.addresses[0].version == 4
+        prefix = self._networks.get(request.network).prefix or DEFAULT_IFNAME
         reply: Reply = {}
         if not duty.placed:
-            reply["InterfaceName"] = _names(request.endpoint, options.ifname)
+            reply["InterfaceName"] = _names(request.endpoint, options.ifname, prefix)
             is_first = not self._sandboxes.records(path)  # the kernel takes a route only once
             if is_first and has_ipv4 and self._networks.get(request.network).multicast:
                 reply["StaticRoutes"] = [_MULTICAST]
@@ -161,7 +162,7 @@ class Joins:
         return replace(duty, ipv6=last.ip) if settings.ipv6 and (host or duty.routed) else duty
 
 
-def _names(endpoint: str, ifname: str) -> Reply:
+def _names(endpoint: str, ifname: str, prefix: str) -> Reply:
     """Name an interface; a Docker that ignores ``DstName`` appends a number to the prefix."""
-    prefix = ifname.rstrip(string.digits)[:13] or DEFAULT_IFNAME
+    prefix = ifname.rstrip(string.digits)[:13] or prefix
     return {"SrcName": offered(endpoint), "DstPrefix": prefix, "DstName": ifname}

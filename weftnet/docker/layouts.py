@@ -13,7 +13,6 @@ from ipaddress import IPv4Address
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
@@ -47,7 +46,6 @@ log = logging.getLogger(__name__)
 
 #: Docker sets this only without its userland proxy.
 _HAIRPIN: Final = sysctl.NET / "ipv4/conf/docker_gwbridge/route_localnet"
-_REQUESTS_MAX: Final = 8
 #: Longest delay of a container's start by a request to Docker's API.
 _EARLY_S: Final = 2.0
 
@@ -83,7 +81,6 @@ class Layouts:
         self._plan = plan
         self._networks = networks
         self._engine = engine
-        self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
 
     def desired(self, records: Mapping[str, Attachment]) -> Layout:
         """Return the layout of a container with these endpoints; the empty one if it needs none."""
@@ -165,17 +162,13 @@ class Layouts:
     async def rank_early(self, port: str, request: EndpointRequest) -> None:
         """Let an endpoint lead if its priority is the highest; :meth:`inspect` decides the rest."""
         with anyio.move_on_after(_EARLY_S):
-            is_preferred = await anyio.to_thread.run_sync(
-                self._engine.is_preferred, request.network, request.endpoint, abandon_on_cancel=True
-            )
+            is_preferred = await self._engine.is_preferred(request.network, request.endpoint)
             if is_preferred and port in self.duties:
                 self.duties.put(port, replace(self.duties.get(port), leads=True, outranks=True))
 
     async def inspect(self, container: str) -> None:
         """Ask Docker for what it does not pass to a driver: chosen ports, and priorities."""
-        found = await anyio.to_thread.run_sync(
-            self._engine.container, container, abandon_on_cancel=True, limiter=self._limiter
-        )
+        found = await self._engine.container(container)
         for port, duty in described(found or {}, self.duties).items():
             self.duties.put(port, duty)
 

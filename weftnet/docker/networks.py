@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from ipaddress import IPv4Address, IPv4Network, ip_network
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 import anyio.to_thread
@@ -22,7 +22,7 @@ from weftnet.base.errors import ConfigError, NoAddressError, WeftError
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.engine import Engine, EngineError, NetworkInfo
+from weftnet.docker.engine import Engine, NetworkInfo, api_deadline
 from weftnet.docker.messages import DRIVERS, WAIT_S, NetworkRequest, Reply
 from weftnet.docker.settings import Network, check_against, described, read_request, recovered
 from weftnet.docker.subnets import numbers_of
@@ -30,14 +30,10 @@ from weftnet.ipam.addresses import Addresses
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 
-_T = TypeVar("_T")
-
 _PREFIX: Final = "docker-network:"
 #: Set from the creation of the state file until Docker has listed its networks.
 _UNLISTED: Final = "docker-networks:unlisted"
 _USER: Final = "docker:"
-#: Longest wait for Docker's API within a call of Docker, which at boot waits for the call.
-_API_S: Final = 10.0
 #: Time that Docker has to list a network after the driver has created it.
 _FRESH_S: Final = scaled(60.0)
 _DELETED_MAX: Final = 1024
@@ -100,7 +96,9 @@ class Networks:
         return is_user and any(each.isolated for each in self.service.named(info.name))
 
     async def _learn_all(self) -> None:
-        for info in await _ask(self._engine.networks):
+        with api_deadline():
+            listed = await self._engine.networks()
+        for info in listed:
             await self.learn(info)
 
     def named(self, ident: str) -> NamedNetwork | None:
@@ -158,7 +156,8 @@ class Networks:
         """Check and store the settings of a new network."""
         network = read_request(request, self._addresses)
         if network.dockers_ipam:
-            defaults = await _ask(self._engine.default_pools)
+            with api_deadline():
+                defaults = await self._engine.default_pools()
             for subnet in (ip_network(each.pool) for each in request.pools):
                 if not any(each.has(subnet) for each in defaults):
                     numbers_of(subnet, self._addresses)  # the user's, so it has to be served
@@ -219,8 +218,11 @@ class Networks:
                 "the network has Docker's own IPAM, so the node is replacing it; try again, or "
                 "create networks with --ipam-driver weave (in Compose: ipam: {driver: weave})"
             )
-        if not self.get(ident).name and (info := await _ask(self._engine.network, ident)):
-            await self.learn(info)
+        if not self.get(ident).name:
+            with api_deadline():
+                info = await self._engine.network(ident)
+            if info is not None:
+                await self.learn(info)
         if not (network := self.get(ident)).name:
             raise ConfigError(f"Docker does not list the network {ident[:12]}")
         try:
@@ -293,10 +295,3 @@ class Networks:
                 await anyio.to_thread.run_sync(self._state.forget_setting, _PREFIX + ident)
                 del self._known[ident]
                 self._refusals.pop(ident, None)
-
-
-async def _ask(call: Callable[..., _T], *args: str) -> _T:
-    """Make a request of Docker's API, apart from the threads that wait for starting containers."""
-    with anyio.move_on_after(_API_S):
-        return await anyio.to_thread.run_sync(call, *args, abandon_on_cancel=True)
-    raise EngineError("Docker's API does not respond about its networks; try again once it does")

@@ -1,4 +1,4 @@
-"""The containers whose restart has failed while the node was down. Blocking.
+"""The containers whose restart has failed while the node was down.
 
 Docker does not try again after a failed start, whatever the restart policy says. With a node in a
 container, that happens at each start of dockerd.
@@ -18,26 +18,26 @@ _MODES: Final = ("NetworkMode", "PidMode", "IpcMode")
 _DEPTH_MAX: Final = 4
 
 
-def failed_starts(engine: Engine, networks: AbstractSet[str]) -> list[list[str]]:
+async def failed_starts(engine: Engine, networks: AbstractSet[str]) -> list[list[str]]:
     """Return the ids of those that need one of these networks, in groups to start in order."""
     groups: list[list[str]] = [[] for _ in range(_DEPTH_MAX)]
-    for ident in engine.stopped():
-        found = engine.container(ident)
+    for ident in await engine.stopped():
+        found = await engine.container(ident)
         policy = _field(found, "HostConfig", "RestartPolicy", "Name")
         has_failed = _field(found, "State", "Error") and policy not in (None, "", "no")
-        if has_failed and (depth := _depth(engine, found, networks, _DEPTH_MAX)):
+        if has_failed and (depth := await _depth(engine, found, networks, _DEPTH_MAX)):
             groups[depth - 1].append(ident)
     return groups
 
 
-def _depth(engine: Engine, container: object, networks: AbstractSet[str], limit: int) -> int:
+async def _depth(engine: Engine, container: object, networks: AbstractSet[str], limit: int) -> int:
     """Return the length of the longest chain of containers from this one to a network; or 0."""
     joined = _field(container, "NetworkSettings", "Networks") or ()
     depth = 0 if networks.isdisjoint(joined) else 1
     for mode in _MODES if limit > 1 else ():
         kind, _, other = str(_field(container, "HostConfig", mode)).partition(":")
         if kind == "container" and (
-            below := _depth(engine, engine.container(other), networks, limit - 1)
+            below := await _depth(engine, await engine.container(other), networks, limit - 1)
         ):
             depth = max(depth, below + 1)
     return depth

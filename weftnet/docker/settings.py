@@ -6,6 +6,7 @@ Source of truth: docs/guides/docker.md#options.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, ip_interface, ip_network
 from typing import Final
@@ -26,13 +27,14 @@ from weftnet.linux.interface_names import DEFAULT_IFNAME
 _DOCKER: Final = "com.docker.network."
 MULTICAST: Final = "works.weave.multicast"
 MTU: Final = f"{_DOCKER}driver.mtu"
+PREFIX: Final = f"{_DOCKER}container_iface_prefix"
 #: The address space of Docker's own IPAM.
 DOCKERS_SPACE: Final = "LocalDefault"
 _BOOLEANS: Final = {"1": "true", "t": "true", "0": "false", "f": "false"}
 _MASQUERADE: Final = f"{_DOCKER}bridge.enable_ip_masquerade"
 #: Options with any value. Docker itself applies the last two.
 _HONOURED: Final = frozenset(
-    {MULTICAST, MTU, f"{_DOCKER}advertise_addr_nmsgs", f"{_DOCKER}advertise_addr_ms"}
+    {MULTICAST, MTU, PREFIX, f"{_DOCKER}advertise_addr_nmsgs", f"{_DOCKER}advertise_addr_ms"}
 )
 #: Options of Docker's bridge driver, each with the value that describes this driver.
 _FIXED: Final = {
@@ -43,7 +45,6 @@ _FIXED: Final = {
     f"{_DOCKER}bridge.gateway_mode_ipv6": "nat",
     f"{_DOCKER}bridge.inhibit_ipv4": "false",
     f"{_DOCKER}bridge.default_bridge": "false",
-    f"{_DOCKER}container_iface_prefix": DEFAULT_IFNAME,
 }
 #: The endpoint options that Docker adds or applies, and the name of the interface.
 _OF_ENDPOINTS: Final = frozenset(
@@ -61,6 +62,7 @@ class Network(msgspec.Struct, frozen=True):
     - ``tokens``: the gateways of the pools that are placeholders.
     - ``inherited``: an earlier release or Weave Net has created it, so nothing of it is refused.
     - ``dockers_ipam``: it has Docker's own IPAM.
+    - ``prefix``: of its interfaces in containers; "" is "eth" if it is isolated, else "ethwe".
     """
 
     multicast: bool = True
@@ -75,6 +77,7 @@ class Network(msgspec.Struct, frozen=True):
     internal: bool = False
     inherited: bool = True
     dockers_ipam: bool = False
+    prefix: str = DEFAULT_IFNAME
 
     @property
     def fits_ipv6(self) -> bool:
@@ -116,6 +119,7 @@ def read_request(request: NetworkRequest, addresses: Addresses) -> Network:
         ipv6=bool(request.ipv6),
         internal=outer.get(f"{_DOCKER}internal") is True,
         inherited=False,
+        prefix=_prefix(options),
     )
     _check_options(options, request, internal=network.internal)
     if (request.ipv6 or ip.Family.IPV4 not in addresses.plan.families) and not network.fits_ipv6:
@@ -141,9 +145,10 @@ def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Netw
     if info.has_dockers_ipam or not any(signs):
         return Network()
     options = info.options or {}
-    network = Network(ipv6=info.ipv6, inherited=False)
+    network = Network(ipv6=info.ipv6, inherited=False, prefix="")
     with contextlib.suppress(ConfigError):  # Weave Net accepted any value
         network = replace(network, multicast=_multicast(options), mtu=_mtu(options))
+        network = replace(network, prefix=_prefix(options))
     for subnet, config in subnets.items() if info.ipam.driver in DRIVERS else ():
         network = _with_gateway(network, subnet, config.gateway)
     # containers that still run have the subnet, which the nodes need not choose again
@@ -255,6 +260,15 @@ def _multicast(options: dict[str, str]) -> bool:
     if _canonical(text) not in ("true", "false"):
         raise ConfigError(f'{MULTICAST}: "{text}" is neither true nor false')
     return _canonical(text) == "true"
+
+
+def _prefix(options: dict[str, str]) -> str:
+    if not re.fullmatch("[-.0-9A-Z_a-z]{0,13}", text := options.get(PREFIX, "")):
+        raise ConfigError(
+            f'{PREFIX}: "{text}" cannot begin an interface name; give up to 13 letters, digits, '
+            "dots, hyphens or underscores"
+        )
+    return text
 
 
 def _mtu(options: dict[str, str]) -> int | None:

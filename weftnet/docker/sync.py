@@ -14,10 +14,9 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
 
@@ -38,6 +37,7 @@ from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
 from weftnet.docker.engine import (
+    WAITING_MAX,
     Engine,
     EngineError,
     Member,
@@ -53,15 +53,9 @@ from weftnet.nameserver.service import NameService
 log = logging.getLogger(__name__)
 
 
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
-
-
 COMPARE_S: Final = scaled(30.0)
 #: Time that Docker has to list an endpoint after the driver has created it.
 _FRESH_S: Final = scaled(20.0)
-#: A request about a container that is starting occupies its thread until the start is over.
-_REQUESTS_MAX: Final = 8
 #: Time after which a node that still runs takes a reset for abandoned.
 _RESET_S: Final = 300.0
 
@@ -98,8 +92,7 @@ class EngineSync:
         self._names = names
         self._identifying = KeyedLocks()
         self._tasks = tasks
-        self._limiter = anyio.CapacityLimiter(_REQUESTS_MAX)
-        self._starts = anyio.Semaphore(_REQUESTS_MAX // 2)
+        self._starts = anyio.Semaphore(WAITING_MAX // 2)
         # each comparison checks these watches, so they need no timers
         source = Source(self._query_endpoints, Rule(retry_s=(math.inf, math.inf)))
         self._unlisted = liveness.subscribe(source, self._remove_lost)
@@ -155,10 +148,10 @@ class EngineSync:
             WeftError: Docker refused, or does not respond.
         """
         async with self._changing.hold(DEFAULT_NETWORK):
-            for network in await self._request(self._engine.networks) if self._is_connected else ():
+            for network in await self._engine.networks() if self._is_connected else ():
                 for container in network.containers or ():
-                    await self._request(self._engine.disconnect, network.id, container)
-                await self._request(self._engine.remove_network, network.id)
+                    await self._engine.disconnect(network.id, container)
+                await self._engine.remove_network(network.id)
             self._is_new, self._reset_until = False, anyio.current_time() + _RESET_S
 
     async def remove_network(self, name: str) -> None:
@@ -168,12 +161,12 @@ class EngineSync:
             WeftError: containers use the network, or Docker refuses or does not respond.
         """
         if name in self._networks.names():
-            found = await self._request(self._engine.network, name)
+            found = await self._engine.network(name)
             if found is not None and found.name == name and found.driver in DRIVERS:
                 # Docker would remove it under stopped containers, which then cannot start
-                if users := await self._request(self._engine.names_on, name):
+                if users := await self._engine.names_on(name):
                     raise ConfigError(f"containers use it; remove them first: {', '.join(users)}")
-                await self._request(self._engine.remove_network, found.id)
+                await self._engine.remove_network(found.id)
 
     async def _end_leases(self) -> None:
         for ident in self._pools.expired():
@@ -181,7 +174,7 @@ class EngineSync:
 
     async def _compare(self) -> None:
         settled = self._networks.settled()
-        networks = await self._request(self._engine.networks)
+        networks = await self._engine.networks()
         await _logged(partial(self._networks.compare, settled, networks))
         self._acquire_networks()
         await _logged(partial(self._compare_endpoints, networks))
@@ -197,7 +190,7 @@ class EngineSync:
         self.warnings = warnings if problem is None else [problem, *warnings]
         if self._is_new:
             names = {each.name for each in networks}
-            failed = await self._request(failed_starts, self._engine, names)
+            failed = await failed_starts(self._engine, names)
             self._tasks.start_soon(self._retry_starts, failed)
             self._is_new = False
 
@@ -218,7 +211,7 @@ class EngineSync:
         """Return whether Docker lists each port; a new one is UNKNOWN."""
         now, records = time.time(), self._registry.records
         ports = [one.host_ifname for one in records if abs(now - one.made_at_s) > _FRESH_S]
-        listed = _containers_by_port(await self._request(self._engine.networks))
+        listed = _containers_by_port(await self._engine.networks())
         return {port: presence(port in listed) for port in ports}
 
     async def _remove_lost(self, verdict: Verdict[str]) -> bool:
@@ -230,7 +223,7 @@ class EngineSync:
     async def _identify(self, container: str) -> None:
         """Record a container in the attachments of its endpoints, and register its names."""
         async with self._identifying.hold(container):  # else an older description may come last
-            if (found := await self._request(self._engine.container, container)) is not None:
+            if (found := await self._engine.container(container)) is not None:
                 await self._apply_description(container, found)
 
     async def _apply_description(self, container: str, found: dict[str, Any]) -> None:
@@ -254,7 +247,7 @@ class EngineSync:
                 endpoints.append(EndpointNames(record.addresses, names, generated_names(found)))
                 is_internal = self._networks.get(member.network).internal
             else:
-                other = await self._request(self._engine.network, member.network or network)
+                other = await self._engine.network(member.network or network)
                 is_internal = other is not None and other.internal
             if is_internal:
                 internal.append(network)
@@ -271,20 +264,18 @@ class EngineSync:
         # the other requests stay free for the names of those that have started
         async with self._starts:
             log.info("starting a container that Docker could not", extra=kv(container=container))
-            await self._request(self._engine.start, container)
+            await self._engine.start(container)
 
     async def _create_default_network(self) -> NodeWarning | None:
         """Create the network "weave" unless it exists; return a warning if it cannot serve."""
         addresses = self._pools.addresses
         families = addresses.plan.families
         try:
-            found = await self._request(self._engine.network, DEFAULT_NETWORK)
+            found = await self._engine.network(DEFAULT_NETWORK)
             if found is None or found.name != DEFAULT_NETWORK:
-                needs_ipv4 = Family.IPV4 not in families and await self._request(
-                    self._engine.needs_ipv4
-                )
+                needs_ipv4 = Family.IPV4 not in families and await self._engine.needs_ipv4()
                 spec = default_spec(addresses, needs_ipv4=needs_ipv4)
-                await self._request(self._engine.create_network, spec)
+                await self._engine.create_network(spec)
                 log.info("Docker network created", extra=kv(name=DEFAULT_NETWORK))
                 if needs_ipv4:
                     log.warning("Docker before 28 requires IPv4, so containers get an unused /32")
@@ -301,7 +292,7 @@ class EngineSync:
     async def _on_create(self, network: str) -> None:
         if self._networks.get(network).awaits_replacement:
             await self._give_our_ipam(network)
-        elif (found := await self._request(self._engine.network, network)) is not None:
+        elif (found := await self._engine.network(network)) is not None:
             await self._networks.learn(found)
             self._acquire_networks()
 
@@ -324,23 +315,14 @@ class EngineSync:
         ``docker network create -d weave`` leaves the addresses to Docker, whose daemons would all
         hand out the same ones, and the protocol gives a driver no means to overrule that.
         """
-        if (found := await self._request(self._engine.network, network)) is None:
+        if (found := await self._engine.network(network)) is None:
             return
         async with self._changing.hold(found.name):  # Compose is about to start its containers
             if not self._networks.get(network).awaits_replacement:
                 return
-            await self._request(self._replace, found)
+            spec = with_our_ipam(found, self._pools.addresses)
+            await self._engine.replace_network(found.id, spec)
         log.info("Docker network recreated with the node's IPAM", extra=kv(name=found.name))
-
-    def _replace(self, found: NetworkInfo) -> None:
-        spec = with_our_ipam(found, self._pools.addresses)
-        self._engine.remove_network(found.id)
-        self._engine.create_network(spec)
-
-    async def _request(self, call: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        return await anyio.to_thread.run_sync(
-            lambda: call(*args, **kwargs), abandon_on_cancel=True, limiter=self._limiter
-        )
 
 
 def _containers_by_port(networks: list[NetworkInfo]) -> dict[str, str]:

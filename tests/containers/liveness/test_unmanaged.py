@@ -91,4 +91,4 @@ def test_an_unreadable_socket_or_response_shows_no_end(tmp_path: Path) -> None:
         assert runtime_state(sockets, GONE) is State.UNKNOWN
         assert runtime_state([docker], RUNS) is State.UNKNOWN
         with pytest.raises(EngineError):
-            Engine(docker).networks()
+            anyio.run(Engine(docker).networks)

@@ -58,7 +58,7 @@ def test_no_poll_connects_to_a_stopped_docker(unit):
     assert runtime_state([unit.path], IDENT) is State.UNKNOWN
     assert fetch_hostnames([unit.path], IDENT) == ()
     with pytest.raises(WeftError, match="Docker is stopped"):
-        Engine(unit.path).networks()
+        anyio.run(Engine(unit.path).networks)
     with pytest.raises(WeftError, match="Docker is stopped"):
         anyio.run(open_stream, unit.path)
     unit.assert_nobody_waits()
@@ -70,8 +70,8 @@ def test_requests_share_one_connection_for_each_run_of_docker(unit):
     with ThreadPoolExecutor(1) as pool:
         for _ in range(2):
             served = pool.submit(unit.serve, NO_NETWORKS, b"HTTP/1.1 204 \r\n\r\n", RUNNING)
-            assert engine.networks() == []
-            engine.start(IDENT)
+            assert anyio.run(engine.networks) == []
+            anyio.run(engine.start, IDENT)
             assert runtime_state([unit.path], IDENT) is State.RUNNING
             served.result()
     unit.invocation.unlink()

@@ -12,6 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import anyio
+
 from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file
 from weftnet.base.node_container import HOST_ROOT, MARK, in_container
@@ -116,7 +118,7 @@ def uninstall(*, for_weave_net: bool) -> None:
         WeftError: a file cannot be removed, or Docker does not respond.
     """
     remove_drop_ins(HOST)
-    has_networks = not for_weave_net and Engine(DOCKER_SOCKET).networks()
+    has_networks = not for_weave_net and anyio.run(Engine(DOCKER_SOCKET).networks)
     for name in _SPECS:
         try:
             if HOST.read(name, len(_SPEC) + 1) != _SPEC:
