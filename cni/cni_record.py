@@ -44,6 +44,7 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     ``names`` the container's DNS names. ``directory`` is that of host-local's addresses.
     ``ports`` are published; ``routed_here`` is true if the default route leads through this host.
     ``gateway6`` and ``ports6`` are for IPv6, which earlier releases do not expect in the others.
+    ``unique``: the container is podman's, and no replica.
     """
 
     ipam_type: str = ""
@@ -58,6 +59,7 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     ports: tuple[PortMapping, ...] = ()
     ports6: tuple[PortMapping, ...] = ()
     routed_here: bool = False
+    unique: bool = False
 
     @classmethod
     def of(cls, record: Attachment | None) -> Self:

@@ -368,7 +368,7 @@ def gateways_of(config: WeaveIpamConfig, mapping: AddressMapping) -> dict[int, A
         return {}
     found: dict[int, Address | None] = {4: None, 6: None}
     number = mapping.plan.number(gateway)
-    if number is not None and number in mapping.universe and mapping.plan.prefix is not None:
+    if number is not None and mapping.serves(number) and mapping.plan.prefix is not None:
         found = {4: number, 6: mapping.plan.mapped(number)}
     return found | {gateway.version: gateway}
 

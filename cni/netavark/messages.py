@@ -8,13 +8,21 @@ Source of truth: docs/protocol/cni.md#netavark; netavark's plugin-API.md and src
 from __future__ import annotations
 
 from collections.abc import Mapping
-from ipaddress import IPv4Address, IPv4Network, ip_address, summarize_address_range
+from ipaddress import (
+    IPv4Address,
+    IPv4Network,
+    IPv6Address,
+    IPv6Network,
+    ip_address,
+    summarize_address_range,
+)
 from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import PREFIX_BITS
+from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.cni import fields
@@ -22,7 +30,7 @@ from weftnet.cni.cni_record import PortMapping
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import timeout_of
 from weftnet.cni.result import Result, Route
-from weftnet.contract.networks import NamedNetwork
+from weftnet.contract.networks import NamedNetwork, is_replica
 from weftnet.host.address_spec import PREFIX_LEN_MAX
 from weftnet.ipam.mapping import AddressMapping
 
@@ -34,6 +42,8 @@ DRIVER: Final = "weave"
 _OPTIONS: Final = ("mtu", "isolate", "no_default_route", "timeout", "routerSocket", "pendingDir")
 _BOOLEANS: Final = {"1": True, "true": True, "0": False, "false": False}
 _ISOLATE: Final = _BOOLEANS | {"strict": True}
+#: It names a bridge of its own, which a network does not have here.
+_BRIDGE_NAME: Final = "com.docker.network.bridge.name"
 _COMPOSE_LABEL: Final = "com.docker.compose.network"
 _PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _PORTS: Final = range(1, 1 << 16)
@@ -96,6 +106,7 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     Subnets and addresses are the ring's numbers, in whichever family they were given.
     ``isolated`` is the mark of :func:`as_named`, which the networks of earlier releases lack; the
     subnet is ``automatic`` if the nodes chose it. ``isolate`` is the option of that name.
+    ``subnet6`` is a custom IPv6 subnet. ``replicas``: other hosts may have the same containers.
     """
 
     name: str
@@ -112,12 +123,14 @@ class Network(msgspec.Struct, frozen=True, kw_only=True):
     isolated: bool
     automatic: bool
     isolate: bool | None
+    subnet6: IPv6Network | None = None
+    replicas: bool = False
 
 
 class Setup(msgspec.Struct, frozen=True, kw_only=True):
     """A request to attach a container. ``warnings`` describe the parts that are left out.
 
-    ``ports`` are published by IPv4, ``ports6`` by IPv6.
+    ``ports`` are published by IPv4, ``ports6`` by IPv6. ``addresses6`` are in a custom subnet.
     """
 
     network: Network
@@ -126,6 +139,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     ifname: str
     aliases: tuple[str, ...]
     addresses: tuple[IPv4Address, ...]
+    addresses6: tuple[IPv6Address, ...] = ()
     mac: str
     ports: tuple[PortMapping, ...]
     ports6: tuple[PortMapping, ...]
@@ -140,29 +154,25 @@ def create(
     ``pending`` is the node's directory of pending releases.
     """
     shape = _convert(given, _Network)
-    if shape.network_interface not in (None, "", bridge):
-        raise invalid(
-            f"--interface-name: containers are on the node's bridge {bridge}", "leave it out"
-        )
     # With an IPAM driver of its own, podman would choose addresses that other hosts use, too.
     if (shape.ipam_options or {}).get("driver", DRIVER) not in ("", DRIVER):
         raise invalid("--ipam-driver: the node allocates the addresses", "leave it out")
     # podman fills in a missing gateway after this call, so the user's choice is kept separately
     shape.ipam_options = {"driver": DRIVER}
-    if chosen := {
-        _number_of(one.gateway, "--gateway", mapping) for one in shape.subnets or () if one.gateway
-    }:
+    mapped = (one for one in shape.subnets or () if not _custom6(one, mapping))
+    if chosen := {_number_of(one.gateway, "--gateway", mapping) for one in mapped if one.gateway}:
         if len(chosen) > 1:
             raise invalid("--gateway: the two do not correspond", "give only one of them")
         shape.ipam_options["gateway"] = str(chosen.pop())
     network, universe = _network(shape, mapping), mapping.universe
     for option, part in (("--subnet", network.subnet), ("--ip-range", network.pool)):
-        if part is not None and not part.overlaps(universe):
+        if part is not None and not (part.overlaps(universe) or may_be_custom(part)):
             raise invalid(
                 f"{option}: {part} is outside the allocation range {universe}",
-                "choose a part of that range",
+                "choose a part of that range, or a private subnet",
             )
     options = dict(shape.options or {})
+    options.pop(_BRIDGE_NAME, None)
     if "routerSocket" in options:
         options.setdefault("pendingDir", pending)
     return {
@@ -205,6 +215,10 @@ def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
     """Parse and validate the input of ``setup``."""
     shape = _convert(given, _Setup)
     network, options = _network(shape.network, mapping), shape.network_options
+    given6 = (fields.address(one, "", "--ip6") for one in options.static_ips or () if ":" in one)
+    custom = [
+        one for one in given6 if isinstance(one, IPv6Address) and one in (network.subnet6 or ())
+    ]
     ports: dict[Family, list[PortMapping]] = {family: [] for family in mapping.plan.families}
     warnings = []
     for one in shape.port_mappings or ():
@@ -223,6 +237,7 @@ def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
     static = (
         _number_of(one, "--ip6" if ":" in one else "--ip", mapping)
         for one in options.static_ips or ()
+        if ":" not in one or IPv6Address(one) not in custom
     )
     return Setup(
         network=network,
@@ -231,6 +246,7 @@ def parse_setup(given: Mapping[str, Any], mapping: AddressMapping) -> Setup:
         ifname=options.interface_name,
         aliases=tuple(options.aliases or ()),
         addresses=tuple(dict.fromkeys(static)),
+        addresses6=tuple(dict.fromkeys(custom)),
         mac=fields.mac(options.static_mac, "", "--mac-address") if options.static_mac else "",
         ports=tuple(ports.get(Family.IPV4, ())),
         ports6=tuple(ports.get(Family.IPV6, ())),
@@ -277,6 +293,7 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
     _check_options(options)
     marks = shape.ipam_options or {}
     subnet, pool = _subnet_and_pool(subnets, mapping)
+    subnet6 = next(filter(None, (_custom6(one, mapping) for one in subnets)), None)
     gateway = None
     if subnet is not None and (chosen := marks.get("gateway")):
         gateway = _number_of(chosen, "--gateway", mapping)
@@ -311,7 +328,21 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
         isolated=marks.get("isolated") == "true",
         automatic=marks.get("subnet") == "automatic",
         isolate=_ISOLATE.get(options.get("isolate", "").lower()),
+        subnet6=subnet6,
+        replicas=is_replica(shape.labels or {}),
     )
+
+
+def _custom6(shape: _Subnet, mapping: AddressMapping) -> IPv6Network | None:
+    """Return a subnet if it is of IPv6, and outside the nodes' prefix."""
+    subnet, prefix = fields.network(shape.subnet, "", "--subnet", strict=False), mapping.plan.prefix
+    if not isinstance(subnet, IPv6Network) or prefix is None or subnet.overlaps(prefix):
+        return None
+    if Family.IPV4 not in mapping.plan.families:
+        raise invalid(f"--subnet: with IPv6 alone, {subnet} has to be in {prefix}", "leave it out")
+    if shape.lease_range is not None:
+        raise invalid(f"--ip-range: {subnet} follows the IPv4 subnet", "give a range of that")
+    return subnet
 
 
 def _check_options(options: Mapping[str, str]) -> None:
@@ -320,7 +351,7 @@ def _check_options(options: Mapping[str, str]) -> None:
             "--opt metric: a container has one default route on these networks",
             "give its other networks --opt no_default_route=true",
         )
-    for key in sorted(options.keys() - _OPTIONS):
+    for key in sorted(options.keys() - {*_OPTIONS, _BRIDGE_NAME}):
         raise invalid(f"--opt: unknown option {key[:64]!r}", f"use {', '.join(_OPTIONS)}")
     if options.get("isolate", "true").lower() not in _ISOLATE:
         raise invalid("--opt isolate: give true, strict or false")
@@ -343,6 +374,8 @@ def _subnet_and_pool(
     subnet: IPv4Network | None = None
     pool: IPv4Network | None = None
     for network, shape in sorted(given, key=lambda pair: pair[0].version):
+        if _custom6(shape, mapping):
+            continue
         if subnet is None:
             try:
                 subnet = mapping.subnet(network)

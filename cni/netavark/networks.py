@@ -246,7 +246,13 @@ def _may_have(listings: Iterable[_Listing], name: str) -> bool:
 
 def _request(network: Network) -> NetworkRequest:
     return NetworkRequest(
-        network.name, network.subnet, network.pool, network.gateway, network.internal
+        network.name,
+        network.subnet,
+        network.pool,
+        network.gateway,
+        network.internal,
+        subnet6=network.subnet6,
+        allows_custom=True,
     )
 
 

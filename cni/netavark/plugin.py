@@ -9,7 +9,7 @@ Source of truth: docs/protocol/cni.md#netavark, #published-ports.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from ipaddress import IPv4Interface, IPv4Network, ip_address
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ import anyio
 import msgspec
 
 from weftnet.base import ip
+from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import CniError, WeftError
 from weftnet.cni import fields
 from weftnet.cni.cni_record import CniRecord
@@ -106,6 +107,12 @@ class NetavarkFront:
             named, warning = await self._networks.create(network, request.variables)
             stderr = f"warning: {warning}\n".encode() if warning else b""
             return _response(0, as_named(created, named, mapping), stderr)
+        subnet = network.subnet
+        if network.subnet6 or (subnet is not None and not subnet.overlaps(mapping.universe)):
+            raise invalid(
+                f"--subnet: {network.subnet6 or subnet} is outside the allocation range",
+                f"on Kubernetes, choose a part of {mapping.universe}",
+            )
         if network.isolate:
             raise invalid(
                 "--opt isolate: a node on Kubernetes isolates no networks", "leave it out"
@@ -176,14 +183,24 @@ class PodmanNet(WeaveNet):
         if self.networks is not None:
             named = await self.networks.enter(network, call.environment.variables)
         subnet = (named or network).subnet or self._allocations.allocator.default_subnet
-        specs = _specs(setup, subnet)
+        # a container that is recreated has another ID, but the same name
+        former = self._allocations.former(network.name, setup.name)
+        specs = _specs(
+            setup, FromSubnet(subnet, network.pool, former), subnet, self._allocations.mapping.plan
+        )
+        if self.networks is not None:
+            fixed = (one.address for one in specs if isinstance(one, FixedAddress))
+            self.networks.holds.service.check_unused(fixed)
         if named is not None and named.isolated:
             # a gateway's holder may come and go: see NetworkHolds.with_return_paths
             plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True
         else:
             plan, is_here = await self._plan_open(call, config, netns, setup, subnet)
         cni_record = CniRecord(
-            ports=setup.ports, ports6=setup.ports6, routed_here=network.default_route and is_here
+            ports=setup.ports,
+            ports6=setup.ports6,
+            routed_here=network.default_route and is_here,
+            unique=not network.replicas,
         )
         record = await self._attach(
             call, config, netns, plan, addresses=specs, cni_record=cni_record
@@ -264,7 +281,9 @@ class PodmanNet(WeaveNet):
         return parse_setup(fields.table(config.base.raw, SETUP_KEY), self._allocations.mapping)
 
 
-def _specs(setup: Setup, subnet: IPv4Network) -> tuple[AddressSpec, ...]:
+def _specs(
+    setup: Setup, automatic: FromSubnet, subnet: IPv4Network, plan: AddressPlan
+) -> tuple[AddressSpec, ...]:
     """Return the requests for a container's addresses. Raises CniError if one is invalid."""
     for one in setup.addresses:
         if not subnet.network_address < one < subnet.broadcast_address:
@@ -272,7 +291,11 @@ def _specs(setup: Setup, subnet: IPv4Network) -> tuple[AddressSpec, ...]:
                 f"--ip: {one} is not a host address of {subnet}, the subnet of {setup.network.name}"
             )
     fixed = tuple(FixedAddress(IPv4Interface((one, subnet.prefixlen))) for one in setup.addresses)
-    return fixed or (FromSubnet(subnet, setup.network.pool),)
+    length6 = 0 if setup.network.subnet6 is None else setup.network.subnet6.prefixlen
+    fixed6 = tuple(FixedAddress(IPv6Interface((one, length6))) for one in setup.addresses6)
+    if not fixed and not any(map(plan.number, setup.addresses6)):
+        return (automatic, *fixed6)
+    return (*fixed, *fixed6)
 
 
 def _routes(

@@ -121,7 +121,11 @@ def test_ports_are_published_in_the_family_of_the_hosts_address() -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"subnets": [{"subnet": "fd00:99::/64"}]}, "outside the allocation range fd00:32::a20:0/"),
+        (
+            {"subnets": [{"subnet": "fd00:32:0:1::/64"}]},
+            "outside the allocation range fd00:32::a20",
+        ),
+        ({"subnets": [{"subnet": "11.0.0.0/24"}]}, "or a private subnet"),
         ({"subnets": [SUBNET, {"subnet": "fd00:32::a29:0/112"}]}, "give fd00:32::a28:0/112"),
         ({"subnets": [MAPPED | {"gateway": "fd00:99::1"}]}, "--gateway"),
         ({"options": {"mtu": "1279"}}, "too small for IPv6"),
@@ -152,7 +156,6 @@ def test_refused_networks_with_ipv6(change: dict[str, Any], message: str) -> Non
         ({"options": {"mtu": "5"}}, "--opt mtu"),
         ({"ipam_options": {"driver": "host-local"}}, "--ipam-driver"),
         ({"network_dns_servers": ["resolver"]}, "--dns"),
-        ({"network_interface": "podman1"}, "--interface-name"),
     ],
 )
 def test_refused_networks(change: dict[str, Any], message: str) -> None:
@@ -241,3 +244,13 @@ def test_only_our_own_copy_is_removed(tmp_path: Path) -> None:
     plugin.write_text("of another program")
     install.uninstall_podman_plugin(directory, into)
     assert plugin.exists()
+
+
+def test_custom_subnets_and_the_name_of_a_bridge_pass() -> None:
+    subnets = [{"subnet": "172.22.1.0/24"}, {"subnet": "fd4d::/64", "gateway": "fd4d::1"}]
+    given = {"network_interface": "br0", "options": {"com.docker.network.bridge.name": "br0"}}
+    stored = created(NETWORK | given | {"subnets": subnets}, DUAL)
+    options = SETUP["network_options"] | {"static_ips": ["172.22.1.9", "fd4d::53"]}
+    setup = parse_setup(SETUP | {"network": stored, "network_options": options}, DUAL)
+    assert (stored["network_interface"], str(setup.network.subnet6)) == ("weave", "fd4d::/64")
+    assert [*map(str, (*setup.addresses, *setup.addresses6))] == options["static_ips"]

@@ -32,6 +32,7 @@ class FakeAddresses:
         subnet: IPv4Network | None = None,
         *,
         is_container: bool = False,
+        preferred=(),
         timeout_s: float | None = None,
     ) -> IPv4Interface:
         where = subnet or self.default_subnet

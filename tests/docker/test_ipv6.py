@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Interface, ip_network
 
 import anyio
 import pytest
@@ -12,7 +12,7 @@ from tests.docker.driver import ID, Driver
 from weftnet.base.address_plan import parse_plan
 from weftnet.docker import pools
 from weftnet.docker.engine import Ipam, NetworkInfo, Subnet
-from weftnet.docker.settings import MTU
+from weftnet.docker.settings import MTU, Network
 from weftnet.docker.specs import default_spec, defect, with_our_ipam
 from weftnet.state.store import StateStore
 
@@ -49,10 +49,28 @@ async def test_a_placeholder_stands_for_the_subnet_of_the_other_family(driver, s
     assert (str(number.network) == SUBNET) == bool(subnet or subnet6)
 
 
-@pytest.mark.parametrize("subnet", ["fd00:1::/64", "fd00:32::/56", "fd00:32::b00:0/120"])
-async def test_a_subnet_without_mapped_addresses_is_refused(driver, subnet):
-    response = await driver.call("IpamDriver.RequestPool", {"V6": True, "Pool": subnet})
-    assert response["Err"].endswith(f"leave it out, or choose a subnet of {RANGE6}")
+@pytest.mark.parametrize("subnet", ["fe80::/64", "fd00:32::/56", "fd00:32::b00:0/120"])
+async def test_a_subnet_that_is_neither_mapped_nor_custom_is_refused(driver, subnet):
+    assert RANGE6 in await driver.create("a", await driver.request_pool(subnet, v6=True))
+
+
+@pytest.mark.parametrize("subnet", ["", SUBNET, "172.22.1.0/24"])
+@pytest.mark.parametrize("subnet6", ["fd4d:6169::/64", "2001:db8::/112"])
+async def test_a_custom_subnet_gets_the_last_bits_of_the_ipv4_address(driver, subnet, subnet6):
+    both = await driver.request_pool(subnet), await driver.request_pool(subnet6, v6=True)
+    assert await driver.create("a", *both) == ""
+    number, mapped = [await driver.address(each) for each in both]
+    assert (str(mapped.network), mapped.packed[-2:]) == (subnet6, number.packed[-2:])
+    assert driver.addresses.plan.number(mapped) == number
+    assert driver.service.network_of(mapped) == driver.service.network_of(number) is not None
+
+
+@pytest.mark.parametrize("driver", ["ipv4"], indirect=True)
+async def test_one_error_names_all_edits(driver):
+    both = await driver.request_pool("11.0.0.0/24"), await driver.request_pool("fd4d::/64", v6=True)
+    error = await driver.create("a", *both, options={MTU: "5", "encrypted": ""})
+    assert error.startswith("the network needs 4 changes: (1) 11.0.0.0/24")
+    assert all(each in error for each in ("enable_ipv6", MTU, "encrypted"))
 
 
 async def test_endpoints_that_start_together_get_their_own_mapped_addresses(driver):
@@ -122,20 +140,27 @@ def test_the_default_network(families, needs_ipv4, subnets):
 
 def network(*subnets):
     ipv4, ipv6 = (any(mark in each for each in subnets) for mark in ".:")
-    return NetworkInfo("a", "weave", Ipam("", [*map(Subnet, subnets)]), ipv4=ipv4, ipv6=ipv6)
+    # Docker shows a gateway with the subnets that it has chosen, which are given with a star here
+    config = [
+        Subnet(each[1:], gateway=str(ip_network(each[1:])[1])) if "*" in each else Subnet(each)
+        for each in subnets
+    ]
+    return NetworkInfo("a", "weave", Ipam("", config), ipv4=ipv4, ipv6=ipv6)
 
 
 @pytest.mark.parametrize(
     ("given", "subnets"),
     [
-        ((SUBNET, "fd5e:1:2::/64"), {SUBNET, SUBNET6}),
-        (("172.18.0.0/16", SUBNET6), {SUBNET, SUBNET6}),
-        (("172.18.0.0/16", "fd5e:1:2::/64"), set()),
-        (("fd5e:1:2::/64",), set()),
+        ((SUBNET, "*fd5e:1:2::/64"), {SUBNET, SUBNET6}),
+        (("*172.18.0.0/16", SUBNET6), {SUBNET, SUBNET6}),
+        (("*172.18.0.0/16", "*fd5e:1:2::/64"), set()),
+        (("*fd5e:1:2::/64",), set()),
+        (("172.18.0.0/16", "fd5e:1:2::/64"), {"172.18.0.0/16", "fd5e:1:2::/64"}),
+        (("*172.20.0.0/24", "*fd5e:1:2::/64"), {"172.20.0.0/24", "fd00:32::ac14:0/120"}),
     ],
 )
 def test_subnets_that_docker_has_chosen_are_replaced(given, subnets):
-    spec = with_our_ipam(network(*given), allocator())
+    spec = with_our_ipam(network(*given), Network(subnet="172.20.0.0/24"), allocator())
     assert ({each.subnet for each in spec.ipam.config}, spec.ipv6) == (subnets, True)
 
 

@@ -137,7 +137,6 @@ async def test_what_only_the_name_shows_is_a_warning_until_the_network_goes(driv
         (f"{BRIDGE}enable_ip_masquerade", "True", "0"),
         (f"{BRIDGE}gateway_mode_ipv4", "nat", "routed"),
         ("com.docker.network.enable_ipv6", "false", "true"),
-        (f"{BRIDGE}name", None, "br0"),
         ("encrypted", None, ""),
     ],
 )
@@ -145,3 +144,8 @@ async def test_an_option_passes_only_if_the_driver_does_what_it_says(driver, key
     pool = await driver.request_pool()
     assert key in await driver.create("a", pool, options={key: fails})
     assert passes is None or await driver.create("a", pool, options={key: passes}) == ""
+
+
+async def test_the_name_of_a_bridge_is_ignored(driver):
+    pool = await driver.request_pool()
+    assert await driver.create("a", pool, options={f"{BRIDGE}name": "br-mailcow"}) == ""

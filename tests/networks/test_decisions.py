@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address, IPv4Network, IPv6Network
 
 import pytest
+from msgspec.structs import replace
 
 from tests.sim.mesh.net import Net
-from tests.sim.mesh.networks import RANGE, Node, ring_of, start
+from tests.sim.mesh.networks import RANGE, Node, endpoint, ring_of, start
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import Allocation
+from weftnet.networks import status
 from weftnet.networks.subnets import Space
+from weftnet.networks.wire import CHANNEL
 
 SUBNET = "10.40.0.0/24"
 #: Both hosts own a half of SUBNET.
@@ -242,3 +245,106 @@ def test_a_name_that_is_created_again_at_once_gets_its_subnet():
     node.core.allocated((), [Allocation(int(subnet[36]), 22, "weave:network", False)])
     node.release("front")
     assert node.acquire("front").subnet == subnet
+
+
+def custom(node: Node, name: str, subnet: str, **more):
+    return node.acquire(name, subnet, allows_custom=True, **more)
+
+
+def test_a_custom_subnet_has_one_slot_and_is_enforced_only_by_its_hosts():
+    net = Net()
+    first, second, third = start(net, 3, RING)
+    made = custom(first, "dns", "172.20.0.0/24")
+    assert made.slot.window == made.subnet
+    assert made.slot.numbers.subnet_of(IPv4Network(RANGE))
+    net.run(1)
+    assert second.acquire("dns").slot == made.slot
+    net.run(1)
+    assert [len(each.core.catalogue.enforced) for each in (first, second, third)] == [1, 1, 0]
+    assert first.is_member("dns", "172.20.0.9")
+    for subnet in ("172.20.0.0/16", str(made.slot.numbers)):
+        with pytest.raises(ConfigError, match='of the network "dns" on host1, host2'):
+            custom(third, "other", subnet)
+
+
+def test_a_large_custom_subnet_allocates_around_its_ip_range():
+    (node,) = start(Net(), 1, ring_of({"10.32.0.0": 1}))
+    made = custom(node, "big", "172.28.0.0/16", ip_range=IPv4Network("172.28.85.0/24"))
+    assert str(made.slot.window) == "172.28.80.0/20"
+    assert not made.foreign
+    with pytest.raises(ConfigError, match=r"allocates from 172\.28\.80\.0/20"):
+        custom(node, "big", "172.28.0.0/16", ip_range=IPv4Network("172.28.5.0/24"))
+
+
+@pytest.mark.parametrize(
+    ("subnet", "more", "error"),
+    [
+        ("172.20.0.0/24", {}, "outside the address range"),
+        ("11.0.0.0/24", {"allows_custom": True}, "a private subnet"),
+        (SUBNET, {"subnet6": IPv6Network("fd00:1::/124")}, "give a /120"),
+        (SUBNET, {"subnet6": IPv6Network("ff02::/64")}, "not for hosts"),
+        (SUBNET, {"subnet6": IPv6Network("fd00:9::/80")}, "overlaps fd00:9::/64"),
+        ("10.32.0.0/12", {"subnet6": IPv6Network("fd00:1::/64")}, "not isolated"),
+    ],
+)
+def test_refused_custom_subnets(subnet, more, error):
+    (node,) = start(Net(), 1, RING)
+    node.acquire("first", subnet6=IPv6Network("fd00:9::/64"))
+    with pytest.raises(ConfigError, match=error):
+        node.acquire("new", subnet, **more)
+
+
+def test_both_sides_of_a_partition_give_a_custom_subnet_the_same_slot():
+    first, second = start(Net(), 2, RING, connected=False)
+    assert custom(first, "dns", "172.20.0.0/24").slot == custom(second, "dns", "172.20.0.0/24").slot
+    join(first, second)
+    assert not first.warnings()
+
+
+def test_what_another_name_has_borrowed_is_foreign():
+    first, second = start(Net(), 2, ring_of({"10.32.0.0": 1}), connected=False)
+    first.acquire("a", SUBNET)
+    second.acquire("b", SUBNET)
+    second.attach("10.40.0.239/24")
+    assert not second.is_member("b", "10.40.0.36")
+    join(first, second)
+    assert first.is_member("a", "10.40.0.36")
+    assert not first.is_member("a", "10.40.0.239")
+
+
+def test_nodes_without_custom_subnets_are_named():
+    net = Net()
+    first, second, _ = start(net, 3, RING)
+    second.host.mesh.describe(features=(CHANNEL,))
+    first.acquire("plain")
+    net.run(5)
+    known = first.core.catalogue, first.host.mesh, first.core.replication.capable
+    assert not [*status.without_custom_subnets(*known)]
+    custom(first, "dns", "172.20.0.0/24")
+    (warning,) = status.without_custom_subnets(*known)
+    assert "that of dns: " in warning.line
+    assert warning.line.count("(host") == warning.line.count("(host2)") == 1
+
+
+@pytest.mark.parametrize(
+    ("other", "count"),
+    [({}, 1), ({"unique": False}, 1), ({"network": "other"}, 0), ({"label": "wiki-db-2"}, 0)],
+)
+def test_one_container_name_on_two_hosts_is_one_warning_unless_both_are_replicas(other, count):
+    net = Net()
+    first, second = start(net, 2)
+    both = [replace(endpoint(1), label="wiki-db-1", network=each, unique=True) for each in "ab"]
+
+    def warnings(own, theirs):
+        first.core.set_endpoints(own)
+        second.core.set_endpoints(theirs)
+        net.run(1)
+        return [
+            each.line for each in status.duplicate_names(second.core.endpoints, second.host.mesh)
+        ]
+
+    found = warnings(both, [replace(each, **other) for each in both])
+    assert len(found) == count
+    assert all('"wiki-db-1" runs on host1, host2' in each and "scale: 0" in each for each in found)
+    replicas = [replace(each, unique=False) for each in both]
+    assert not warnings(replicas, replicas)

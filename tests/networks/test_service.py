@@ -9,7 +9,8 @@ import anyio
 import pytest
 
 from tests.sim.mesh.net import Net, name_of
-from weftnet.base.errors import ConfigError
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.contract.networks import Endpoint, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
@@ -39,7 +40,8 @@ def load(state, universe="10.32.0.0/24") -> tuple[NetworkService, IpamService]:
     name = mesh.options.name
     options = AllocatorOptions(name=name, nick="host1", uid=1, universe=Cidr.parse(universe))
     ipam = IpamService(options, IpamStore(state))
-    return NetworkService(name, IpamAddresses(ipam), Node(mesh, ipam, NetworkStore(state))), ipam
+    addresses = IpamAddresses(ipam, AddressPlan())
+    return NetworkService(name, addresses, Node(mesh, ipam, NetworkStore(state))), ipam
 
 
 @asynccontextmanager
@@ -150,3 +152,32 @@ def test_damage_ends_the_start_only_if_peers_cannot_repair_it(state):
     state.set_setting("networks:own:x", "{}")
     with pytest.raises(ConfigError, match="damaged"):
         load(state)
+
+
+HOME = NetworkRequest("home", IPv4Network("172.20.0.0/16"), allows_custom=True)
+
+
+async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
+    async with running(state) as (networks, ipam):
+        addresses, slot = networks._addresses, (await networks.acquire(HOME, "podman")).slot
+        automatic = await addresses.allocate("a", HOME.subnet)
+        assert (automatic.network, automatic.ip in slot.window) == (HOME.subnet, True)
+        assert ipam.allocator.held("a") == (Cidr(int(automatic) - slot.offset, 28),)
+        for fixed in map(IPv4Interface, ("172.20.0.2/16", "172.20.9.9/16")):
+            await addresses.claim(str(fixed), fixed)
+            assert await addresses.lookup(str(fixed), HOME.subnet) == [fixed]
+            with pytest.raises(ClaimConflictError, match=f"address {fixed} "):
+                await addresses.claim("other", fixed)
+            await addresses.free(str(fixed), fixed.ip)
+        assert (await addresses.allocate("open")).ip not in slot.numbers
+        # Docker removes a network while its last endpoint is still being detached
+        await networks.release("home", "podman")
+        await addresses.free("a", automatic.ip)
+        assert [ident for ident, _ in ipam.owned()] == ["open"]
+
+
+async def test_a_custom_subnet_in_which_an_open_container_has_an_address_is_refused(state):
+    async with running(state) as (networks, ipam):
+        await ipam.claim("attached", Cidr.parse("172.20.3.4/24"))
+        with pytest.raises(ConfigError, match=r"has the address 172\.20\.3\.4"):
+            await networks.acquire(HOME, "podman")

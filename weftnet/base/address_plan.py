@@ -2,7 +2,7 @@
 
 The ring allocates 32-bit numbers, which are written as IPv4 addresses. The *mapped address* of a
 number is the IPv6 address of the prefix's first 96 bits and that number, so IPv6 needs no second
-consensus.
+consensus. A network may have other subnets: see :mod:`weftnet.base.custom_subnets`.
 
 Source of truth: docs/protocol/addresses.md#ipv6.
 """
@@ -21,6 +21,7 @@ from typing import Final, overload
 
 import msgspec
 
+from weftnet.base.custom_subnets import CustomSubnets, ipv4_in, ipv6_in
 from weftnet.base.errors import OptionError
 from weftnet.base.ip import Address, Family, Interface, Network
 
@@ -44,6 +45,7 @@ class AddressPlan(msgspec.Struct, frozen=True):
 
     prefix: IPv6Network | None = None
     families: tuple[Family, ...] = (Family.IPV4,)
+    custom: CustomSubnets = msgspec.field(default_factory=CustomSubnets)
 
     def addresses(self, number: IPv4Interface) -> tuple[Interface, ...]:
         """Return the addresses that an interface gets for a number, IPv4 first."""
@@ -76,12 +78,27 @@ class AddressPlan(msgspec.Struct, frozen=True):
         """
         if self.prefix is None:
             raise ValueError("the network has no IPv6 prefix")
+        if self.custom.ipv6 and (custom := self._in_custom_subnet(number)) is not None:
+            return custom
         base = int(self.prefix.network_address)
         if isinstance(number, IPv4Network):
             return IPv6Network((base | int(number.network_address), PREFIX_BITS + number.prefixlen))
         if isinstance(number, IPv4Interface):
             return IPv6Interface((base | int(number.ip), PREFIX_BITS + number.network.prefixlen))
         return IPv6Address(base | int(number))
+
+    def _in_custom_subnet(
+        self, number: IPv4Address | IPv4Network
+    ) -> IPv6Address | IPv6Network | None:
+        first, length = _first_and_length(number)
+        if (pair := self.custom.pair_of(first)) is None or length < pair[0].prefixlen:
+            return None
+        subnet, subnet6 = pair
+        address = ipv6_in(subnet6, IPv4Address(int(first)))
+        length = subnet6.prefixlen if length == subnet.prefixlen else PREFIX_BITS + length
+        if isinstance(number, IPv4Network):
+            return IPv6Network((int(address), length), strict=False)
+        return IPv6Interface((address, length)) if isinstance(number, IPv4Interface) else address
 
     @overload
     def number(self, address: Interface) -> IPv4Interface | None: ...
@@ -97,7 +114,14 @@ class AddressPlan(msgspec.Struct, frozen=True):
         """
         if isinstance(address, IPv4Address | IPv4Network):
             return address
-        value = int(address.network_address if isinstance(address, IPv6Network) else address)
+        value = int(first := _first_and_length(address)[0])
+        if (pair := self.custom.pair_of(first)) is not None:
+            if isinstance(address, IPv6Network):
+                return pair[0] if address == pair[1] else None
+            found = ipv4_in(*pair, IPv6Address(value))
+            if found is not None and isinstance(address, IPv6Interface):
+                return IPv4Interface((found, pair[0].prefixlen))
+            return found
         if self.prefix is None or value & ~_NUMBER != int(self.prefix.network_address):
             return None
         if isinstance(address, IPv6Network):
@@ -106,6 +130,14 @@ class AddressPlan(msgspec.Struct, frozen=True):
         if isinstance(address, IPv6Interface):
             return IPv4Interface((value & _NUMBER, max(address.network.prefixlen - PREFIX_BITS, 0)))
         return IPv4Address(value & _NUMBER)
+
+
+def _first_and_length(given: Address | Network) -> tuple[Address, int]:
+    if isinstance(given, IPv4Network | IPv6Network):
+        return given.network_address, given.prefixlen
+    if isinstance(given, IPv4Interface | IPv6Interface):
+        return given.ip, given.network.prefixlen
+    return given, given.max_prefixlen
 
 
 #: The plan of a network without a prefix.

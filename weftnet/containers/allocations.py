@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterable
-from ipaddress import IPv4Network, IPv6Address, IPv6Interface
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface
 from typing import Final, Protocol, TypeGuard
 
 from weftnet.base.errors import (
@@ -19,6 +19,7 @@ from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
 
 NO_IPAM: Final = "IP address allocation must be enabled to use 'net:'"
+_FORMER_MAX: Final = 1024
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 
 
@@ -55,6 +56,12 @@ class Allocations:
         self.allocator = allocator
         self.other_ipams = other_ipams
         self.mapping = AddressMapping.of(allocator)
+        #: The addresses of detached containers by network and name, the oldest first.
+        self._former: dict[tuple[str, str], frozenset[IPv4Address]] = {}
+
+    def former(self, network: str, label: str) -> frozenset[IPv4Address]:
+        """Return the addresses that the last container of this name had on a network."""
+        return self._former.get((network, label), frozenset())
 
     async def held(self, ident: str) -> tuple[Interface, ...]:
         """Return all numbers that are allocated to an ident, also those outside the range."""
@@ -66,7 +73,8 @@ class Allocations:
         """Release the number of an address; do nothing if it is not allocated."""
         if self.allocator is not None:
             with contextlib.suppress(NotHeldError):
-                await self.allocator.free(ident, number_of(address))
+                number = self.mapping.plan.number(address.ip) or number_of(address)
+                await self.allocator.free(ident, number)
 
     async def missing(self, record: Attachment) -> list[Interface]:
         """Return the addresses of an attachment whose numbers are not allocated to it."""
@@ -76,6 +84,11 @@ class Allocations:
     async def release_all(self, record: Attachment) -> None:
         """Release the addresses of an attachment, also those that an unfinished change left."""
         addresses = record.addresses
+        if record.label and addresses:
+            self._former.pop(key := (record.network, record.label), None)
+            self._former[key] = frozenset(numbers_of(addresses))
+            if len(self._former) > _FORMER_MAX:
+                del self._former[next(iter(self._former))]
         if record.under_way is not None:
             other_ips = {each.ip for each in record.under_way}
             held = await self.held(record.ident)

@@ -297,7 +297,9 @@ class Attaching:
             mapping.check_family(spec.subnet)
             allocator.check_subnet(self.ident, subnet)
         timeout_s = self._request.timeout_s
-        found = await allocator.allocate(self.ident, spec.pool or subnet, timeout_s=timeout_s)
+        found = await allocator.allocate(
+            self.ident, spec.pool or subnet, preferred=spec.preferred, timeout_s=timeout_s
+        )
         given = self._with_mapped(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))
         # a mapped address fixed with a wider subnet stays so; the kernel allows only one length
         there = {each.ip: each for each in (self._known or _NOTHING).addresses}

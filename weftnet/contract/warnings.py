@@ -393,6 +393,27 @@ class WarningCode(StrEnum):
         ),
         "Launch those nodes without `--no-packet-filter` and `IPTABLES_BACKEND=none`.",
     )
+    CONTAINER_NAME_TWICE = (
+        "container-name-twice",
+        _WARNING,
+        (
+            "Several hosts run a container of the same name on one network, and clients use them "
+            "in turn. Compose's `depends_on` starts such a second, empty database on each host."
+        ),
+        (
+            "Remove the container on all hosts but one, and give its service `scale: 0` there. If "
+            "they are [replicas](../guides/networks.md#one-name-on-several-hosts), label them."
+        ),
+    )
+    SUBNET_OLD_NODES = (
+        "subnet-old-nodes",
+        _WARNING,
+        (
+            "A network has a subnet outside the address range, which nodes of earlier releases "
+            "do not know. They start no containers in it, and theirs can get into it."
+        ),
+        "Update those nodes.",
+    )
     ISOLATION_OLD_NODES = (
         "isolation-old-nodes",
         _WARNING,

@@ -47,13 +47,14 @@ from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.router_link.link import RouterUnavailableError
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
+from weftnet.host.overlap import check_subnet, parse_allowed
 from weftnet.host.service import make_host, numbers_on_bridge
 from weftnet.ipam.node_addresses import IpamAddresses, container_at, owned_by
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.members.service import MemberService
 from weftnet.networks.closed import ClosedAddresses
-from weftnet.networks.service import NetworkService, Node
+from weftnet.networks.service import NetworkService, Node, set_custom_subnets
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import cidr_of
 from weftnet.options import shared
@@ -94,15 +95,20 @@ class MeshControl(Control):
 
         found = find_containers(store, options.bridge, self._has_flow_cache, held)
         on_bridge = partial(numbers_on_bridge, options.bridge, plan)
+        stored = NetworkStore(store, options.control_socket.parent / NETWORKS_COPY)
+        if allocation is not None and not options.kubernetes:
+            # the allocator needs the slots for the addresses in use
+            used = (plan.number(one.network) for each in found.alive for one in each.addresses)
+            stored.recover({cidr_of(each) for each in used if each})
+            set_custom_subnets(plan, (each.claim.settings for each in stored.holdings()))
         ipam = self.ipam = make_ipam(
             allocation, plan, node, store, found.addresses_in_use, on_bridge
         )
         self.networks: NetworkService | None = None
         if ipam is not None and not options.kubernetes:
-            copy = options.control_socket.parent / NETWORKS_COPY
-            own = Node(node, ipam, NetworkStore(store, copy))
-            used = (plan.number(one.network) for each in found.alive for one in each.addresses)
-            own.store.recover({cidr_of(each) for each in used if each})
+            allowed = parse_allowed(options.allow_overlap or ())
+            check = partial(check_subnet, bridge=options.bridge, allowed=allowed)
+            own = Node(node, ipam, stored, check)
             self.networks = NetworkService(name, IpamAddresses(ipam, plan), own)
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
@@ -191,7 +197,7 @@ class MeshControl(Control):
             signals.topology_changed.connect(ipam.topology_changed)
             signals.duplicate_name.connect(ipam.set_duplicate_name)
         if ipam is not None and (networks := self.networks) is not None:
-            ipam.allocator.set_container_names(partial(container_at, networks.endpoints))
+            ipam.allocator.set_container_names(partial(container_at, networks.endpoints, self.plan))
             closed = ClosedAddresses(networks, IpamAddresses(ipam, self.plan).default_subnet)
 
             def list_networks() -> None:
@@ -199,7 +205,8 @@ class MeshControl(Control):
                 # a subnet that is open on this host stays so, even if other hosts isolate it
                 own = {each.subnet for each in networks.own()}
                 others = [each for each in networks.networks() if each.subnet not in own]
-                self.host.set_networks(networks.enforced(), others, closed.addresses)
+                absent = networks.absent_subnets
+                self.host.set_networks(networks.enforced(), others, closed.addresses, absent)
 
             networks.changed.connect(list_networks)
             closed.changed.connect(list_networks)
@@ -249,7 +256,7 @@ class MeshControl(Control):
         from weftnet.api.attach import ContainerHost
         from weftnet.members.commands import MemberCommands
 
-        owned = None if self.ipam is None else partial(owned_by, self.ipam)
+        owned = None if self.ipam is None else partial(owned_by, self.ipam, self.plan)
         members = None
         if isinstance(self._members, MemberService):
             members = MemberCommands(self._members, shared.words(self.options))

@@ -124,7 +124,9 @@ def runtime_dns(record: Attachment) -> RuntimeDns:
         return tuple(map(str, found)) if isinstance(found, list) else ()
 
     is_podmans = listed("search") == (PODMAN_DOMAIN,) and "upstream" in stored.dns
-    return RuntimeDns(stored.names, listed("nameservers"), listed("upstream"), is_podmans)
+    return RuntimeDns(
+        stored.names, listed("nameservers"), listed("upstream"), is_podmans, stored.unique
+    )
 
 
 def make_names(

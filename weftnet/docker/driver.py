@@ -83,7 +83,7 @@ class DockerDriver:
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
         addresses = IpamAddresses(ipam, plan)
         self._networks = Networks(state, addresses, networks, self._engine, adopts=adopts)
-        self._pools = Pools(addresses, partial(owned_by, ipam), self._networks)
+        self._pools = Pools(addresses, partial(owned_by, ipam, plan), self._networks)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()

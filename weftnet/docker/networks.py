@@ -18,14 +18,24 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from weftnet.base import ip
 from weftnet.base.errors import ConfigError, NoAddressError, WeftError
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.engine import Engine, NetworkInfo, api_deadline
+from weftnet.docker.engine import DefaultPool, Engine, NetworkInfo, NetworkSpec, api_deadline
 from weftnet.docker.messages import DRIVERS, WAIT_S, NetworkRequest, Reply
-from weftnet.docker.settings import Network, check_against, described, read_request, recovered
-from weftnet.docker.subnets import numbers_of
+from weftnet.docker.settings import (
+    DOCKERS_SPACE,
+    Network,
+    check_against,
+    described,
+    noted,
+    read_request,
+    recovered,
+)
+from weftnet.docker.specs import with_our_ipam
+from weftnet.docker.subnets import is_custom, numbers_of
 from weftnet.ipam.addresses import Addresses
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
@@ -70,6 +80,8 @@ class Networks:
         self._created_at: dict[str, float] = {}
         #: Recently deleted IDs, which a late response of the API must not bring back.
         self._deleted: deque[str] = deque(maxlen=_DELETED_MAX)
+        #: The subnets of the networks that the node is about to create again.
+        self._replacing: set[str] = set()
         #: Why the last attempt to acquire a network failed.
         self._refusals: dict[str, str] = {}
         for key, value in state.rows("SELECT * FROM setting WHERE key GLOB ?", (f"{_PREFIX}*",)):
@@ -154,18 +166,37 @@ class Networks:
 
     async def create(self, request: NetworkRequest) -> Reply:
         """Check and store the settings of a new network."""
-        network = read_request(request, self._addresses)
-        if network.dockers_ipam:
+        defaults: list[DefaultPool] = []
+        if any(each.address_space == DOCKERS_SPACE for each in request.pools):
             with api_deadline():
                 defaults = await self._engine.default_pools()
-            for subnet in (ip_network(each.pool) for each in request.pools):
-                if not any(each.has(subnet) for each in defaults):
-                    numbers_of(subnet, self._addresses)  # the user's, so it has to be served
-        self._check_subnet(network)
+        network, problems = read_request(request, self._addresses, defaults)
+        if self._replacing.isdisjoint(given := {network.subnet, network.subnet6} - {""}):
+            with noted(problems):
+                self._check_subnet(network)
+            for subnet in map(ip_network, sorted(given)):
+                with noted(problems):
+                    if is_custom(subnet, self._addresses):
+                        await self.service.check_routes(subnet)
+        self._replacing -= given
+        if len(problems) > 1:
+            listed = " ".join(f"({n}) {text}." for n, text in enumerate(problems, 1))
+            raise ConfigError(f"the network needs {len(problems)} changes: {listed}")
+        for text in problems:
+            raise ConfigError(text)
         async with self._writing:
             self._created_at[request.network] = anyio.current_time()
             await self._store(request.network, network)
         return {}
+
+    def replacement(self, found: NetworkInfo) -> NetworkSpec:
+        """Return what to create in place of a network with Docker's IPAM.
+
+        Nobody would see a refusal of that, so it is left to the first container.
+        """
+        spec = with_our_ipam(found, self.get(found.id), self._addresses)
+        self._replacing.update(each.subnet for each in spec.ipam.config or ())
+        return spec
 
     async def delete(self, request: NetworkRequest) -> Reply:
         """Forget a network, and release it."""
@@ -251,15 +282,19 @@ class Networks:
         subnet = (await self.acquire(ident)).subnet
         return subnet, IPv4Network(self.get(ident).ip_range or subnet)
 
-    async def acquire_subnet(self, subnet: IPv4Network) -> None:
-        """Acquire the networks with this given subnet; a refusal is left to their endpoints."""
-        text = str(subnet)
-        if self._may_be_lost(subnet):
+    async def acquire_subnet(self, subnet: ip.Network) -> None:
+        """Acquire the networks with this given subnet.
+
+        Several may have one of the range, so a refusal is then left to their endpoints.
+        """
+        is_own = is_custom(subnet, self._addresses)
+        text = str(subnet if is_own else numbers_of(subnet, self._addresses))
+        if self._is_unlisted if is_own else self._may_be_lost(IPv4Network(text)):
             with contextlib.suppress(WeftError):
                 await self._learn_all()
         for ident, one in list(self._known.items()):
-            if one.subnet == text and not one.inherited:
-                with contextlib.suppress(ConfigError):
+            if text in (one.subnet, one.subnet6) and not one.inherited:
+                with contextlib.nullcontext() if is_own else contextlib.suppress(ConfigError):
                     await self.acquire(ident)
 
     async def _release_removed(self, only: str = "") -> None:

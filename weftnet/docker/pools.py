@@ -30,7 +30,7 @@ from weftnet.base.trigger import Notification
 from weftnet.containers.audit import Owned
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
 from weftnet.docker.networks import Networks
-from weftnet.docker.subnets import PLACEHOLDERS, new_token, numbers_of, require_ipv6
+from weftnet.docker.subnets import PLACEHOLDERS, is_custom, new_token, numbers_of, require_ipv6
 from weftnet.ipam.addresses import Addresses
 
 log = logging.getLogger(__name__)
@@ -39,6 +39,7 @@ log = logging.getLogger(__name__)
 #: Time after which others no longer wait for an endpoint that Docker may have given up.
 HOLD_S: Final = 3.0
 LEASE_S: Final = scaled(60.0)
+_FORMER_MAX: Final = 4096
 _IDENT_PREFIX: Final = "docker:"
 #: The beginning of a placeholder's pool ID.
 _NAMED: Final = "named-"
@@ -89,27 +90,30 @@ class Pools:
         self._leases: dict[str, float] = {}
         self._ident_at: dict[IPv4Address, str] = {}
         self._pairing = Pairing()
+        #: The addresses that endpoints have had. They are leased first, without a quarantine, so
+        #: that a container which restarts alone has its address again, as on a bridge.
+        self._former: dict[int, None] = {}
         #: The prefix lengths of the numbers that Docker has received as a /32.
         self._lengths: dict[IPv4Address, int] = {}
 
     async def request_pool(self, request: PoolRequest) -> Reply:
-        """Describe the pool of a new network.
+        """Describe the pool of a new network; CreateNetwork checks its subnet with all the rest.
 
         Raises:
-            ConfigError: the node cannot allocate from this subnet.
+            ConfigError: the request is invalid.
         """
         for key in request.options or ():
             raise ConfigError(f"the IPAM option {key} is not supported; leave it out")
-        if request.v6:
-            require_ipv6(self.addresses)
         if not request.pool:
             if request.sub_pool:
                 raise ConfigError("--ip-range needs a --subnet")
             return self._placeholder(6 if request.v6 else 4)
         subnet = parsed(ip_network, request.pool, "--subnet")
         within = parsed(ip_network, request.sub_pool, "--ip-range") if request.sub_pool else subnet
-        if not numbers_of(within, self.addresses).subnet_of(numbers_of(subnet, self.addresses)):
+        if not (within[0] in subnet and within[-1] in subnet):
             raise ConfigError(f"--ip-range: {within} is outside the subnet {subnet}")
+        if within != subnet and subnet.version == 6 and is_custom(subnet, self.addresses):
+            raise ConfigError(f"--ip-range: IPv6 follows the IPv4 addresses; leave out {within}")
         # without a gateway in the response, Docker would allocate an address for one on each host
         data = {_GATEWAY: str(subnet)}
         return {"PoolID": f"weave-{subnet}-{within}", "Pool": str(subnet), "Data": data}
@@ -173,6 +177,9 @@ class Pools:
         """Lease the addresses again that had no endpoint when the node stopped."""
         end = anyio.current_time() + LEASE_S
         self._leases |= {ident: end for ident, _ in self._ours() if not is_attached(ident)}
+        for _, held in self._ours():
+            for each in held:
+                self._remember(each.ip)
 
     async def end_lease(self, ident: str, *, is_attached: bool) -> None:
         """End a lease, and release its address unless an endpoint has it.
@@ -194,7 +201,10 @@ class Pools:
 
     async def _lease(self, within: Network) -> IPv4Address:
         ident, numbers = self.new_lease(), numbers_of(within, self.addresses)
-        number = (await self.addresses.allocate(ident, numbers, timeout_s=WAIT_S)).ip
+        first, last = int(numbers[0]), int(numbers[-1])
+        former = (IPv4Address(each) for each in self._former if first <= each <= last)
+        found = await self.addresses.allocate(ident, numbers, preferred=former, timeout_s=WAIT_S)
+        number = found.ip
         if self.networks.is_gateway(number):
             # the allocator knows one gateway for each name, but open networks may have others
             try:
@@ -202,13 +212,20 @@ class Pools:
             finally:
                 await self.end_lease(ident, is_attached=False)
         self._ident_at[number] = ident
+        self._remember(number)
         return number
+
+    def _remember(self, number: IPv4Address) -> None:
+        self._former.pop(int(number), None)
+        self._former[int(number)] = None
+        if len(self._former) > _FORMER_MAX:
+            del self._former[next(iter(self._former))]
 
     async def _acquire(self, pool_id: str) -> tuple[Network, Network]:
         """Acquire a pool's network; return its subnet, and the part to allocate from."""
         if not pool_id.startswith(_NAMED):
             subnet, within = self._subnets(pool_id)
-            await self.networks.acquire_subnet(numbers_of(subnet, self.addresses))
+            await self.networks.acquire_subnet(subnet)
             return subnet, within
         token = parsed(ip_address, pool_id.removeprefix(_NAMED), "pool")
         numbers, part = await self.networks.acquire_placeholder(str(token))

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterable, Mapping
-from ipaddress import IPv4Address, IPv4Network, ip_interface, ip_network
+from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_interface, ip_network
 from typing import Final
 
 import msgspec
@@ -16,11 +16,19 @@ from msgspec.structs import replace
 
 from weftnet.base import ip
 from weftnet.base.address_plan import AddressPlan
+from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.contract import networks as contract
-from weftnet.docker.engine import NetworkInfo
+from weftnet.docker.engine import DefaultPool, NetworkInfo
 from weftnet.docker.messages import DRIVERS, NetworkRequest, PoolData, parsed
-from weftnet.docker.subnets import SPACES, is_placeholder, is_served, numbers_of, require_ipv6
+from weftnet.docker.subnets import (
+    SPACES,
+    is_custom,
+    is_placeholder,
+    is_served,
+    numbers_of,
+    require_ipv6,
+)
 from weftnet.ipam.addresses import Addresses
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 
@@ -32,6 +40,8 @@ PREFIX: Final = f"{_DOCKER}container_iface_prefix"
 DOCKERS_SPACE: Final = "LocalDefault"
 _BOOLEANS: Final = {"1": "true", "t": "true", "0": "false", "f": "false"}
 _MASQUERADE: Final = f"{_DOCKER}bridge.enable_ip_masquerade"
+#: It names a bridge of its own, which a network does not have here.
+_BRIDGE_NAME: Final = f"{_DOCKER}bridge.name"
 #: Options with any value. Docker itself applies the last two.
 _HONOURED: Final = frozenset(
     {MULTICAST, MTU, PREFIX, f"{_DOCKER}advertise_addr_nmsgs", f"{_DOCKER}advertise_addr_ms"}
@@ -58,7 +68,8 @@ class Network(msgspec.Struct, frozen=True):
     - ``gateways``, ``gateways6``: those that the user gave, with prefix length.
     - ``ipv6``: Docker itself requests such addresses.
     - ``name``: "" until Docker's API has been asked.
-    - ``subnet``, ``ip_range``: in the ring's form; "" leaves them to the nodes.
+    - ``subnet``, ``ip_range``: in their IPv4 form; "" leaves them to the nodes.
+    - ``subnet6``: a custom IPv6 subnet.
     - ``tokens``: the gateways of the pools that are placeholders.
     - ``inherited``: an earlier release or Weave Net has created it, so nothing of it is refused.
     - ``dockers_ipam``: it has Docker's own IPAM.
@@ -78,6 +89,7 @@ class Network(msgspec.Struct, frozen=True):
     inherited: bool = True
     dockers_ipam: bool = False
     prefix: str = DEFAULT_IFNAME
+    subnet6: str = ""
 
     @property
     def fits_ipv6(self) -> bool:
@@ -90,7 +102,7 @@ class Network(msgspec.Struct, frozen=True):
         return self.dockers_ipam and not self.inherited
 
     def gateway_numbers(self, plan: AddressPlan) -> list[IPv4Address]:
-        """List the gateways in the ring's form."""
+        """List the gateways in their IPv4 form."""
         found = (plan.number(ip_interface(each).ip) for each in (*self.gateways, *self.gateways6))
         return [*dict.fromkeys(filter(None, found))]
 
@@ -100,38 +112,65 @@ class Network(msgspec.Struct, frozen=True):
         gateways = (each for each in self.gateway_numbers(plan) if subnet and each in subnet)
         within = IPv4Network(self.ip_range) if self.ip_range else None
         return contract.NetworkRequest(
-            self.name, subnet, within, next(gateways, None), self.internal, not self.inherited
+            self.name,
+            subnet,
+            within,
+            next(gateways, None),
+            self.internal,
+            not self.inherited,
+            IPv6Network(self.subnet6) if self.subnet6 else None,
+            allows_custom=True,
         )
 
 
-def read_request(request: NetworkRequest, addresses: Addresses) -> Network:
-    """Return the settings of a new network. Raises ConfigError for one that cannot be honoured."""
-    if request.ipv6:
-        require_ipv6(addresses)
-    if len(request.ipv4 or ()) > 1 or len(request.ipv6 or ()) > 1:
-        raise ConfigError("--subnet: a network has one subnet of each family; give a larger one")
+def read_request(
+    request: NetworkRequest, addresses: Addresses, defaults: Iterable[DefaultPool] = ()
+) -> tuple[Network, list[str]]:
+    """Return the settings of a new network, and a message for each that cannot be honoured.
+
+    A pool of Docker's own IPAM is left out if Docker may have chosen it from ``defaults``.
+    """
+    problems: list[str] = []
     outer = request.options or {}
     given = outer.get(f"{_DOCKER}generic")
     options = {key: str(value) for key, value in given.items()} if isinstance(given, dict) else {}
     network = Network(
-        _multicast(options),
-        _mtu(options),
         ipv6=bool(request.ipv6),
         internal=outer.get(f"{_DOCKER}internal") is True,
         inherited=False,
-        prefix=_prefix(options),
+        dockers_ipam=any(each.address_space == DOCKERS_SPACE for each in request.pools),
     )
-    _check_options(options, request, internal=network.internal)
+    if len(request.ipv4 or ()) > 1 or len(request.ipv6 or ()) > 1:
+        problems.append("--subnet: a network has one subnet of each family; give a larger one")
+    for pool in (*(request.ipv4 or ())[:1], *(request.ipv6 or ())[:1]):
+        if pool.aux_addresses:
+            problems.append("--aux-address is not supported; leave addresses out with --ip-range")
+        with noted(problems):
+            network = _with_pool(network, pool, addresses, defaults)
+    with noted(problems):
+        network = replace(network, multicast=_multicast(options))
+    with noted(problems):
+        network = replace(network, mtu=_mtu(options))
+    with noted(problems):
+        network = replace(network, prefix=_prefix(options))
+    problems += _unsupported(options, request, internal=network.internal)
     if (request.ipv6 or ip.Family.IPV4 not in addresses.plan.families) and not network.fits_ipv6:
-        raise ConfigError(f"{MTU}: IPv6 needs at least {ip.IPV6_MTU_MIN}, not {network.mtu}")
-    for pool in request.pools:
-        network = _with_pool(network, pool, addresses)
+        problems.append(f"{MTU}: IPv6 needs at least {ip.IPV6_MTU_MIN}, not {network.mtu}")
     if len(gateways := network.gateway_numbers(addresses.plan)) > 1:
-        raise ConfigError(
+        problems.append(
             f"--gateway: {network.gateways6[0]} does not match the IPv4 gateway; leave it out, or "
             f"give {addresses.plan.mapped(gateways[0])}"
         )
-    return network
+    return network, problems
+
+
+@contextlib.contextmanager
+def noted(problems: list[str]) -> Iterator[None]:
+    """Add a ConfigError of the block to a list, so that the user learns of all edits at once."""
+    try:
+        yield
+    except ConfigError as err:
+        problems.append(str(err))
 
 
 def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Network:
@@ -141,7 +180,10 @@ def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Netw
     others keep the defaults, with which Weave Net's networks are served.
     """
     subnets = info.subnets()
-    signs = (is_placeholder(each) or (is_lost and is_served(each, addresses)) for each in subnets)
+    signs = (
+        is_placeholder(each) or (is_lost and (is_served(each, addresses) or may_be_custom(each)))
+        for each in subnets
+    )
     if info.has_dockers_ipam or not any(signs):
         return Network()
     options = info.options or {}
@@ -150,11 +192,16 @@ def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Netw
         network = replace(network, multicast=_multicast(options), mtu=_mtu(options))
         network = replace(network, prefix=_prefix(options))
     for subnet, config in subnets.items() if info.ipam.driver in DRIVERS else ():
-        network = _with_gateway(network, subnet, config.gateway)
+        if subnet.version == 6 and is_custom(subnet, addresses):
+            network = replace(network, subnet6=str(subnet))
+        else:
+            network = _with_gateway(network, subnet, config.gateway)
     # containers that still run have the subnet, which the nodes need not choose again
     for member in (info.containers or {}).values():
         with contextlib.suppress(ValueError, ConfigError):
-            used = ip_interface(member.address6 or member.address).network
+            # on a node with IPv6 alone, the IPv4 address is a /32
+            has_ipv4 = ip.Family.IPV4 in addresses.plan.families and member.address
+            used = ip_interface(member.address if has_ipv4 else member.address6).network
             return replace(network, subnet=str(numbers_of(used, addresses)))
     return network
 
@@ -165,7 +212,8 @@ def described(network: Network, info: NetworkInfo, addresses: Addresses) -> Netw
         network, name=info.name, internal=info.internal, dockers_ipam=info.has_dockers_ipam
     )
     for subnet, config in info.subnets().items():
-        if is_served(subnet, addresses):
+        is_ours = not (network.inherited or network.dockers_ipam) and subnet.version == 4
+        if is_served(subnet, addresses) or (is_ours and may_be_custom(subnet)):
             within = None
             with contextlib.suppress(ValueError):
                 within = addresses.plan.number(ip_network(config.ip_range))
@@ -201,14 +249,18 @@ def check_endpoint_options(options: Mapping[str, object]) -> None:
             raise ConfigError(f"the endpoint option {key} is not supported; leave it out")
 
 
-def _with_pool(network: Network, pool: PoolData, addresses: Addresses) -> Network:
+def _with_pool(
+    network: Network, pool: PoolData, addresses: Addresses, defaults: Iterable[DefaultPool]
+) -> Network:
     subnet = parsed(ip_network, pool.pool, "--subnet")
-    if pool.aux_addresses:
-        raise ConfigError("--aux-address is not supported; leave addresses out with --ip-range")
-    if pool.address_space == DOCKERS_SPACE:
-        network = replace(network, dockers_ipam=True)
-        if not is_served(subnet, addresses):
-            return network
+    if subnet.version == 6:
+        require_ipv6(addresses)
+    is_dockers = pool.address_space == DOCKERS_SPACE and any(one.has(subnet) for one in defaults)
+    if is_dockers and not is_served(subnet, addresses):
+        return network
+    if subnet.version == 6 and is_custom(subnet, addresses):
+        _check_subnet6(subnet, pool, addresses)
+        return replace(network, subnet6=str(subnet))
     if pool.address_space in SPACES:  # any other IPAM makes up a gateway
         network = _with_gateway(network, subnet, pool.gateway or "")
         if is_placeholder(subnet):
@@ -218,6 +270,15 @@ def _with_pool(network: Network, pool: PoolData, addresses: Addresses) -> Networ
         mapped = addresses.plan.mapped(IPv4Network(network.subnet))
         raise ConfigError(f"--subnet: {subnet} does not match the IPv4 subnet; give {mapped}")
     return replace(network, subnet=numbers)
+
+
+def _check_subnet6(subnet: ip.Network, pool: PoolData, addresses: Addresses) -> None:
+    if ip.Family.IPV4 not in addresses.plan.families or not may_be_custom(subnet):
+        whole = addresses.plan.mapped(addresses.universe)
+        raise ConfigError(f"--subnet: the node cannot serve {subnet}; give a part of {whole}")
+    gateway = parsed(ip_interface, pool.gateway or str(subnet), "--gateway").ip
+    if int(gateway) - int(subnet.network_address) not in (0, 1):  # as on a bridge: the host
+        raise ConfigError(f"--gateway: IPv6 follows the IPv4 gateway; leave out {gateway}")
 
 
 def _with_gateway(network: Network, subnet: ip.Network, text: str) -> Network:
@@ -234,21 +295,20 @@ def _with_gateway(network: Network, subnet: ip.Network, text: str) -> Network:
     return replace(network, gateways6=network.gateways6 + given)
 
 
-def _check_options(options: dict[str, str], request: NetworkRequest, *, internal: bool) -> None:
+def _unsupported(
+    options: dict[str, str], request: NetworkRequest, *, internal: bool
+) -> Iterator[str]:
     fixed = _FIXED | {
         f"{_DOCKER}enable_ipv4": str(bool(request.ipv4)).lower(),
         f"{_DOCKER}enable_ipv6": str(bool(request.ipv6)).lower(),
     }
     for key, value in options.items():
-        if key in _HONOURED or (internal and key == _MASQUERADE):
+        if key in _HONOURED or key == _BRIDGE_NAME or (internal and key == _MASQUERADE):
             continue
         if key not in fixed:
-            raise ConfigError(
-                f"the option {key} is not supported; leave it out, the driver has {MULTICAST} "
-                f"and {MTU}"
-            )
-        if _canonical(value) != fixed[key]:
-            raise ConfigError(f"{key}={value} is not supported; leave it out, or give {fixed[key]}")
+            yield f"the option {key} is not supported; leave it out"
+        elif _canonical(value) != fixed[key]:
+            yield f"{key}={value} is not supported; leave it out, or give {fixed[key]}"
 
 
 def _canonical(value: str) -> str:

@@ -11,8 +11,8 @@ from weftnet.base.ip import Family
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.docker.engine import Ipam, NetworkInfo, NetworkSpec, Subnet
 from weftnet.docker.messages import DRIVERS
-from weftnet.docker.settings import MULTICAST
-from weftnet.docker.subnets import is_placeholder, is_served
+from weftnet.docker.settings import MULTICAST, Network
+from weftnet.docker.subnets import is_custom, is_placeholder, is_served
 from weftnet.ipam.addresses import Addresses
 
 
@@ -30,23 +30,27 @@ def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
     )
 
 
-def with_our_ipam(found: NetworkInfo, addresses: Addresses) -> NetworkSpec:
+def with_our_ipam(found: NetworkInfo, known: Network, addresses: Addresses) -> NetworkSpec:
     """Return a network that has Docker's IPAM as it would be with ours.
 
-    A subnet outside the range is Docker's choice, since the user's has been refused.
+    Docker does not say whether it has chosen a subnet. It has not if ``known`` has the subnet,
+    which is then of none of its pools. With its own choice, it shows the first address as gateway.
     """
-    config = {
-        # the first address is what Docker makes up if the user names no gateway
-        subnet: replace(each, gateway="") if each.gateway == str(subnet[0] + 1) else each
-        for subnet, each in found.subnets().items()
-        if is_served(subnet, addresses)
-    }
-    for numbers in filter(None, map(addresses.plan.number, [*config])):
+    config = {}
+    for subnet, each in found.subnets().items():
+        is_first = each.gateway.partition("/")[0] == str(subnet[0] + 1)
+        if is_served(subnet, addresses):
+            config[subnet] = replace(each, gateway="") if is_first else each
+        elif str(subnet) in (known.subnet, known.subnet6) or each.ip_range or not is_first:
+            config[subnet] = each
+    has_subnet6 = any(each.version == 6 for each in config)
+    mapped = (each for each in config if each.version == 4 or not is_custom(each, addresses))
+    for numbers in filter(None, list(map(addresses.plan.number, mapped))):
         if found.ipv4:
             config.setdefault(numbers, Subnet(str(numbers)))
-        if found.ipv6:
-            mapped = addresses.plan.mapped(numbers)
-            config.setdefault(mapped, Subnet(str(mapped)))
+        if found.ipv6 and not has_subnet6:
+            subnet6 = addresses.plan.mapped(numbers)
+            config[subnet6] = Subnet(str(subnet6))
     kept = (found.internal, found.attachable, found.options, found.labels, found.ipv4, found.ipv6)
     return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)
 

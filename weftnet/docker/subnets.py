@@ -13,6 +13,7 @@ import secrets
 from ipaddress import IPv4Network, IPv6Network
 from typing import Final
 
+from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Network
 from weftnet.ipam.addresses import Addresses
@@ -37,23 +38,34 @@ def is_placeholder(subnet: Network) -> bool:
 
 
 def is_served(subnet: Network, addresses: Addresses) -> bool:
-    """Return whether the node has addresses in a subnet."""
+    """Return whether a subnet has addresses of the range, or mapped ones."""
     if is_placeholder(subnet) or (numbers := addresses.plan.number(subnet)) is None:
         return False
     has_family = subnet.version == 4 or Family.IPV6 in addresses.plan.families
     return has_family and numbers.overlaps(addresses.universe)
 
 
+def is_custom(subnet: Network, addresses: Addresses) -> bool:
+    """Return whether a subnet is outside the address range, or outside the IPv6 prefix."""
+    whole = addresses.universe if subnet.version == 4 else addresses.plan.prefix
+    return not is_placeholder(subnet) and (whole is None or not subnet.overlaps(whole))
+
+
 def numbers_of(subnet: Network, addresses: Addresses) -> IPv4Network:
-    """Return the ring's form of a subnet. Raises ConfigError if the node has no addresses in it."""
+    """Return the IPv4 form of a subnet; a custom IPv6 one has that once its network is acquired.
+
+    Raises:
+        ConfigError: the node has no addresses in it.
+    """
     universe: Network = addresses.universe
     if subnet.version == 6:
         require_ipv6(addresses)
         universe = addresses.plan.mapped(addresses.universe)
-    if (numbers := addresses.plan.number(subnet)) is None or not is_served(subnet, addresses):
+    numbers = addresses.plan.number(subnet)
+    if numbers is None or not (is_served(subnet, addresses) or may_be_custom(numbers)):
         raise ConfigError(
             f"{subnet} is outside the network's address range; leave it out, or choose a subnet "
-            f"of {universe}"
+            f"of {universe} or a private one"
         )
     return numbers
 
@@ -63,5 +75,6 @@ def require_ipv6(addresses: Addresses) -> None:
     if Family.IPV6 not in addresses.plan.families:
         raise ConfigError(
             "the node has no IPv6 addresses; add its option --ipalloc-range6, or create the "
-            "network without --ipv6"
+            "network without --ipv6 (in Compose: without enable_ipv6, the IPv6 subnet and any "
+            "ipv6_address)"
         )

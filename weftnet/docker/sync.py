@@ -46,7 +46,7 @@ from weftnet.docker.engine import (
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.pools import Pools
 from weftnet.docker.restarts import failed_starts
-from weftnet.docker.specs import default_spec, defect, with_our_ipam
+from weftnet.docker.specs import default_spec, defect
 from weftnet.nameserver.local import EndpointNames
 from weftnet.nameserver.service import NameService
 
@@ -320,7 +320,7 @@ class EngineSync:
         async with self._changing.hold(found.name):  # Compose is about to start its containers
             if not self._networks.get(network).awaits_replacement:
                 return
-            spec = with_our_ipam(found, self._pools.addresses)
+            spec = self._networks.replacement(found)
             await self._engine.replace_network(found.id, spec)
         log.info("Docker network recreated with the node's IPAM", extra=kv(name=found.name))
 

@@ -9,7 +9,7 @@ Source of truth: docs/reference/scripting.md#output.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from ipaddress import IPv4Network, IPv6Address, ip_interface
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_interface
 from typing import Final
 
 import msgspec
@@ -32,10 +32,12 @@ class FromSubnet(msgspec.Struct, frozen=True):
     """A request for any address of a subnet; None stands for the default subnet.
 
     ``pool`` is the part of the subnet to which a container's address is limited, if any.
+    ``preferred`` are taken first if they are free.
     """
 
     subnet: Network | None
     pool: IPv4Network | None = None
+    preferred: frozenset[IPv4Address] = frozenset()
 
 
 AddressSpec = FixedAddress | FromSubnet

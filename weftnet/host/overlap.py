@@ -14,6 +14,7 @@ from ipaddress import IPv4Address, IPv4Interface, ip_network
 from typing import Final
 
 import msgspec
+from anyio.to_thread import run_sync
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Interface, Network
@@ -122,6 +123,21 @@ def check_range(
         f"Network {range_} overlaps with existing route {route.network} on host",
         f"{other}; or accept it with --allow-overlap {route.network}",
     )
+
+
+async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network]) -> None:
+    """Refuse the custom subnet of a network if it overlaps with a route, but one by ``bridge``.
+
+    Raises:
+        OverlapError: it overlaps.
+        NetlinkError: netlink failed.
+    """
+    if route := find_overlap(subnet, await run_sync(third_party_routes, bridge), allowed):
+        by = f" by {route.device}" if route.device else ""
+        raise OverlapError(
+            f"the subnet {subnet} overlaps this host's route to {route.network}{by}",
+            f"give another subnet, or launch the node with --allow-overlap {route.network}",
+        )
 
 
 def check_address(

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
@@ -224,10 +224,13 @@ class HostService:
         enforced: Iterable[NamedNetwork],
         others: Iterable[NamedNetwork] = (),
         closed: frozenset[IPv4Address] = frozenset(),
+        absent: Collection[Network] = (),
     ) -> None:
         """Set the networks of all hosts, as for :meth:`Isolation.of`; applied soon."""
         if self._universe is not None:
-            isolation = Isolation.of(self.settings.plan, self._universe, enforced, others, closed)
+            isolation = Isolation.of(
+                self.settings.plan, self._universe, enforced, others, closed, absent
+            )
             if isolation != self._isolation:
                 self._isolation = isolation
                 self._inputs_changed.set()

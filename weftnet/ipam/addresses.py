@@ -76,13 +76,14 @@ class Addresses(Protocol):
         subnet: IPv4Network | None = None,
         *,
         is_container: bool = False,
+        preferred: Iterable[IPv4Address] = (),
         timeout_s: float | None = None,
     ) -> IPv4Interface:
         """Return the address that ``ident`` holds in ``subnet``, or allocate one.
 
         The call waits for consensus and for space from other peers, without a limit or for
         ``timeout_s``. With ``is_container`` the address is freed when the container is reported
-        dead.
+        dead. A free address of ``preferred`` is taken first, even in its quarantine.
 
         Raises:
             OutOfBoundsError: the subnet is outside the universe.

@@ -17,7 +17,7 @@ import msgspec
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Interface, Network
-from weftnet.ipam.address import ADDRESS_MAX
+from weftnet.ipam.address import ADDRESS_MAX, Cidr
 from weftnet.ipam.addresses import Addresses
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
@@ -36,6 +36,23 @@ def numbers_of(addresses: Iterable[Address]) -> set[IPv4Address]:
     return set(map(number_of, addresses))
 
 
+def to_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
+    """Return what the allocator has for an address; only those of a window differ."""
+    slot = plan.custom.slot_of(address := IPv4Address(cidr.addr)) if plan.custom.slots else None
+    if slot is None or address not in slot.window or cidr.prefix_len < slot.subnet.prefixlen:
+        return cidr
+    return Cidr(cidr.addr - slot.offset, max(cidr.prefix_len, slot.window.prefixlen))
+
+
+def from_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
+    """Return the address for which an allocation stands; see :func:`to_ring`."""
+    slot = plan.custom.slot_with(IPv4Address(cidr.addr)) if plan.custom.slots else None
+    if slot is None or cidr.prefix_len < slot.window.prefixlen:  # as for the default network
+        return cidr
+    is_whole = cidr.prefix_len == slot.window.prefixlen
+    return Cidr(cidr.addr + slot.offset, slot.subnet.prefixlen if is_whole else cidr.prefix_len)
+
+
 class AddressMapping(msgspec.Struct, frozen=True):
     """The plan of a network, with the range and the default subnet of its ring."""
 
@@ -50,6 +67,10 @@ class AddressMapping(msgspec.Struct, frozen=True):
             return AddressMapping()
         return AddressMapping(addresses.plan, addresses.universe, addresses.default_subnet)
 
+    def serves(self, number: IPv4Address) -> bool:
+        """Return whether an address is of the range, or of a custom subnet of this host."""
+        return number in self.universe or self.plan.custom.slot_of(number) is not None
+
     def number(self, address: Interface) -> IPv4Interface | None:
         """Return what the allocator records for an address; None for IPv6 outside the range.
 
@@ -59,8 +80,10 @@ class AddressMapping(msgspec.Struct, frozen=True):
         if isinstance(address, IPv4Interface):
             return address
         number = self.plan.number(address)
-        if number is None or number.ip not in self.universe:
+        if number is None or not self.serves(number.ip):
             return None
+        if number.ip not in self.universe:
+            return number
         if number.network.prefixlen >= min(self.universe.prefixlen, self.default_subnet.prefixlen):
             return number
         usual = self.default_subnet if number.ip in self.default_subnet else self.universe
@@ -77,6 +100,8 @@ class AddressMapping(msgspec.Struct, frozen=True):
         if self.plan.prefix is None:
             raise ConfigError(f"{network}: this node has no IPv6 range; see --ipalloc-range6")
         mapped, found = self.plan.mapped(self.universe), self.plan.number(network)
+        if found is not None and self.plan.mapped(found) == network and self.serves(found[0]):
+            return found
         if not network.overlaps(mapped):
             raise ConfigError(f"{network} is outside the allocation range {mapped}")
         return self.default_subnet if found is None or not found.prefixlen else found
@@ -96,7 +121,7 @@ class AddressMapping(msgspec.Struct, frozen=True):
             ConfigError: as :meth:`check_family`.
         """
         number = self.number(asked)
-        if number is None or number.ip not in self.universe:
+        if number is None or not self.serves(number.ip):
             return (asked,)
         self.check_family(asked)
         given = self.plan.addresses(number)

@@ -45,13 +45,14 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
+from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.addresses import GATEWAY_IDENT
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.channel import MeshChannel
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.mapping import AddressMapping
+from weftnet.ipam.mapping import AddressMapping, to_ring
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
@@ -181,6 +182,7 @@ class IpamService:
         subnet: Cidr | None = None,
         *,
         is_container: bool = False,
+        preferred: Iterable[int] = (),
         timeout_s: float | None = None,
     ) -> Cidr:
         """Allocate an address; see :meth:`weftnet.ipam.addresses.Addresses.allocate`."""
@@ -191,6 +193,7 @@ class IpamService:
             partial(
                 self.allocator.allocate,
                 is_container=is_container,
+                preferred=preferred,
                 deadline=self._deadline(timeout_s),
             ),
             check_ident(ident),
@@ -246,6 +249,17 @@ class IpamService:
     async def prime(self, timeout_s: float | None = None) -> None:
         """Wait until there is a ring; start its initialisation if necessary."""
         await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
+
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks of all hosts, in the ring's numbers."""
+        self.allocator.set_networks(networks)
+        if self.allocator.shares.is_due or self.allocator.shares.needs_ticks:
+            self._work.set()
+
+    def take_default_share(self) -> None:
+        """Request a part of the default subnet as soon as there is a ring, unless there is one."""
+        self.allocator.shares.add_default()
+        self._work.set()
 
     async def take_shares(self, subnets: Collection[Cidr]) -> None:
         """Request a fair part of each subnet, and wait briefly; the requests outlast the wait."""
@@ -491,11 +505,17 @@ def make_ipam(
     """Restore a node's :class:`IpamService` from its state file; None without a range."""
     if settings is None:
         return None
+
+    def in_ring(one: Allocation) -> Allocation:
+        return Allocation(
+            *to_ring(plan, Cidr(one.addr, one.prefix_len)), one.ident, one.is_container
+        )
+
     return IpamService(
         settings.options(mesh.options.name, mesh.options.nick, mesh.options.uid),
         IpamStore(state),
-        in_use(settings.mapping(plan)),
-        on_bridge(settings.universe.range),
+        map(in_ring, in_use(settings.mapping(plan))),
+        map(in_ring, on_bridge(settings.universe.range)),
         mesh=mesh,
         disk_error=state.stall_reason,
     )

@@ -24,13 +24,15 @@ class RuntimeDns(msgspec.Struct, frozen=True):
     """What a runtime has set for an attachment.
 
     ``servers`` are in the container's resolv.conf, and ``upstream`` replaces the host's resolvers.
-    ``is_podmans``: the attachment is on a network of podman that has DNS.
+    ``is_podmans``: the attachment is on a network of podman that has DNS. For ``unique``, see
+    :class:`Endpoint`.
     """
 
     names: tuple[str, ...] = ()
     servers: tuple[str, ...] = ()
     upstream: tuple[str, ...] = ()
     is_podmans: bool = False
+    unique: bool = False
 
 
 class Scopes:
@@ -48,6 +50,8 @@ class Scopes:
         self.records = records
         #: Returns the name that an attachment's runtime has for its network.
         self.network_name: Callable[[Attachment], str] = lambda record: record.network
+        #: Returns whether Docker has an attachment's container, and that is no replica.
+        self.is_unique: Callable[[Attachment], bool] = lambda _: False
         #: The containers of this host, by the addresses that they have on their runtime's bridges.
         self.bridged: dict[Address, str] = {}
         self._plan = plan
@@ -64,8 +68,9 @@ class Scopes:
         for address in record.addresses:
             isolated = self.isolated(address)
             found.setdefault(usual if isolated is None else isolated.name, []).append(address)
+        unique = self.is_unique(record) or self.dns_of(record).unique
         return [
-            Endpoint(network, record.container, record.label, tuple(addresses))
+            Endpoint(network, record.container, record.label, tuple(addresses), unique=unique)
             for network, addresses in found.items()
         ]
 
@@ -82,7 +87,7 @@ class Scopes:
     def of_client(self, client: str, directory: Directory) -> Scope | None:
         """Return the scope of a source address; None for the host, and other machines."""
         address = ip_address(client)
-        if endpoints := directory.container_at(int(address)):
+        if (endpoints := directory.container_at(int(address))) and not self._is_absent(address):
             records = self._records_of(endpoints[0].container)
             if any(each.ip == address for one in records for each in one.addresses):
                 return self.of_records(records)
@@ -96,6 +101,11 @@ class Scopes:
             return None
         member = self._membership(network.name, self._plan.networks(network.subnet))
         return Scope((member,), forwards=not member.internal)
+
+    def _is_absent(self, address: Address) -> bool:
+        """Return whether an address is of a custom subnet that may mean a bridge on this host."""
+        subnets = () if self.networks is None else self.networks.absent_subnets
+        return any(address in each for each in subnets)
 
     def _has_isolated(self) -> bool:
         return self.networks is not None and bool(self.networks.enforced())

@@ -5,16 +5,19 @@ Source of truth: docs/protocol/networks.md#requests.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from typing import Final
+from collections.abc import Collection
+from typing import Final, Protocol
 
+from msgspec.structs import replace
+
+from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import DEFAULT_NETWORK, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.networks.catalogue import Catalogue
-from weftnet.networks.subnets import cidr_of
-from weftnet.networks.wire import NAME_LEN_MAX, Settings, is_name
+from weftnet.networks.subnets import cidr_of, subnet_of
+from weftnet.networks.wire import NAME_LEN_MAX, NO_WINDOW, Settings, is_name
 
 #: Most networks of one host.
 NETWORKS_MAX: Final = 4096
@@ -22,14 +25,23 @@ NETWORKS_MAX: Final = 4096
 _PREFIX_LEN_MAX: Final = 30
 
 
+class Choose(Protocol):
+    """Finds a free part of the range for ``key``, given the numbers of other networks."""
+
+    def __call__(self, key: str, length: int, taken: RangeSet, *, is_slot: bool) -> Cidr | None:
+        """Return a subnet with this prefix length."""
+
+
 def applied(request: NetworkRequest, network: Settings) -> Settings:
     """Return a network with the settings that a request gives."""
-    return Settings(
-        network.name,
-        network.subnet if request.subnet is None else cidr_of(request.subnet),
-        network.gateway if request.gateway is None else int(request.gateway),
-        network.internal if request.internal is None else request.internal,
-        network.isolated,
+    subnet = network.subnet if request.subnet is None else cidr_of(request.subnet)
+    if subnet != network.subnet:  # the slot is that of the other subnet
+        network = replace(network, subnet=subnet, slot=0, window=NO_WINDOW)
+    return replace(
+        network,
+        gateway=network.gateway if request.gateway is None else int(request.gateway),
+        internal=network.internal if request.internal is None else request.internal,
+        subnet6=str(request.subnet6) if request.subnet6 and network.isolated else network.subnet6,
     )
 
 
@@ -37,11 +49,9 @@ def admit(
     request: NetworkRequest,
     catalogue: Catalogue,
     own: Collection[Settings],
-    choose: Callable[[str, RangeSet], Cidr | None],
+    choose: Choose,
 ) -> Settings:
     """Return the network for a request on the host that has the networks ``own``.
-
-    ``choose`` finds a subnet for a name, given the addresses of other networks.
 
     Raises:
         ConfigError: the request is invalid, or contradicts a network of any host.
@@ -59,18 +69,31 @@ def admit(
     found = _existing(request, catalogue, own)
     is_default = as_open.subnet.range.covers(catalogue.space.default.range)
     if found is None and request.subnet is not None and is_default:
-        return as_open
+        found = as_open
     network = found or _new(request, catalogue, choose)
     if network.isolated:
-        _check_addresses(request, network.subnet)
+        _check_addresses(request, network)
         if network not in own:
             _check_host(network, catalogue, own)
+    elif request.subnet6 is not None:
+        raise ConfigError(
+            f'the network "{name}" is not isolated, so it cannot have the subnet '
+            f"{request.subnet6}; leave that out"
+        )
     return network
 
 
 def remedy(catalogue: Catalogue, loser: Settings) -> str:
     """Say how to end a conflict."""
-    return f'remove "{loser.name}" on {catalogue.hosts(loser)}, and create it again'
+    hosts, winner = catalogue.hosts(loser), catalogue.lost_to[loser]
+    anew = f'remove "{loser.name}" on {hosts}, and create it again'
+    lengths = {loser.subnet.prefix_len, winner.subnet.prefix_len, catalogue.space.prefix_len()}
+    if winner.name != loser.name or winner.subnet == loser.subnet or len(lengths) > 1:
+        return anew
+    return (
+        f"restart its containers on {hosts} ('docker compose restart'), which joins the two; if "
+        f"you have given the subnet, {anew}"
+    )
 
 
 def _existing(
@@ -97,51 +120,92 @@ def _existing(
     raise ConfigError(f"{difference}; give the same settings, or another name")
 
 
-def _new(
-    request: NetworkRequest, catalogue: Catalogue, choose: Callable[[str, RangeSet], Cidr | None]
-) -> Settings:
+def _new(request: NetworkRequest, catalogue: Catalogue, choose: Choose) -> Settings:
     name, space = request.name, catalogue.space
-    others = [one for one in catalogue.claims if space.is_own(one.subnet)]
-    spare = space.spare(RangeSet(one.subnet.range for one in others if one.isolated))
+    others = [one for one in catalogue.claims if not one.subnet.range.covers(space.default.range)]
+    spare = space.spare(RangeSet(one.numbers.range for one in others if one.isolated))
+    every = (*others, *catalogue.remembered)
+    taken = RangeSet(one.numbers.range for one in every if space.is_own(one.numbers))
+    network = applied(request, Settings(name, space.default))
     if request.subnet is None:
         if request.gateway is not None or request.ip_range is not None:
             raise ConfigError(f'the network "{name}" has a gateway or IP range; give a subnet too')
-        others += [one for one in catalogue.remembered if space.is_own(one.subnet)]
-        if (subnet := choose(name, RangeSet(one.subnet.range for one in others))) is None:
-            instead = ", or give a small subnet" if spare > 0 else ""
+        if (subnet := choose(name, space.prefix_len(), taken, is_slot=False)) is None:
+            raise _exhausted(name, catalogue, ", or give a small subnet" if spare > 0 else "")
+        network = replace(network, subnet=subnet)
+    else:
+        _check_subnet(request, catalogue, spare)
+    if (ipv6 := network.ipv6) is not None:
+        if not may_be_custom(ipv6):
+            raise ConfigError(f"the subnet {ipv6} is not for hosts; give a part of fd00::/8")
+        if ipv6.num_addresses < network.subnet.size:
+            longest = ipv6.max_prefixlen - 32 + network.subnet.prefix_len
             raise ConfigError(
-                f'no subnet of {space.universe} is left for the network "{name}"; remove '
-                f"networks that are not in use (see 'weft network ls'){instead}"
+                f"the subnet {ipv6} is smaller than {network.subnet}; give a /{longest} or a "
+                "larger one"
             )
-        return applied(request, Settings(name, subnet))
-    network = applied(request, Settings(name, space.default))
-    where = network.subnet.range
-    if not space.universe.range.covers(where):
+    is_inside = space.universe.range.covers(network.subnet.range)
+    # an open network may be wider than the range
+    rivals = (one for one in others if one.isolated or not is_inside or space.is_own(one.subnet))
+    if first := min(filter(network.overlaps, rivals), default=None):
+        raise ConfigError(f"{catalogue.overlap(network, first)}; give another subnet, or none")
+    if is_inside:
+        return network
+    start = cidr_of(request.ip_range).addr if request.ip_range else network.subnet.addr
+    for length in space.slot_lens(network.subnet):
+        if (slot := choose(str(network.subnet), length, taken, is_slot=True)) is not None:
+            within = start if network.subnet.range.contains(start) else network.subnet.addr
+            return replace(network, slot=slot.addr, window=subnet_of(within, length))
+    raise _exhausted(name, catalogue, "")
+
+
+def _exhausted(name: str, catalogue: Catalogue, instead: str) -> ConfigError:
+    return ConfigError(
+        f'no subnet of {catalogue.space.universe} is left for the network "{name}"; remove '
+        f"networks that are not in use (see 'weft network ls'){instead}"
+    )
+
+
+def _check_subnet(request: NetworkRequest, catalogue: Catalogue, spare: int) -> None:
+    """Check the given subnet of a new network; networks may take ``spare`` more addresses."""
+    assert request.subnet is not None
+    space, subnet = catalogue.space, cidr_of(request.subnet)
+    if not (space.universe.range.covers(subnet.range)) and not (
+        request.allows_custom and space.is_custom(subnet)
+    ):
+        other = "a private subnet outside of it, " if request.allows_custom else ""
         raise ConfigError(
-            f'the subnet {network.subnet} of the network "{name}" is outside the address range, '
-            f"and cannot be isolated; give a part of {space.universe}, or no subnet"
+            f'the subnet {subnet} of the network "{request.name}" is outside the address range, '
+            f"and cannot be isolated; give a part of {space.universe}, {other}or no subnet"
         )
-    if network.subnet.prefix_len > (longest := _PREFIX_LEN_MAX - bool(network.gateway)):
+    if subnet.prefix_len > (longest := _PREFIX_LEN_MAX - bool(request.gateway)):
         raise ConfigError(
-            f"the subnet {network.subnet} is too small, since each host needs an address in it; "
+            f"the subnet {subnet} is too small, since each host needs an address in it; "
             f"give a /{longest} or a larger one"
         )
-    if first := min((one for one in others if one.subnet.range.overlaps(where)), default=None):
-        raise ConfigError(f"{catalogue.overlap(network, first)}; give another subnet, or none")
-    if where.overlaps(space.default.range) and where.size > spare:
+    is_taken = any(
+        one.isolated and one.subnet.range.overlaps(subnet.range) for one in catalogue.claims
+    )
+    if subnet.range.overlaps(space.default.range) and subnet.size > spare and not is_taken:
         raise ConfigError(
-            f"the subnet {network.subnet} leaves too few addresses for the network "
+            f"the subnet {subnet} leaves too few addresses for the network "
             f'"{DEFAULT_NETWORK}"; give a smaller one, or remove networks that are not in use'
         )
-    return network
 
 
-def _check_addresses(request: NetworkRequest, subnet: Cidr) -> None:
+def _check_addresses(request: NetworkRequest, network: Settings) -> None:
+    subnet = network.subnet
     where = f'{subnet}, the subnet of the network "{request.name}"'
     if request.gateway is not None and not subnet.host_range.contains(int(request.gateway)):
         raise ConfigError(f"the gateway {request.gateway} is not a host address in {where}")
     if request.ip_range is not None and not subnet.range.covers(cidr_of(request.ip_range).range):
         raise ConfigError(f"the IP range {request.ip_range} is not in {where}")
+    window = network.window.range
+    if network.slot and request.ip_range and not window.overlaps(cidr_of(request.ip_range).range):
+        raise ConfigError(
+            f'the network "{request.name}" allocates from {network.window}, not from the IP range '
+            f"{request.ip_range}; give a part of that, or none"
+        )
 
 
 def _check_host(network: Settings, catalogue: Catalogue, own: Collection[Settings]) -> None:
@@ -149,5 +213,5 @@ def _check_host(network: Settings, catalogue: Catalogue, own: Collection[Setting
     if len(own) >= NETWORKS_MAX:
         raise ConfigError(f"this host has {NETWORKS_MAX} networks; remove those not in use")
     for loser in catalogue.lost_to:
-        if loser in own and loser.subnet.range.overlaps(network.subnet.range):
+        if loser in own and loser.overlaps(network):
             raise ConfigError(f"{catalogue.conflict(loser)}; {remedy(catalogue, loser)}")

@@ -10,10 +10,11 @@ from collections.abc import Collection, Iterator
 from ipaddress import IPv4Address, IPv4Network
 from typing import TypeVar
 
+from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.names import PeerName
 from weftnet.base.text import list_some
 from weftnet.contract.networks import NamedNetwork
-from weftnet.ipam.address import Cidr, Range, format_address
+from weftnet.ipam.address import ADDRESS_MAX, Cidr, Range, format_address
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.networks.subnets import Space, subnet_of
 from weftnet.networks.wire import Claim, Settings, Usage, Value
@@ -23,20 +24,21 @@ _Value = TypeVar("_Value")
 
 
 class _Disjoint:
-    """Networks whose subnets do not overlap."""
+    """Networks whose subnets and slots do not overlap."""
 
     def __init__(self) -> None:
         self.networks: list[Settings] = []
-        self._starts: list[int] = []
+        self._taken: list[tuple[Range, Settings]] = []
 
     def add(self, network: Settings) -> Settings | None:
         """Add a network, or return one that it overlaps."""
-        start, end = network.subnet.range
-        index = bisect.bisect_left(self._starts, end)
-        if index and self.networks[index - 1].subnet.range.end > start:
-            return self.networks[index - 1]
-        self._starts.insert(index, start)
-        self.networks.insert(index, network)
+        for start, end in (ranges := network.ranges()):
+            index = bisect.bisect_left(self._taken, end, key=lambda one: one[0].start)
+            if index and self._taken[index - 1][0].end > start:
+                return self._taken[index - 1][1]
+        for each in ranges:
+            bisect.insort(self._taken, (each, network), key=lambda one: one[0].start)
+        self.networks.append(network)
         return None
 
 
@@ -58,7 +60,7 @@ class Catalogue:
 
     def update(self, host: PeerName, value: Value | None, *, exists: bool) -> Cidr | None:
         """Add or remove the value of a record; return the subnet that it concerns."""
-        if isinstance(value, Usage) and self.space.universe.range.covers(value.subnet.range):
+        if isinstance(value, Usage):
             _set(self.usages, value.subnet, host, value if exists else None)
             return value.subnet
         if isinstance(value, Claim) and self.is_valid(value):
@@ -70,7 +72,15 @@ class Catalogue:
     def is_valid(self, claim: Claim) -> bool:
         """Return whether a claim counts. It may have been made for another address range."""
         network = claim.settings
-        return not network.isolated or (self.space.is_own(network.subnet) and not claim.released)
+        if not network.isolated:
+            return not (network.slot or network.subnet6)
+        if network.slot and not self.space.is_custom(network.subnet):
+            return False
+        if (ipv6 := network.ipv6) is not None and not (
+            may_be_custom(ipv6) and ipv6.num_addresses >= network.subnet.size
+        ):
+            return False
+        return self.space.is_own(network.numbers) and not claim.released
 
     def created(self, network: Settings) -> int:
         """Return the time at which the first host created a network."""
@@ -84,7 +94,10 @@ class Catalogue:
 
     def rank(self, own: Collection[Settings]) -> None:
         """Settle all conflicts: open networks win, then older ones. This host has ``own``."""
-        ranked = sorted(self.claims, key=lambda one: (one.isolated, self.created(one), one))
+        # a node of an earlier release joins with the same time, and without the IPv6 subnet
+        ranked = sorted(
+            self.claims, key=lambda one: (one.isolated, self.created(one), not one.subnet6, one)
+        )
         isolated = [one for one in ranked if one.isolated]
         self._isolated, self.lost_to, self.by_name = {}, {}, {}
         for one in isolated:
@@ -105,9 +118,10 @@ class Catalogue:
         kept_open = {one.subnet for one in own if not one.isolated}
         enforced = _Disjoint()
         for one in sorted(isolated, key=lambda one: (one not in own, one in self.lost_to)):
-            if one in own or one.subnet not in kept_open:
+            # a custom subnet may also be that of this host's LAN, or of a bridge
+            if one in own or not (one.slot or one.subnet in kept_open):
                 enforced.add(one)
-        self.enforced = {one.subnet: one for one in enforced.networks}
+        self.enforced = {one.subnet: one for one in sorted(enforced.networks, key=_subnet)}
 
     def around(self, inner: Cidr) -> Iterator[Cidr]:
         """Yield the subnets of isolated networks that contain ``inner``."""
@@ -130,8 +144,13 @@ class Catalogue:
 
     def overlap(self, network: Settings, first: Settings) -> str:
         """Explain that a network overlaps an existing one."""
+        ours, theirs = str(network.subnet), str(first.subnet)
+        if not network.subnet.range.overlaps(first.subnet.range):
+            ours, theirs = network.subnet6, first.subnet6
+            if network.numbers.range.overlaps(first.numbers.range):
+                ours, theirs = map(_with_slot, (network, first))
         return (
-            f'the subnet {network.subnet} of the network "{network.name}" overlaps {first.subnet} '
+            f'the subnet {ours} of the network "{network.name}" overlaps {theirs} '
             f'of the network "{first.name}" on {self.hosts(first)}'
         )
 
@@ -148,7 +167,7 @@ class Catalogue:
         is_held = any(each.gateway for each in members.values())
         foreign = RangeSet()
         if ourself in members:
-            foreign.add(*network.subnet.range)
+            foreign.add(*(network.window if network.slot else network.subnet).range)
             # an old node cannot say which networks it has
             known = list(of_old.clipped(network.subnet.range))
             known += [Range(a, b + 1) for each in members.values() for a, b in each.ranges]
@@ -158,6 +177,10 @@ class Catalogue:
             known.append(Range(network.subnet.range.end - 1, network.subnet.range.end))
             for start, end in known:
                 foreign.remove(start, min(end, network.subnet.range.end))
+            # both sides of a partition may have borrowed from the same share
+            foreign = foreign.joined(
+                RangeSet(self._of_rivals(network)).clipped(network.subnet.range)
+            )
         return NamedNetwork(
             network.name,
             IPv4Network(network.subnet),
@@ -169,7 +192,20 @@ class Catalogue:
             frozenset(self.claims.get(network, ())),
             self.conflict(network),
             tuple((IPv4Address(start), IPv4Address(end - 1)) for start, end in foreign),
+            network.as_slot(),
+            network.ipv6,
         )
+
+    def _of_rivals(self, network: Settings) -> Iterator[Range]:
+        """Yield the addresses that the hosts of a network in conflict with this one announce."""
+        rivals = [loser for loser, winner in self.lost_to.items() if winner == network]
+        for rival in (*rivals, *filter(None, [self.lost_to.get(network)])):
+            if (rival.name, rival.numbers) != (network.name, network.numbers):
+                for host, usage in self.usages.get(rival.subnet, {}).items():
+                    if host in self.claims[rival] and host not in self.claims[network]:
+                        yield from (
+                            Range(a, b + 1) for a, b in usage.ranges if a <= b < ADDRESS_MAX
+                        )
 
 
 def _rival(network: Settings, named: list[Settings], within: list[Settings]) -> Settings | None:
@@ -187,7 +223,17 @@ def _described(network: Settings) -> tuple[str, ...]:
         if network.gateway
         else "an automatic gateway",
         f"internal={str(network.internal).lower()}",
+        f"the IPv6 subnet {network.subnet6}" if network.subnet6 else "an automatic IPv6 subnet",
+        f"the slot {network.numbers} for {network.window}",
     )
+
+
+def _with_slot(network: Settings) -> str:
+    return f"{network.subnet} (slot {network.numbers})" if network.slot else str(network.subnet)
+
+
+def _subnet(network: Settings) -> Cidr:
+    return network.subnet
 
 
 def _set(

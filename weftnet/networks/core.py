@@ -186,14 +186,17 @@ class NetworkCore:
             self._update(self.name, old, new)
         self._announce(Kind.CLAIM, {key: each.claim for key, each in self._holdings.items()})
 
-    def _choose(self, name: str, taken: RangeSet) -> Cidr | None:
+    def _choose(self, key: str, length: int, taken: RangeSet, *, is_slot: bool) -> Cidr | None:
         peers, usages = self.replication, self.catalogue.usages
         peers.survey()
-        unnamed = [one for one in usages if any(each.unnamed for each in usages[one].values())]
+        inside = filter(self.catalogue.space.is_own, usages)
+        unnamed = [one for one in inside if any(each.unnamed for each in usages[one].values())]
         old = set(map(int, (*peers.old, *peers.unknown)))
         # a host that has just failed stays in the topology for a minute, but not in these routes
         reachable = set(map(int, (self.name, *self._mesh.routes.frame_routes())))
-        return choose(name, self.catalogue.space, taken, unnamed, self._ring, reachable, old)
+        if is_slot:  # the same on both sides of a partition, so that the ring keeps them apart
+            reachable = self._ring.peers()
+        return choose(key, length, self.catalogue.space, taken, unnamed, self._ring, reachable, old)
 
     # --- this host's addresses and endpoints -----------------------------------------------------
 
@@ -323,7 +326,8 @@ class NetworkCore:
         """Bring networks and endpoints up to date with all inputs, and emit the signals."""
         catalogue = self.catalogue
         if self._needs_ranking:
-            self._stale_subnets.update(one.subnet for one in catalogue.lost_to)
+            before_ranking = (one.subnet for pair in catalogue.lost_to.items() for one in pair)
+            self._stale_subnets.update(before_ranking)
             catalogue.rank(self.own)
             self._stale_subnets.update(one.subnet for one in catalogue.lost_to)
             self._usage.reclassify(self.own)
@@ -334,6 +338,8 @@ class NetworkCore:
                 self._update(self.name, before.get(key), self._usages.get(key))
             self._announce(Kind.USAGE, self._usages)
         if stale := self._stale_subnets:
+            for pair in catalogue.lost_to.items():  # each depends on the other's usages
+                stale.update(one.subnet for one in pair)
             known, self._stale_subnets = self.networks, set()
             self.networks = {
                 one: catalogue.merged(one, self.name, self._of_old)

@@ -30,7 +30,7 @@ from weftnet.mesh.timers import RateLimits
 from weftnet.mesh.topology.departures import Departures
 from weftnet.mesh.topology.routes import NAME_ORDER
 from weftnet.networks.table import Table
-from weftnet.networks.wire import CHANNEL, MESSAGE_LEN_MAX, Message, Record
+from weftnet.networks.wire import CHANNEL, CUSTOM_SUBNETS, MESSAGE_LEN_MAX, Message, Record
 
 #: Pause before the peers are read, since changes of the topology come in bursts.
 SURVEY_S: Final = 0.1
@@ -90,7 +90,7 @@ class Replication:
         self._compared: set[PeerName] = set()
         self._channel = mesh.channel(CHANNEL, self)
         own = mesh.own_info()
-        mesh.describe(features=(*(own.features if own else ()), CHANNEL))
+        mesh.describe(features=(*(own.features if own else ()), CHANNEL, CUSTOM_SUBNETS))
 
     # --- peers -----------------------------------------------------------------------------------
 

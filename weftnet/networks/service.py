@@ -6,22 +6,28 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple
 
 import anyio
 import anyio.to_thread
 
-from weftnet.base.errors import AllocationError, ConfigError
-from weftnet.base.ip import Interface
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.custom_subnets import Slot
+from weftnet.base.errors import AllocationError, ClaimConflictError, ConfigError
+from weftnet.base.ip import Interface, Network
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
 from weftnet.contract.warnings import NodeWarning
+from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.allocator.outside import FORM
+from weftnet.ipam.mapping import from_ring
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation, Change
 from weftnet.mesh.core import MeshCore
@@ -48,11 +54,25 @@ _PAUSE_MAX_S: Final = 0.25
 
 
 class Node(NamedTuple):
-    """The services through which networks are shared and stored."""
+    """The services through which networks are shared and stored.
+
+    ``check_routes`` raises ConfigError if the host reaches a part of a subnet by another route.
+    """
 
     mesh: Mesh
     ipam: IpamService
     store: NetworkStore
+    check_routes: Callable[[Network], Awaitable[None]] | None = None
+
+
+def set_custom_subnets(
+    plan: AddressPlan, own: Iterable[Settings], others: Iterable[Settings] = (), *kept: Slot
+) -> None:
+    """Give the plan the custom subnets of this host's networks, and the IPv6 subnets of others."""
+    own = list(own)
+    ipv6 = {IPv4Network(one.subnet): six for one in (*others, *own) if (six := one.ipv6)}
+    slots = (*kept, *filter(None, (one.as_slot() for one in own)))
+    plan.custom.replace(slots, {} if plan.prefix is None else ipv6)
 
 
 class NetworkService:
@@ -80,6 +100,10 @@ class NetworkService:
         self._has_mesh_started = False
         #: The owner of each token of the ring.
         self._tokens: dict[int, int] = {}
+        #: The address for each allocated number of a slot.
+        self._in_slots: dict[int, int] = {}
+        #: The custom subnets that only other hosts have.
+        self.absent_subnets: set[Network] = set()
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
         core = self._core = NetworkCore(self._mesh, space, stored, time.time, self._work.set)
         for each in stored.holdings:
@@ -91,7 +115,7 @@ class NetworkService:
         self.changed = core.changed
         #: The endpoints of the peer with this name have changed.
         self.endpoints_changed = core.endpoints_changed
-        self.changed.connect(lambda: addresses.set_networks(self.networks()))
+        self.changed.connect(self._networks_changed)
         if node is not None:
             self._follow(node.ipam)
         core.refresh()
@@ -108,6 +132,8 @@ class NetworkService:
         name, core = request.name, self._core
         if name == DEFAULT_NETWORK or not (request.isolated or is_name(name)):
             subnet = request.subnet or self._addresses.default_subnet
+            if self._node is not None and subnet == self._addresses.default_subnet:
+                self._node.ipam.take_default_share()
             return NamedNetwork(name, subnet, request.gateway, isolated=False)
         async with self._names.hold(name):
             is_new = (known := core.get(name)) is None or self.name not in known.hosts
@@ -118,6 +144,11 @@ class NetworkService:
                 await self._change(lambda: core.release(name, user))
                 network = await self._acquire(request, user)
             return core.networks[network]
+
+    async def check_routes(self, subnet: Network) -> None:
+        """Raise ConfigError if this host has another route to a part of a custom subnet."""
+        if self._node is not None and self._node.check_routes is not None:
+            await self._node.check_routes(subnet)
 
     async def release(self, name: str, user: str) -> None:
         """Note that a user no longer has a network; an unknown one is no error.
@@ -201,10 +232,16 @@ class NetworkService:
         return False
 
     def warnings(self) -> list[NodeWarning]:
-        """List conflicts, networks that share a subnet, and nodes that cannot isolate."""
-        self._core.refresh()
-        catalogue, old = self._core.catalogue, self._core.old
-        return [*status.warnings(catalogue, old), *status.unfiltered(catalogue, self._mesh)]
+        """List conflicts of networks and of names, and the nodes that lack a feature."""
+        core, mesh = self._core, self._mesh
+        core.refresh()
+        peers = (*core.replication.capable, *core.replication.old)
+        return [
+            *status.warnings(core.catalogue, core.old),
+            *status.unfiltered(core.catalogue, mesh),
+            *status.without_custom_subnets(core.catalogue, mesh, peers),
+            *status.duplicate_names(core.endpoints, mesh),
+        ]
 
     def announce_unfiltered(self) -> None:
         """Announce that this node cannot enforce isolation, so that every node warns of it."""
@@ -220,6 +257,22 @@ class NetworkService:
     def endpoints(self) -> Mapping[PeerName, tuple[Endpoint, ...]]:
         """Return the endpoints of all hosts, by peer name."""
         return self._core.endpoints
+
+    def check_unused(self, addresses: Iterable[Interface]) -> None:
+        """Raise ClaimConflictError if another host has an address that the ring cannot guard."""
+        plan = self._addresses.plan
+        for address in filter(self.network_of, addresses):
+            number = plan.number(address.ip)
+            slot = None if number is None else plan.custom.slot_of(number)
+            if number is not None and (slot is None or number in slot.window):
+                continue
+            for peer, endpoints in self._core.endpoints.items():
+                for one in endpoints if peer != self.name else ():
+                    if address in one.addresses:
+                        host = known.nick if (known := self._mesh.peers.get(peer)) else peer
+                        raise ClaimConflictError(
+                            f"address {address} is in use by container {one.label} on {host}"
+                        )
 
     # --- for control -----------------------------------------------------------------------------
 
@@ -277,9 +330,42 @@ class NetworkService:
 
     # --- inside ----------------------------------------------------------------------------------
 
+    def _networks_changed(self) -> None:
+        core, plan = self._core, self._addresses.plan
+        # the last addresses of a network are released a moment after it
+        kept = [
+            one
+            for one in plan.custom.slots
+            if self._node is not None
+            and self._node.ipam.allocator.uses(cidr_of(one.numbers).range)
+            and all(one.subnet != IPv4Network(each.subnet) for each in core.own if each.slot)
+        ]
+        others = (one for one in core.networks if one not in core.catalogue.lost_to)
+        set_custom_subnets(plan, core.own, others, *kept)
+        self.absent_subnets = self._find_absent()
+        self._addresses.set_networks(self.networks())
+
+    def _find_absent(self) -> set[Network]:
+        core, found = self._core, set[Network]()
+        ours = [span for one in core.own for span in one.ranges()]
+        for one in core.networks.keys() - core.own.keys():
+            for each in one.custom_subnets():
+                where = Range(int(each.network_address), int(each.broadcast_address) + 1)
+                if not any(map(where.overlaps, ours)):
+                    found.add(each)
+        return found
+
     def _follow(self, ipam: IpamService) -> None:
+        def shown(one: Allocation) -> Allocation:
+            found = from_ring(self._addresses.plan, Cidr(one.addr, one.prefix_len))
+            if found.addr != one.addr:
+                self._in_slots[one.addr] = found.addr
+            return Allocation(*found, one.ident, one.is_container)
+
         def committed(change: Change) -> None:
-            self._core.allocated(change.addrs_gone, change.allocations)
+            replaced = (one.addr for one in change.allocations if one.addr in self._in_slots)
+            gone = [self._in_slots.pop(one, one) for one in (*change.addrs_gone, *replaced)]
+            self._core.allocated(gone, list(map(shown, change.allocations)))
             is_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
             if is_moved or change.tokens_gone or change.reset:
                 ring = ipam.allocator.durable_ring
@@ -319,6 +405,8 @@ class NetworkService:
         network, changes = self._core.acquire(request, user)
         if not changes:
             return network
+        if network not in self._core.own:
+            await self._check_custom_subnets(network)
         async with self._writing:
             # another name may have got the subnet meanwhile
             network, changes = self._core.acquire(request, user)
@@ -327,6 +415,26 @@ class NetworkService:
         if is_new and network.isolated:
             await self._addresses.take_share(self._core.networks[network].subnet, request.ip_range)
         return network
+
+    async def _check_custom_subnets(self, network: Settings) -> None:
+        """Check that nothing else has the addresses of a network that this host is to get."""
+        if (node := self._node) is None:
+            return
+        subnet, prefix = IPv4Network(network.subnet), self._addresses.plan.prefix
+        if network.ipv6 is not None and prefix is not None and network.ipv6.overlaps(prefix):
+            raise ConfigError(
+                f"the subnet {network.ipv6} overlaps the nodes' prefix {prefix}; give another one"
+            )
+        for each in network.custom_subnets():
+            await self.check_routes(each)
+        if network.slot and network not in self._core.catalogue.claims:
+            lists = node.ipam.allocator.outside.lists()
+            used = (addr for (_, form), addrs in lists.items() if form == FORM for addr in addrs)
+            if addr := next(filter(network.subnet.range.contains, used), None):
+                raise ConfigError(
+                    f'a container or host on the network "{DEFAULT_NETWORK}" has the address '
+                    f"{IPv4Address(addr)} of {subnet}; detach it, or give another subnet"
+                )
 
     async def _change(self, decide: Callable[[], Changes]) -> None:
         async with self._writing:

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
-from weftnet.contract.networks import DEFAULT_NETWORK
+from weftnet.contract.networks import DEFAULT_NETWORK, REPLICA_LABEL, Endpoint
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.ipam.address import Cidr
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.admission import remedy
 from weftnet.networks.catalogue import Catalogue
-from weftnet.networks.wire import UNFILTERED
+from weftnet.networks.wire import CUSTOM_SUBNETS, UNFILTERED
 
 #: Most warnings of one kind, and most names in one.
 _SHOWN_MAX: Final = 10
@@ -54,6 +54,51 @@ def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
             "these nodes do not manage the packet filter, so their containers can get into "
             f"isolated networks: {list_some(nodes, _SHOWN_MAX)}",
             "launch them without --no-packet-filter and IPTABLES_BACKEND=none",
+        )
+
+
+def without_custom_subnets(
+    catalogue: Catalogue, mesh: Mesh, peers: Iterable[PeerName]
+) -> Iterator[NodeWarning]:
+    """Yield the warning about those of ``peers`` that cannot serve a custom subnet."""
+    if not (names := sorted({one.name for one in catalogue.claims if one.slot or one.subnet6})):
+        return
+    infos = mesh.peer_infos()
+    lacking = (
+        one for one in peers if one not in infos or CUSTOM_SUBNETS not in infos[one].features
+    )
+    known = filter(None, map(mesh.peers.get, lacking))
+    if nodes := sorted(format_peer(each.name, each.nick) for each in known):
+        yield NodeWarning(
+            WarningCode.SUBNET_OLD_NODES,
+            "these nodes can neither serve nor isolate a subnet outside the address range, as "
+            f"that of {list_some(names)}: {list_some(nodes, _SHOWN_MAX)}",
+            "update them",
+        )
+
+
+def duplicate_names(
+    endpoints: Mapping[PeerName, Iterable[Endpoint]], mesh: Mesh
+) -> Iterator[NodeWarning]:
+    """Yield a warning for each container name that several hosts have on one network."""
+    hosts: dict[tuple[str, str], dict[PeerName, bool]] = {}
+    for peer, own in endpoints.items():
+        for one in own:
+            hosts.setdefault((one.label, one.network), {})[peer] = one.unique
+    found: dict[str, tuple[str, Iterable[PeerName]]] = {}
+    for (label, network), peers in hosts.items():
+        if label and len(peers) > 1 and any(peers.values()):
+            found.setdefault(label, (network, peers))
+    for label in sorted(found)[:_SHOWN_MAX]:
+        network, where = found[label]
+        nicks = sorted(known.nick if (known := mesh.peers.get(one)) else str(one) for one in where)
+        yield NodeWarning(
+            WarningCode.CONTAINER_NAME_TWICE,
+            f'the container "{label}" runs on {list_some(nicks)}, so its clients on the network '
+            f'"{network}" use them in turn',
+            "keep it on one host: on the others, remove it and give its Compose service "
+            f"'scale: 0'. If these are replicas, give each the label {REPLICA_LABEL}=true",
+            label,
         )
 
 

@@ -53,18 +53,19 @@ class NetworkStore:
                 log.warning("network restored to the state file", extra=kv(name=network.name))
         self._write_copy()
 
-    def load(self) -> Stored:
-        """Read everything. What peers can send again is left out if it is damaged."""
-        stored = Stored()
+    def holdings(self) -> list[Holding]:
+        """Read this host's own networks."""
         try:
-            stored.holdings.extend(
-                msgspec.json.decode(text, type=Holding) for text in self._values(_OWN)
-            )
+            return [msgspec.json.decode(text, type=Holding) for text in self._values(_OWN)]
         except msgspec.DecodeError as err:  # to go on would end the isolation of a network
             raise ConfigError(
                 f"--db-prefix: a network in {self._state.path} is damaged: {err}; "
                 "move the file away to start afresh"
             ) from err
+
+    def load(self) -> Stored:
+        """Read everything. What peers can send again is left out if it is damaged."""
+        stored = Stored(self.holdings())
         for text in self._values(_RECORD):
             with suppress(ValueError):
                 if (record := Record.decode(base64.b64decode(text))) and record.is_durable:

@@ -13,11 +13,14 @@ from collections.abc import Collection, Iterator
 from ipaddress import IPv4Network
 from typing import Final, NamedTuple
 
+from weftnet.base.custom_subnets import may_be_custom
 from weftnet.ipam.address import Cidr, Range, merge_adjacent
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 
 PREFIX_LEN: Final = 22
+#: A custom subnet gets a slot of its own size, but at most this one.
+_SLOT_PREFIX_LEN: Final = 20
 #: A small range has 16 subnets, but none smaller than a /29.
 _SLOT_BITS: Final = 4
 _PREFIX_LEN_MAX: Final = 29
@@ -35,6 +38,19 @@ class Space(NamedTuple):
         """Return whether a network can have a subnet to itself."""
         where = subnet.range
         return self.universe.range.covers(where) and not where.covers(self.default.range)
+
+    def is_custom(self, subnet: Cidr) -> bool:
+        """Return whether a network can have a subnet by means of a slot."""
+        return may_be_custom(IPv4Network(subnet)) and not subnet.range.overlaps(self.universe.range)
+
+    def prefix_len(self, wanted: int = PREFIX_LEN) -> int:
+        """Return the prefix length of chosen subnets, which is longer in a small range."""
+        return min(max(wanted, self.universe.prefix_len + _SLOT_BITS), _PREFIX_LEN_MAX)
+
+    def slot_lens(self, subnet: Cidr) -> range:
+        """Return the prefix lengths that the slot of a custom subnet may have, the best first."""
+        first, last = (self.prefix_len(each) for each in (_SLOT_PREFIX_LEN, PREFIX_LEN))
+        return range(max(first, subnet.prefix_len), max(last, subnet.prefix_len) + 1)
 
     def spare(self, taken: RangeSet) -> int:
         """Count the addresses of the default subnet that further networks may take."""
@@ -60,6 +76,7 @@ def owned_by(ring: Ring, peers: Collection[int]) -> RangeSet:
 
 def choose(
     name: str,
+    length: int,
     space: Space,
     taken: RangeSet,
     unnamed: Collection[Cidr],
@@ -71,11 +88,10 @@ def choose(
 
     ``taken`` are the addresses of other networks, and ``unnamed`` the subnets in use without one.
     """
-    length = min(max(PREFIX_LEN, space.universe.prefix_len + _SLOT_BITS), _PREFIX_LEN_MAX)
-    size, default = 1 << 32 - length, space.default.range
-    small = RangeSet(each.range for each in unnamed if each.size <= size)
+    size, usual, default = 1 << 32 - length, 1 << 32 - space.prefix_len(), space.default.range
+    small = RangeSet(each.range for each in unnamed if each.size <= usual)
     available, of_old = owned_by(ring, reachable), owned_by(ring, old)
-    busy = RangeSet((*(each.range for each in unnamed), *_first_allocations(ring, default, size)))
+    busy = RangeSet((*(each.range for each in unnamed), *_first_allocations(ring, default, usual)))
     has_spare = space.spare(taken) >= size
 
     def is_free(slot: Cidr) -> bool:

@@ -77,7 +77,7 @@ class LocalUsage:
         for subnet in {*self._own, *(subnet for subnet, _ in having)}:
             members = having.get((subnet, _Role.MEMBER), [])
             network = self._network(subnet) if members or subnet in self._own else None
-            ranges = [] if network is None else list(self.owned.clipped(subnet.range))
+            ranges = [] if network is None else self._owned_in(network)
             if members:
                 ranges = list(RangeSet((*ranges, *(Range(addr, addr + 1) for addr in members))))
             outsiders = having.get((subnet, _Role.OUTSIDER), [])
@@ -92,6 +92,12 @@ class LocalUsage:
                     is_unnamed,
                 )
         return found
+
+    def _owned_in(self, network: Settings) -> list[Range]:
+        """List the addresses of a network that stand for numbers of this host."""
+        offset = network.window.addr - network.slot if network.slot else 0
+        owned = self.owned.clipped(network.numbers.range)
+        return [Range(start + offset, end + offset) for start, end in owned]
 
     def _network(self, subnet: Cidr) -> Settings | None:
         """Return the isolated network of a subnet; this host may have it as an open one."""
@@ -113,14 +119,17 @@ class LocalUsage:
         if (subnet := self._subnet(addr)) is None:
             return []
         if (network := self._network(subnet)) is None:
-            roles = [(each, _Role.OUTSIDER) for each in self._catalogue.around(Cidr(addr, 32))]
+            around = filter(self._catalogue.space.is_own, self._catalogue.around(Cidr(addr, 32)))
+            roles = [(each, _Role.OUTSIDER) for each in around]
             # the host's own address outlasts its network by a moment
             is_left = addr in self._allocations and self._allocations[addr].ident == NETWORK_IDENT
             if not is_left and subnet not in self._own and self._catalogue.space.is_own(subnet):
                 roles.append((subnet, _Role.UNNAMED))
             return roles
         roles = [(subnet, _Role.GATEWAY)] if addr == network.gateway else []
-        if subnet not in self._own or addr not in self.owned:
+        if subnet not in self._own or not any(
+            one.contains(addr) for one in self._owned_in(network)
+        ):
             roles.append((subnet, _Role.MEMBER))
         return roles
 

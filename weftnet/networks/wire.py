@@ -9,18 +9,22 @@ Source of truth: docs/protocol/networks.md#records.
 from __future__ import annotations
 
 import enum
-from ipaddress import IPv4Interface, IPv6Interface
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
+from weftnet.base.custom_subnets import Slot
+from weftnet.base.ip import Network
 from weftnet.base.names import PeerName
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
-from weftnet.ipam.address import Cidr
+from weftnet.ipam.address import Cidr, Range
 from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
 
 #: The feature in the record of a peer that does not manage its host's packet filter.
 UNFILTERED: Final = "WeftUnfiltered"
+#: The feature in the record of a peer that knows custom subnets.
+CUSTOM_SUBNETS: Final = "WeftSubnets"
 #: The name of the channel, and of the feature in the record of a peer that has it.
 CHANNEL: Final = "WeftNetworks"
 NAME_LEN_MAX: Final = 255
@@ -32,6 +36,7 @@ VERSION_MAX: Final = (1 << 63) - 1
 
 _Address = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 _Number = Annotated[int, msgspec.Meta(ge=0, le=VERSION_MAX)]
+NO_WINDOW: Final = Cidr(0, 0)
 _DAMAGED: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 
@@ -54,16 +59,61 @@ def _check_subnet(subnet: Cidr) -> None:
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cache_hash=True):
-    """What the hosts of a network have to agree on. ``gateway`` is 0 if none was given."""
+    """What the hosts of a network have to agree on. ``gateway`` is 0 if none was given.
+
+    A custom ``subnet`` has the slot that begins with the number ``slot``, for the addresses of
+    ``window``. ``subnet6`` is a custom IPv6 subnet. See :mod:`weftnet.base.custom_subnets`.
+    """
 
     name: str
     subnet: Cidr
     gateway: _Address = 0
     internal: bool = False
     isolated: bool = True
+    slot: _Address = 0
+    window: Cidr = NO_WINDOW
+    subnet6: Annotated[str, msgspec.Meta(max_length=49)] = ""
 
     def __post_init__(self) -> None:
         _check_subnet(self.subnet)
+        if self.slot:
+            _check_subnet(self.window)
+            _check_subnet(self.numbers)
+            if not self.subnet.range.covers(self.window.range):
+                raise ValueError("the window is not in the subnet")
+        if self.subnet6:
+            IPv6Network(self.subnet6)
+
+    @property
+    def numbers(self) -> Cidr:
+        """The part of the address range from which the ring allocates for the network."""
+        return Cidr(self.slot, self.window.prefix_len) if self.slot else self.subnet
+
+    @property
+    def ipv6(self) -> IPv6Network | None:
+        """The custom IPv6 subnet."""
+        return IPv6Network(self.subnet6) if self.subnet6 else None
+
+    def custom_subnets(self) -> list[Network]:
+        """List the subnets that are outside the address range, or outside the IPv6 prefix."""
+        ipv4: list[Network] = [IPv4Network(self.subnet)] if self.slot else []
+        return [*ipv4, IPv6Network(self.subnet6)] if self.subnet6 else ipv4
+
+    def as_slot(self) -> Slot | None:
+        """Return the slot of a custom subnet."""
+        parts = (self.subnet, self.window, self.numbers)
+        return Slot(*map(IPv4Network, parts)) if self.slot else None
+
+    def ranges(self) -> list[Range]:
+        """List what no other isolated network may overlap: subnets, and the slot."""
+        found = list(dict.fromkeys((self.subnet.range, self.numbers.range)))
+        if (ipv6 := self.ipv6) is not None:
+            found.append(Range(int(ipv6.network_address), int(ipv6.broadcast_address) + 1))
+        return found
+
+    def overlaps(self, other: Settings) -> bool:
+        """Return whether two networks have an address or a number in common."""
+        return any(one.overlaps(each) for one in self.ranges() for each in other.ranges())
 
 
 class Claim(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -114,12 +164,13 @@ class Usage(msgspec.Struct, frozen=True, omit_defaults=True):
         return str(self.subnet)
 
 
-class _Endpoint(msgspec.Struct, frozen=True):
+class _Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     network: str
     container: str
     label: str
     addresses: tuple[tuple[bytes, int], ...]
     names: tuple[str, ...]
+    unique: bool = False
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
@@ -182,7 +233,9 @@ def encode_value(value: Value) -> bytes:
     texts = map(printable, (value.network, value.container, value.label))
     network, container, label = texts
     names = tuple(filter(str.isprintable, value.names))
-    return msgspec.msgpack.encode(_Endpoint(network, container, label, addresses, names))
+    return msgspec.msgpack.encode(
+        _Endpoint(network, container, label, addresses, names, value.unique)
+    )
 
 
 def printable(text: str) -> str:
@@ -203,7 +256,7 @@ def _decode_value(kind: int, body: bytes) -> Value | None:
     addresses = tuple(
         IPv4Interface(each) if len(each[0]) == 4 else IPv6Interface(each) for each in raw.addresses
     )
-    return Endpoint(raw.network, raw.container, raw.label, addresses, raw.names)
+    return Endpoint(raw.network, raw.container, raw.label, addresses, raw.names, raw.unique)
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -51,6 +51,7 @@ class FileIpam:
         subnet: IPv4Network | None = None,
         *,
         is_container: bool = False,
+        preferred=(),
         timeout_s: float | None = None,
     ) -> IPv4Interface:
         network = subnet or self.default_subnet

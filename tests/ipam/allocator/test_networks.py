@@ -12,9 +12,11 @@ from tests.ipam.cluster import Cluster, Host, alone, text_of
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.addresses import NETWORK_IDENT, host_pool
+from weftnet.ipam.allocator.donations import SILENT_S
 from weftnet.ipam.allocator.fixed_addresses import FIXED_MAX, FixedAddresses
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.events import SendUnicast
+from weftnet.ipam.options import Mode
 from weftnet.ipam.store import Allocation, Change
 from weftnet.state.store import StateStore
 
@@ -67,7 +69,8 @@ def test_other_subnets_get_all_but_the_isolated_one(old: int | None) -> None:
     one, two = cluster.hosts
     create([two], "10.32.0.32/28", "10.32.0.33")
     if old is not None:  # the requester or the donor knows no networks
-        cluster.hosts[old].core.set_networks([])
+        cluster.hosts[old].restart()
+        cluster.topology()
     assert sorted(exhaust(one, None)) == [*range(1, 32), *range(48, 63)]
     assert share(one, "10.32.0.32/28") == 0
     assert len(cluster.messages) < 80
@@ -113,12 +116,154 @@ def test_a_share_arrives_when_its_owner_is_back() -> None:
     two = cluster.hosts[1]
     cluster.lose(1)
     create([two], gateway="10.33.1.1")
-    assert two.allocate("a", SHOP) == ""
-    assert "; 253 of them belong to" in two.core.waiting()[0].cause
-    two.core.cancel(two.last(), cluster.now)
+    assert share(two) == 0
+    borrowed = two.allocate("a", SHOP)
     cluster.lose()
+    cluster.pass_time(11)
     assert share(two) == 256
+    assert two.allocate("a", SHOP) == borrowed
     assert not two.core.shares.wanted
+
+
+def set_hosts(cluster: Cluster, *hosts: Host, **more) -> None:
+    """Say which hosts have the network; none ends it."""
+    network = NamedNetwork(
+        "shop", IPv4Network(SHOP), hosts=frozenset(h.name for h in hosts), **more
+    )
+    for each in cluster.hosts:
+        each.core.set_networks([network] if hosts else [])
+    cluster.pass_time(0.1)
+
+
+@pytest.mark.parametrize(
+    ("subnet", "count"), [("10.33.1.0/26", 3), (SHOP, 20), ("10.33.4.0/22", 60)]
+)
+def test_hosts_that_are_all_alone_allocate_no_address_twice(subnet: str, count: int) -> None:
+    cluster = primed(3)
+    owner, *others = cluster.hosts
+    create([owner], subnet)
+    found = [owner.allocate(f"early{n}", subnet) for n in range(count)]
+    cluster.lose(1, 2, 3)
+    create([owner, *others], subnet)
+    found += [host.allocate(f"late{n}", subnet) for host in cluster.hosts for n in range(count)]
+    assert len(set(map(IPv4Interface, found))) == 4 * count
+    cluster.lose()
+    cluster.pass_time(11)
+    for host in cluster.hosts:
+        assert all(host.core.owns(one.addr) for _, held in host.core.owned() for one in held)
+
+
+def test_connected_borrowers_use_up_a_share_without_a_duplicate() -> None:
+    cluster = primed(3)
+    cluster.announces_outside = True
+    owner, *others = cluster.hosts
+    create([owner], "10.33.1.0/26")
+    used = [owner.allocate(f"c{n}", "10.33.1.0/26") for n in range(5)]
+    cluster.lose(1)
+    create(cluster.hosts, "10.33.1.0/26")
+    found = [host.allocate(f"c{n}", "10.33.1.0/26") for n in range(31) for host in others]
+    found = [*filter(None, found), *used]
+    assert len(found) == len(set(found)) > 40
+
+
+def test_a_peer_that_is_still_in_the_topology_is_not_awaited_for_long() -> None:
+    cluster = primed(2)
+    one, two = cluster.hosts
+    create([one])
+    cluster.disconnected = {1}  # without a change of the topology
+    create([one, two])
+    assert two.allocate("a", SHOP) == ""
+    cluster.pass_time(SILENT_S + 0.1)
+    assert text_of(two.results[two.last()]).endswith("/24")
+    assert two.allocate("b", SHOP).endswith("/24")
+    assert two.claim("fixed", "10.33.1.2/24") == "ok"
+
+
+def test_a_fixed_address_fails_over_and_its_owner_does_not_take_it_back() -> None:
+    cluster = primed(2)
+    one, two = cluster.hosts
+    create([one])
+    stop_fixed(one, "10.33.1.2/24")
+    cluster.lose(1)
+    create([one, two])
+    assert two.claim("dns", "10.33.1.2/24") == "ok"
+    one.restart(stale_s=8)
+    set_hosts(cluster, one, two)
+    assert one.claim("dns", "10.33.1.2/24") == ""
+    request = one.last()
+    cluster.lose()
+    cluster.pass_time(11)
+    assert "in use there" in text_of(one.results[request])
+    assert two.core.owns(parse_address("10.33.1.2"))
+
+
+def test_only_isolated_networks_borrow() -> None:
+    cluster = primed(2)
+    cluster.lose(1)
+    assert cluster.hosts[1].allocate("a", SHOP) == ""
+
+
+def test_a_share_goes_to_the_remaining_hosts_and_at_last_to_its_first_owner() -> None:
+    cluster = primed(3)
+    home, two, three = cluster.hosts
+    before = [share(each, "10.33.0.0/16") for each in cluster.hosts]
+    sizes = []
+    for _ in range(3):
+        create([two, three])
+        assert three.allocate("a", SHOP)
+        set_hosts(cluster, two)
+        assert share(three)  # until its last address is free
+        three.ask("delete", "a")
+        assert share(two) == 256
+        set_hosts(cluster)
+        assert [share(each, "10.33.0.0/16") for each in cluster.hosts] == before
+        sizes.append(len(home.core.durable_ring))
+    assert len(set(sizes)) == 1
+
+
+def test_the_share_that_an_earlier_release_keeps_is_requested() -> None:
+    cluster = primed(3)
+    _, two, three = cluster.hosts
+    create([two, three])
+    three.restart()  # it forgets that it has had the network
+    cluster.topology()
+    set_hosts(cluster, two, foreign=((IPv4Address("10.33.1.128"), IPv4Address("10.33.1.254")),))
+    cluster.pass_time(11)
+    assert share(two) == 256
+    assert not two.core.shares.needs_ticks
+
+
+@pytest.mark.parametrize(("mode", "expected"), [(Mode.CONSENSUS, True), (Mode.OBSERVER, False)])
+def test_a_late_host_takes_a_part_of_the_default_subnet_once(mode: Mode, expected: bool) -> None:
+    cluster = Cluster(2, RANGE)
+    one, late = cluster.hosts
+    late.restart(mode=mode)
+    cluster.lose(2)
+    late.core.shares.add_default()
+    one.core.seed_ring(cluster.now)
+    cluster.lose()
+    cluster.gossip()
+    cluster.pass_time(1)
+    ring = one.core.durable_ring
+    late.core.shares.add_default()
+    cluster.pass_time(1)
+    assert one.core.durable_ring == ring
+    cluster.lose(1)
+    assert bool(late.allocate("a")) == expected
+
+
+@pytest.mark.parametrize("subnet", [RANGE, SHOP, "10.33.1.0/28"])
+def test_preferred_addresses_skip_the_quarantine_in_the_usual_order(subnet: str) -> None:
+    host = alone(RANGE, reuse_delay_s=60)
+    host.ask("prime")
+    if subnet != RANGE:
+        create([host], subnet)
+    first = [host.allocate(ident, subnet) for ident in "abc"]
+    preferred = [Cidr.parse(each).addr for each in reversed(first)]
+    for ident in "cb":
+        host.ask("delete", ident)
+    assert host.allocate("pod", subnet) not in first
+    assert [host.allocate(ident, subnet, preferred=preferred) for ident in "xy"] == first[1:]
 
 
 @pytest.mark.parametrize("loss", ["rmpeer", "drain", "restart"])

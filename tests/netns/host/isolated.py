@@ -6,12 +6,20 @@ import select
 import socket
 import struct
 from contextlib import ExitStack
-from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_address
+from ipaddress import (
+    IPv4Address,
+    IPv4Interface,
+    IPv4Network,
+    IPv6Interface,
+    IPv6Network,
+    ip_address,
+)
 from itertools import count
 
 from tests.containers.fake_addresses import FakeAddresses
 from tests.netns.host.hosted import World
 from weftnet.base.address_plan import parse_plan
+from weftnet.base.custom_subnets import Slot
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Port
 from weftnet.host.service import HostSettings
@@ -28,7 +36,21 @@ FRONT = NamedNetwork(
 )
 BACK = NamedNetwork("back", IPv4Network("10.40.2.0/24"))
 VAULT = NamedNetwork("vault", IPv4Network("10.40.3.0/24"), internal=True)
-NETWORKS = (FRONT, BACK, VAULT)
+
+
+def _custom(name: str, text: str, numbers: str, subnet6: IPv6Network | None = None) -> NamedNetwork:
+    subnet = IPv4Network(text)
+    return NamedNetwork(
+        name, subnet, slot=Slot(subnet, subnet, IPv4Network(numbers)), subnet6=subnet6
+    )
+
+
+HOME = _custom("home", "172.20.0.0/24", "10.41.0.0/24", IPv6Network("fd00:99::/60"))
+LONE = _custom("lone", "192.168.77.0/24", "10.41.1.0/24")
+PLAN.custom.replace((), {HOME.subnet: HOME.subnet6})
+NETWORKS = (FRONT, BACK, HOME, VAULT, LONE)
+#: A further address of home3.
+FIXED6 = "fd00:99::53"
 #: Name → host, gateway, addresses. A name begins with that of its network.
 CONTAINERS = {
     "front1": (0, "10.40.1.1", "10.40.1.11/24"),
@@ -38,6 +60,10 @@ CONTAINERS = {
     "back3": (1, "10.40.2.251", "10.40.2.13/24"),
     "vault1": (0, "10.40.3.250", "10.40.3.11/24"),
     "vault2": (0, "10.40.3.250", "10.40.3.12/24"),
+    "home1": (0, "172.20.0.250", "172.20.0.11/24"),
+    "home3": (1, "172.20.0.251", "172.20.0.13/24"),
+    "lone1": (0, "192.168.77.250", "192.168.77.11/24"),
+    "lone2": (0, "192.168.77.250", "192.168.77.12/24"),
     "weave1": (0, "10.32.0.250", "10.32.0.11/12"),
     "weave3": (1, "10.32.0.251", "10.32.0.13/12"),
     "weave-outsider": (0, "10.32.0.250", "10.40.1.77/12"),
@@ -61,7 +87,7 @@ def mac(name: str) -> bytes:
 
 
 class Hosts:
-    """The hosts, which are exposed on the whole range. The second one does not have ``vault``."""
+    """The hosts, which are exposed on the whole range. The second lacks ``vault`` and ``lone``."""
 
     def __init__(self, held: ExitStack) -> None:
         self._held, self._marks = held, count()
@@ -91,6 +117,7 @@ class Hosts:
             if host != at:
                 continue
             own = [one for each in given for one in PLAN.addresses(IPv4Interface(each))]
+            own += [IPv6Interface(f"{FIXED6}/60")] if name == "home3" else []
             texts = (f"{one} nodad" if one.version == 6 else str(one) for one in own)
             self.spaces[name] = world.container(number, *texts, gateway=gateway)
             port, text = f"vethwepl{number}", mac(name).hex(":")
@@ -106,11 +133,11 @@ class Hosts:
         service = served.service
 
         async def configure() -> None:
-            service.set_networks(NETWORKS)
+            service.set_networks(NETWORKS[: 5 - at], NETWORKS, absent=[LONE.subnet][:at])
             service.set_ports(self.ports[at])
             for each in PLAN.addresses(IPv4Interface(f"10.32.0.{250 + at}/12")):
                 await service.addresses.add("weave", each)
-            service.addresses.set_networks(joined := NETWORKS[: 3 - at])
+            service.addresses.set_networks(joined := NETWORKS[: 5 - 2 * at])
             for each in joined:
                 await allocator.claim(NETWORK_IDENT, IPv4Interface((each.subnet[250 + at], 24)))
                 await service.addresses.join(each)

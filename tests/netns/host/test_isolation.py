@@ -15,6 +15,7 @@ from tests.netns.host.hosted import HOST, OUTSIDE, PATIENCE_S, expose, hide
 from tests.netns.host.isolated import (
     BROADCAST,
     CONTAINERS,
+    FIXED6,
     PLAN,
     UNKNOWN,
     Hosts,
@@ -63,7 +64,7 @@ def either(hosts, request, monkeypatch):
 
 def on(network):
     found = {name for name in CONTAINERS if name.startswith(network)}
-    return found if network == "vault" else found | {"several"}
+    return found if network in ("vault", "home", "lone") else found | {"several"}
 
 
 def exchange(hosts, client, server, to, *, port=0, wait_s=5.0):
@@ -101,6 +102,8 @@ def wait_until(condition):
 def frames(sender):
     """Yield builders of frames with the sender's own, others' and special addresses."""
     numbers = {address(sender), "10.40.1.11", "10.40.1.13", "10.40.3.11", "10.32.0.11"}
+    if sender in ("home3", "weave3"):
+        numbers |= {"172.20.0.11", "192.168.77.11"}
     for ends in product(
         (*numbers, "10.40.1.1", "0.0.0.0", "198.51.100.1"),
         (*numbers, "10.40.1.255", "10.47.255.255", "255.255.255.255", "224.0.0.1", "198.51.100.2"),
@@ -115,7 +118,7 @@ def frames(sender):
 
 
 @pytest.mark.parametrize(
-    "sender", ["front2", "back3", "weave3", "weave-outsider", "weave-unmanaged"]
+    "sender", ["front2", "back3", "home3", "weave3", "weave-outsider", "weave-unmanaged"]
 )
 def test_no_frame_leaves_the_network_of_its_sender(either, sender):
     allowed, reached = on(sender[:4]) - {sender}, set()
@@ -156,6 +159,8 @@ def test_members_reach_each_other(either, form):
         ("front1", "front2"),
         ("front1", "front3"),
         ("vault1", "vault2"),
+        ("home1", "home3"),
+        ("lone1", "lone2"),
         ("weave3", "weave-outsider"),
         ("weave-unmanaged", "several"),
     ):
@@ -172,6 +177,44 @@ def test_members_reach_each_other(either, form):
     ):
         assert exchange(either, client, server, form(to)), (client, server)
     assert is_closed(either, "back1", "host0", form("10.40.1.250"))
+
+
+@both_families
+def test_a_custom_subnet_has_outbound_access_and_published_ports(either, form):
+    (host, outside), served = LAN[form], either.served[0]
+    for name in ("home1", "lone1"):
+        assert exchange(either, name, "outside", outside) == host
+        port = next(PORTS)
+        published = Published("udp", None, port, ip_address(form(address(name))), port)
+        served.call_sync(served.service.set_published, [published], name)
+        served.call(served.service.apply_published)
+        either.sh("host0", "ip neigh flush all")
+        assert exchange(either, "outside", name, host, port=port) == outside
+    assert is_closed(either, "home1", "lone1", form(address("lone1")))
+
+
+def test_any_address_of_a_custom_ipv6_subnet_is_a_members(hosts):
+    assert exchange(hosts, "home1", "home3", FIXED6)
+    solicitation = partial(icmpv6, 135, FIXED6, "fe80::1", "ff02::1:ff00:53")
+    found = hosts.receivers(hosts.tap("host1", "weave"), BROADCAST, solicitation, mac("host1"))
+    assert "home3" in found
+    hosts.sh("host1", "ip neigh flush all")
+    assert exchange(hosts, "host1", "home3", FIXED6)
+    false = b"\x02\x55" * 3
+    for sender, expected in (("back3", 0), ("weave3", 0), ("home1", 1)):
+        message = icmpv6(136, FIXED6, mapped(address(sender)), "ff02::1", b"\x02\x01" + false)
+        hosts.taps[sender].send(BROADCAST + mac(sender) + message)
+        assert hosts.sh("host1", "ip neigh").count(false.hex(":")) == expected
+    for name in hosts.spaces:
+        hosts.sh(name, "ip neigh flush all")
+
+
+def test_a_host_without_a_custom_subnet_keeps_it_for_its_lan(hosts):
+    from_lan = partial(ipv4, "192.168.77.5", address("weave3"))
+    tap = hosts.tap("host1", "weave")
+    assert hosts.receivers(tap, mac("weave3"), from_lan, mac("host1")) >= {"weave3"}
+    broadcast = partial(ipv4, address("lone1"), "255.255.255.255")
+    assert hosts.receivers("lone1", BROADCAST, broadcast) == {"lone2"}
 
 
 def test_a_port_on_several_networks_does_not_join_them(hosts):

@@ -249,5 +249,5 @@ def numbers_in_networks(bridge: str, plan: AddressPlan, universe: Range) -> list
     return [
         Allocation(int(each), each.network.prefixlen, NETWORK_IDENT, is_container=False)
         for each in filter(None, map(plan.number, own))
-        if universe.contains(int(each))
+        if universe.contains(int(each)) or plan.custom.slot_of(each.ip)
     ]

@@ -103,10 +103,9 @@ class Gateway:
     def input(self) -> _Rules:
         """Yield the rule against packets from elsewhere whose replies would go into a network."""
         no_route = match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False)
-        elsewhere = [
-            saddr(self._isolation.range_in(self._family)),
-            meta("iifname", self._bridge, "!="),
-        ]
+        elsewhere = [meta("iifname", self._bridge, "!=")]
+        if not self._isolation.has_custom(self._family):  # it spares most packets the look-up
+            elsewhere.insert(0, saddr(self._isolation.range_in(self._family)))
         yield "a network's address from elsewhere", [*elsewhere, self._from_named, no_route, DROP]
 
     def from_joined(self) -> _Rules:

@@ -15,8 +15,12 @@ Source of truth: docs/protocol/packet-filter.md#isolated-networks.
 
 from __future__ import annotations
 
+import math
 import socket
+import struct
 from collections.abc import Callable, Iterator
+from ipaddress import IPv6Network
+from itertools import chain
 from typing import Any, Final
 
 from weftnet.base.ip import Family
@@ -74,12 +78,16 @@ _SOURCE6: Final = payload("ip6", "saddr")
 class _Field:
     """The conditions on the source or destination of a frame."""
 
-    def __init__(self, load: Command, family: Family, named: str, universe: Spans) -> None:
+    def __init__(
+        self, load: Command, family: Family, named: str, universe: Spans, has_custom: bool = False
+    ) -> None:
         self._load, self._family = load, family
         self.is_named, self.is_unnamed = self.among(named), self.among(named, "!=")
         whole, last = universe[0], universe[0][1]
         self.in_range = match(load, interval(family, whole))
         self.off_range = match(load, interval(family, whole), "!=")
+        if has_custom:
+            self.in_range, self.off_range = self.among(sets.RANGES), self.among(sets.RANGES, "!=")
         #: The broadcast address of the range may also be that of a network.
         self.is_broadcast = match(load, interval(family, (last, last)))
         self.is_not_broadcast = match(load, interval(family, (last, last)), "!=")
@@ -117,7 +125,9 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
     chains["sent"] = _sent(isolation, kinds)
     chains["for-host"] = _for_host(kinds)
     chains["received"] = _delivered("received", kinds)
-    chains["from-host"] = _delivered("from-host", kinds)
+    chains["from-host"] = chain(_solicited_by_host(isolation), _delivered("from-host", kinds))
+    if isolation.absent:
+        chains["to-other-hosts"] = _absent(kinds, "from", "to")
     steps: dict[str, Callable[[_Field, _Field], _Rules]] = {
         "sent": _check_sender,
         "remote": _check_remote,
@@ -147,7 +157,13 @@ def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
     def kind(protocol: str, family: Family, suffix: str = "") -> _Kind:
         spans = isolation.spans_in(family, universe)
         source, destination = (
-            _Field(payload(protocol, each + suffix), family, sets.NAMED, spans)
+            _Field(
+                payload(protocol, each + suffix),
+                family,
+                sets.NAMED,
+                spans,
+                isolation.has_custom(family),
+            )
             for each in ("saddr", "daddr")
         )
         return [meta("protocol", protocol)], source, destination
@@ -211,6 +227,8 @@ def _prerouting(rules: HostRules, isolation: Isolation) -> _Rules:
 
 
 def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
+    if isolation.absent:
+        yield "custom subnets of other hosts", [_TO_ROUTER, _jump("to-other-hosts")]
     for plain, key, name in _remembered(isolation, sets.RECEIVED):
         checked = [match(_IN, PORTS), *plain]
         yield f"no need for {name}", [_TO_ROUTER, *checked, RETURN]
@@ -244,6 +262,11 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
     yield "a member's MAC", [not_own, match(mac, f"@{sets.MACS}"), DROP]
     yield "other EtherTypes", [_IS_OTHER, _FROM_CLOSED, DROP]
     yield from _external_to_internal(kinds, _FOR_HOST)
+    for comment, statements in _absent(kinds, "from") if isolation.absent else ():
+        yield comment, [_FROM_ROUTER, *statements]
+    for six in isolation.subnets6.values():
+        advertises = [*_ICMPV6, match(_TYPE, _ADVERTISEMENT), *_target_in(six)]
+        yield f"targets in {six}", [*advertises, saddr(six, "!="), DROP]
     for name, (conditions, source, _) in kinds.items():
         if name == "nd":
             yield "advertisements", [*_discovery(isolation, _ADVERTISEMENT), _jump("advertised")]
@@ -252,6 +275,24 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
         yield f"{name} of other hosts", [_FROM_ROUTER, *conditions, _goto(f"remote-{name}")]
         yield name, [*conditions, _goto(f"sent-{name}")]
     yield "IPv6 without a prefix", [_FROM_CLOSED, DROP]
+
+
+def _absent(kinds: dict[str, _Kind], *ends: str) -> _Rules:
+    """Yield the rules that drop frames from or to the custom subnets that this host lacks."""
+    for name, (conditions, source, to) in kinds.items():
+        for end in ends if name != "nd" else ():
+            field = source if end == "from" else to
+            yield f"{name} {end} an absent subnet", [*conditions, field.among(sets.ABSENT), DROP]
+
+
+def _target_in(subnet: IPv6Network) -> Iterator[Command]:
+    """Yield the conditions on the target of neighbour discovery, word by word."""
+    first, last = (struct.unpack("!4I", each.packed) for each in (subnet[0], subnet[-1]))
+    for index in range(math.ceil(subnet.prefixlen / 32)):
+        low, high = first[index], last[index]
+        yield match(
+            transport_bytes(8 + 4 * index, 4), {"range": [low, high]} if low < high else low
+        )
 
 
 def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> _Rules:
@@ -327,6 +368,17 @@ def _for_host(kinds: dict[str, _Kind]) -> _Rules:
     for name, (conditions, source, to) in kinds.items():
         intrudes = [*conditions, *_is_intruding(source, to), to.is_not_broadcast]
         yield f"{name} to the host in a network", [*intrudes, DROP]
+
+
+def _solicited_by_host(isolation: Isolation) -> _Rules:
+    """Yield the rule for the host's solicitations in custom IPv6 subnets, whose groups are open.
+
+    For a packet that it forwards, the host solicits from its link-local address.
+    """
+    if isolation.subnets6:
+        group = _Field(payload("ip6", "daddr"), Family.IPV6, sets.SOLICITED, ((0, 0),))
+        solicits = [*_ICMPV6, match(_TYPE, _SOLICITATION), saddr(LINK_LOCAL)]
+        yield "solicitations for a member", [*solicits, group.of(_OUT), RETURN]
 
 
 def _delivered(step: str, kinds: dict[str, _Kind]) -> _Rules:

@@ -14,7 +14,15 @@ from typing import Any, Final
 
 from weftnet.base.ip import Family, Interface
 from weftnet.host.firewall.expressions import address_type
-from weftnet.host.firewall.networks import Isolation, Spans, address_at, merged, singles, solicited
+from weftnet.host.firewall.networks import (
+    Isolation,
+    Spans,
+    address_at,
+    merged,
+    singles,
+    solicited,
+    span_of,
+)
 from weftnet.host.firewall.ports import Port, Ports
 from weftnet.linux.packet_filter.nft import Command, Listing
 from weftnet.linux.packet_filter.nft_elements import ElementChange, Interval, Key, read_keys
@@ -35,6 +43,8 @@ NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST = (
 )
 #: The host's own addresses on the bridge.
 HOST: Final = "host-addresses"
+#: The range with this host's custom subnets, if it has any; and those that only others have.
+RANGES, ABSENT = "ranges", "absent"
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"
 #: Caches of the frames that have passed the checks, which rules fill and every change empties.
@@ -81,6 +91,7 @@ def _caches(families: Iterable[Family]) -> dict[_Place, Command]:
 
 def _span_sets(family: Family) -> Iterator[_Place]:
     yield from ((_BRIDGE, name) for name in (NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST, HOST))
+    yield from ((_BRIDGE, name) for name in (RANGES, ABSENT))
     yield from ((family.nft, name) for name in (NAMED, OUTSIDERS, INTERNAL))
     if family is Family.IPV6:
         yield _BRIDGE, SOLICITED
@@ -122,16 +133,19 @@ def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[
     numbers = {
         NAMED: isolation.named,
         INTERNAL: isolation.internal,
-        OUTSIDERS: isolation.outsiders,
         FOREIGN: isolation.foreign,
         ANYCAST: anycast,
         HOST: host,
     }
     for family in isolation.families:
-        spans = {name: isolation.spans_in(family, each) for name, each in numbers.items()}
+        spans = {name: isolation.addresses_in(family, each) for name, each in numbers.items()}
+        spans[OUTSIDERS] = isolation.spans_in(family, isolation.outsiders)
+        spans[RANGES] = isolation.ranges_in(family) if isolation.has_custom(family) else ()
+        spans[ABSENT] = isolation.absent_in(family)
         if family is Family.IPV6:
             spans[SOLICITED] = solicited(isolation.named)
-            spans[FOREIGN] += solicited(isolation.foreign)
+            contested = map(span_of, isolation.contested)
+            spans[FOREIGN] = merged((*spans[FOREIGN], *contested, *solicited(isolation.foreign)))
         for table, name in _span_sets(family):
             place = table, name_in(family, name)
             yield from ((place, each) for each in _intervals(family, spans[name]))
@@ -150,8 +164,12 @@ def _of_port(isolation: Isolation, name: str, port: Port) -> Iterator[Element]:
         yield (_BRIDGE, PORT_MACS), ifname + mac + bytes(2)  # each field is padded to four bytes
     numbers = merged(one for each in subnets for one in isolation.subnets[each])
     for family in isolation.families:
-        groups = solicited(numbers) if family is Family.IPV6 else ()
-        for each in _intervals(family, isolation.spans_in(family, numbers) + groups, ifname):
+        # an address of a custom IPv6 subnet may end in any bits
+        own = singles(
+            one.ip for one in port.addresses if one.network in isolation.subnets6.values()
+        )
+        groups = solicited(numbers + own) if family is Family.IPV6 else ()
+        for each in _intervals(family, isolation.addresses_in(family, numbers) + groups, ifname):
             yield (_BRIDGE, name_in(family, PORT_NETWORKS)), each
 
 

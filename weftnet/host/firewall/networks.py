@@ -5,13 +5,14 @@ Source of truth: docs/protocol/packet-filter.md#isolated-networks.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from ipaddress import IPv4Address, IPv4Network, IPv6Address
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Any, Final
 
 from weftnet.base.address_plan import AddressPlan
+from weftnet.base.custom_subnets import ipv6_in
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Port
@@ -27,11 +28,15 @@ _SOLICITED_MASK: Final = 0xFFFFFF
 
 @dataclass(frozen=True)
 class Isolation:
-    """The isolated networks of all hosts. Spans are of the ring's numbers, in order and merged.
+    """The isolated networks of all hosts. Spans are of IPv4 addresses, in order and merged.
 
     - ``subnets``: the addresses of each network, which are its subnet without the outsiders.
     - ``named``, ``internal``: those of all networks, and of the internal ones.
     - ``outsiders``, ``foreign``: see :class:`NamedNetwork`.
+    - ``subnets6``: the custom IPv6 subnets of this host's networks. All of one in ``contested`` is
+      foreign, since another network may have the same.
+    - ``absent``: the custom subnets that only other hosts have. This one may have them on a LAN or
+      a bridge, so it only keeps them from crossing the router.
     """
 
     plan: AddressPlan
@@ -41,6 +46,9 @@ class Isolation:
     internal: Spans
     outsiders: Spans
     foreign: Spans
+    subnets6: Mapping[IPv4Network, IPv6Network]
+    contested: tuple[IPv6Network, ...]
+    absent: tuple[Network, ...]
 
     @staticmethod
     def of(
@@ -49,6 +57,7 @@ class Isolation:
         enforced: Iterable[NamedNetwork],
         others: Iterable[NamedNetwork] = (),
         closed: frozenset[IPv4Address] = frozenset(),
+        absent: Collection[Network] = (),
     ) -> Isolation | None:
         """Describe networks whose subnets do not overlap; return None if there are none.
 
@@ -56,9 +65,15 @@ class Isolation:
         ``closed`` are the addresses of containers on open networks that are internal.
         """
         ours = {each.subnet: each for each in enforced}
-        if not ours and not closed:
+        if not (ours or closed or absent):
             return None
-        every = [*ours.values(), *(one for one in others if one.subnet not in ours)]
+        rest = (one for one in others if one.subnet not in ours and one.subnet not in absent)
+        every = [*ours.values(), *rest]
+        subnets6 = {
+            one.subnet: one.subnet6
+            for one in ours.values()
+            if one.subnet6 and one.subnet6 not in absent and plan.prefix
+        }
         spans = {each.subnet: _addresses(each) for each in every if each.isolated}
         internal = (one for each in ours.values() if each.internal for one in spans[each.subnet])
         return Isolation(
@@ -69,6 +84,9 @@ class Isolation:
             merged((*internal, *singles(closed))),
             singles(one for each in ours.values() for one in each.outsiders),
             merged((int(a), int(b)) for each in ours.values() for a, b in each.foreign),
+            subnets6,
+            tuple(six for subnet, six in subnets6.items() if ours[subnet].conflict),
+            tuple(sorted(absent, key=span_of)),
         )
 
     @property
@@ -85,6 +103,44 @@ class Isolation:
         base = 0 if family is Family.IPV4 else int(self.plan.mapped(IPv4Address(0)))
         return tuple((base | first, base | last) for first, last in numbers)
 
+    def addresses_in(self, family: Family, numbers: Spans) -> Spans:
+        """Return :meth:`spans_in`, and the corresponding addresses of custom IPv6 subnets.
+
+        The numbers of a whole network stand for all of that subnet, where any may be fixed.
+        """
+        found = list(self.spans_in(family, numbers))
+        for subnet, six in self.subnets6.items() if family is Family.IPV6 else ():
+            start, end = span_of(subnet)
+            parts = [(max(a, start), min(b, end)) for a, b in numbers if a <= end and start <= b]
+            if tuple(parts) == self.subnets[subnet]:
+                found.append(span_of(six))
+            else:
+                found += (
+                    (int(ipv6_in(six, IPv4Address(a))), int(ipv6_in(six, IPv4Address(b))))
+                    for a, b in parts
+                )
+        return merged(found)
+
+    @cached_property
+    def custom(self) -> Spans:
+        """The IPv4 addresses of this host's networks that are outside the range."""
+        return merged(span_of(each) for each in self.subnets if not each.overlaps(self.universe))
+
+    def has_custom(self, family: Family) -> bool:
+        """Return whether this host's networks have addresses of a family outside the range."""
+        return bool(self.custom or (family is Family.IPV6 and self.subnets6))
+
+    def ranges_in(self, family: Family) -> Spans:
+        """Return the range together with the custom subnets of this host's networks."""
+        sixes = map(span_of, self.subnets6.values()) if family is Family.IPV6 else ()
+        return merged((*self.spans_in(family, (span_of(self.universe), *self.custom)), *sixes))
+
+    def absent_in(self, family: Family) -> Spans:
+        """Return the addresses that a family has in the subnets ``absent``."""
+        numbers = tuple(span_of(each) for each in self.absent if each.version == 4)
+        sixes = (span_of(each) for each in self.absent if each.version == family.version == 6)
+        return merged((*self.spans_in(family, numbers), *sixes))
+
     def subnet_of(self, address: Interface) -> IPv4Network | None:
         """Return the subnet of the network that an interface with this address is on."""
         return self._by_network.get(address.network)
@@ -93,7 +149,7 @@ class Isolation:
     def _by_network(self) -> dict[Network, IPv4Network]:
         found: dict[Network, IPv4Network] = {each: each for each in self.subnets}
         if self.plan.prefix is not None:
-            found |= {self.plan.mapped(each): each for each in self.subnets}
+            found |= {self.subnets6.get(one) or self.plan.mapped(one): one for one in self.subnets}
         return found
 
     @cached_property

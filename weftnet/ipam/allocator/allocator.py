@@ -149,6 +149,7 @@ class Allocator:
         now: float,
         *,
         is_container: bool = False,
+        preferred: Iterable[int] = (),
         deadline: float | None = None,
     ) -> None:
         """Allocate an address of ``subnet`` for ``ident``, or respond with the one that it has.
@@ -159,7 +160,7 @@ class Allocator:
         """
         waits = "a free address"
         cidr = subnet or self._requests.default_subnet
-        one = AddressRequest(request, ident, cidr, is_container, deadline, waits)
+        one = AddressRequest(request, ident, cidr, is_container, deadline, waits, tuple(preferred))
         self._requests.allocate(one, now)
 
     def claim(
@@ -212,6 +213,7 @@ class Allocator:
         """Release one address; respond with None or NotHeldError."""
         self._now = now
         self._requests.free(request, ident, addr, now)
+        self.shares.return_unused()
 
     def reassign(self, request: int, ident: str, addr: int, to: str, now: float) -> None:
         """Reassign an address from ``ident`` to ``to``; respond with None or NotHeldError."""
@@ -222,6 +224,7 @@ class Allocator:
         """Release all addresses of an ident; respond with None or NotHeldError."""
         self._now = now
         self._requests.delete(request, ident, now)
+        self.shares.return_unused()
 
     def cancel(self, request: int, now: float) -> None:
         """Cancel a request whose caller has left; it fails with RequestCancelledError.
@@ -274,6 +277,8 @@ class Allocator:
         if self._context.peers.set_topology(peers, self._context.state.ring.peers()):
             self.outside.peer_joined(now)
             self._context.election.peer_joined(now)
+            self.shares.peer_joined()
+        self._donations.topology_changed()
         self._gossip_changed()
         self._lifecycle.topology_changed(now)
         if not self._context.state.ring:
@@ -344,6 +349,7 @@ class Allocator:
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
         """Handle a unicast. Raises RemoteProtocolError."""
         kind = data[0] if data else -1
+        self._donations.heard(int(source))
         if kind == wire.RING_UPDATE:
             try:
                 self._retry_if(self._peer_states.on_state(data[1:], source, now), now)
@@ -356,7 +362,7 @@ class Allocator:
             if self._donations.on_denied(int(source), where, now):
                 self._requests.denied(where.start, int(source))
             self._requests.retry_waiting(now)
-            self.shares.request(now)
+            self.shares.reconcile(now)
         else:
             # Weave Net crashes or hangs on these; a later protocol may have more kinds
             self.counters["unicasts of unknown kind" if data else "empty unicasts"] += 1
@@ -376,6 +382,7 @@ class Allocator:
 
     def on_delta(self, source: PeerName, data: bytes, now: float, *, is_unicast: bool) -> None:
         """Handle a delta that ``source`` has sent or broadcast."""
+        self._donations.heard(int(source))
         self._retry_if(self._peer_states.on_delta(data, source, now, is_unicast=is_unicast), now)
 
     def encode_state(self) -> bytes:
@@ -398,7 +405,8 @@ class Allocator:
         ]
         if not self._context.stopped:
             moments.append(self._context.election.next_at)
-            if self._requests.waiting or self._context.state.to_claim() or self.shares.wanted:
+            moments.append(self._now if self.shares.is_due else self._donations.next_deadline())
+            if self._requests.waiting or self._context.state.to_claim() or self.shares.needs_ticks:
                 moments.append(self._tick_at)
         return min((moment for moment in moments if moment is not None), default=None)
 
@@ -417,10 +425,12 @@ class Allocator:
             self._gossip_changed()
             self._out.broadcast()
             self._retry_if(self._context.seed_if_decided(now), now)
+        is_due = self._donations.find_silent(now) or self.shares.is_due
         if now >= self._tick_at:
-            self._tick_at = now + TICK_S
+            self._tick_at, is_due = now + TICK_S, True
             self._donations.expire(now)
-            self._retry(now)
+            self.shares.tick()
+        self._retry_if(is_due, now)
 
     def _end_hold_down(self, now: float) -> None:
         """Release ranges whose hold-down has ended: to waiting peers first, then locally."""
@@ -511,6 +521,13 @@ class Allocator:
         """The ring's entries as of the last commit."""
         return self._context.state.shown.entries
 
+    def uses(self, where: Range) -> bool:
+        """Return whether any address of a range is allocated on this host."""
+        state = self._context.state
+        return state.space.first_used([where]) is not None or any(
+            map(where.contains, state.unconfirmed)
+        )
+
     def owns(self, addr: int) -> bool:
         """Return whether this node owns an address in the ring, allocated or free."""
         return self._context.state.is_mine(addr)
@@ -575,4 +592,4 @@ class Allocator:
             self._context.establish(now)
         self._requests.claim_unconfirmed(now)
         self._requests.retry_waiting(now)
-        self.shares.request(now)
+        self.shares.reconcile(now)

@@ -22,6 +22,9 @@ from weftnet.ipam.allocator.context import Context
 
 #: The timeout of a request, and the time for which a peer that denied one is skipped.
 REQUEST_TIMEOUT_S: Final = 5.0
+#: A peer that leaves a request for a network's addresses unanswered for this long counts as lost:
+#: a host that has failed stays in the topology for up to a minute.
+SILENT_S: Final = 3.0
 #: The rate limit per peer: the burst size, and the seconds to refill one request.
 BURST: Final = 64
 BURST_SINGLE: Final = 1024
@@ -56,6 +59,9 @@ class Donations:
         self._deferred: dict[tuple[int, Range], float] = {}
         self._buckets: dict[tuple[int, bool], float] = {}
         self._logged_no_donor: dict[Range, float] = {}
+        #: The peers that owe a response, each with the time from which it counts as lost.
+        self._owing: dict[int, float] = {}
+        self._silent: set[int] = set()
 
     # --- requesting ------------------------------------------------------------------------------
 
@@ -84,6 +90,7 @@ class Donations:
         if (network := context.subnets.around(where)) is not None:
             free, hosts = context.free_of_peers(where), set(map(int, network.hosts))
             donors.sort(key=lambda peer: -free.get(peer, 0) / (3 if peer in hosts else 1))
+            donors.sort(key=self.is_lost)
         return donors
 
     def log_no_donor(self, where: Range, now: float) -> None:
@@ -116,8 +123,44 @@ class Donations:
         request = self._requests.get(where)
         return request is not None and request.until > now
 
+    def expects(self, where: Range, now: float) -> bool:
+        """Return whether a request for this range is in flight to a peer that is not lost."""
+        return self.in_flight(where, now) and not self.is_lost(self._requests[where].peer)
+
+    def is_lost(self, peer: int) -> bool:
+        """Return whether a peer is unreachable, or has stopped responding."""
+        return peer in self._silent or not self._context.peers.reachable(peer)
+
+    def heard(self, peer: int) -> None:
+        """Record that a message of a peer has arrived."""
+        self._owing.pop(peer, None)
+        self._silent.discard(peer)
+
+    def next_deadline(self) -> float | None:
+        """Return the time at which the next peer that does not respond counts as lost."""
+        return min(self._owing.values(), default=None)
+
+    def find_silent(self, now: float) -> bool:
+        """Count the peers whose response is overdue as lost; return whether there are any."""
+        overdue = {peer for peer, until in self._owing.items() if until <= now}
+        self._owing = {peer: until for peer, until in self._owing.items() if peer not in overdue}
+        self._silent |= overdue
+        self._requests = {
+            where: request
+            for where, request in self._requests.items()
+            if request.peer not in overdue or self._context.subnets.around(where) is None
+        }
+        return bool(overdue)
+
+    def topology_changed(self) -> None:
+        """Forget the silence of peers that have left, so that they start afresh."""
+        for peer in {*self._owing, *self._silent} - self._context.peers.known.keys():
+            self.heard(peer)
+
     def _send_request(self, where: Range, peer: int, now: float) -> None:
         self._requests[where] = _SpaceRequest(peer, now + REQUEST_TIMEOUT_S)
+        if peer not in self._silent and self._context.subnets.around(where) is not None:
+            self._owing.setdefault(peer, now + SILENT_S)
         self._context.out.send(PeerName.from_int(peer), wire.encode_space_request(where))
 
     def send_failed(self, peer: int, now: float) -> None:
@@ -130,6 +173,7 @@ class Donations:
     def drop_requests(self) -> None:
         """Drop all requests: their messages were rolled back before they were sent."""
         self._requests.clear()
+        self._owing.clear()
 
     def gained(self, ranges: list[Range]) -> None:
         """Complete the requests for addresses inside ``ranges``, which have been granted."""

@@ -27,9 +27,10 @@ from weftnet.base.errors import (
     RequestCancelledError,
 )
 from weftnet.base.names import PeerName
-from weftnet.ipam.address import Cidr, format_address, subtract
+from weftnet.ipam.address import Cidr, Range, format_address, subtract
 from weftnet.ipam.addresses import NETWORK_IDENT
 from weftnet.ipam.allocator.allocation_table import IDENT_LEN_MAX, cidr_of
+from weftnet.ipam.allocator.borrowing import borrowable
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import REQUEST_TIMEOUT_S, Donations
 from weftnet.ipam.allocator.event_buffer import Redo
@@ -60,6 +61,8 @@ class AddressRequest(msgspec.Struct):
     is_container: bool
     deadline: float | None
     waits_for: str
+    #: The addresses that an allocation takes first if they are free, even in their quarantine.
+    preferred: tuple[int, ...] = ()
     tries: int = 0
     #: The time from which the next try counts. Any local event causes a try; only tries some time
     #: apart show that the owner stays unreachable.
@@ -144,11 +147,9 @@ class Requests:
         if gateways := self._context.subnets.gateways:
             skipped = reserved.joined(gateways.clipped(subnet.range))
         resting = state.resting.at(now)
-        addr = self._take_free(
-            one.ident, subnet, skipped.joined(resting) if resting else skipped, now
-        )
+        addr = self._take_free(one, subnet, skipped.joined(resting) if resting else skipped, now)
         if addr is None and resting and now >= one.waits_since + _DONOR_WAIT_S:
-            addr = self._take_free(one.ident, subnet, skipped, now)
+            addr = self._take_free(one, subnet, skipped, now)
         if addr is None:
             one.waits_since = min(one.waits_since, now)
             one.waits_for = f"a free address in {subnet}"
@@ -156,9 +157,13 @@ class Requests:
                 one.waits_for += ": the free ones are in hold-down for a few seconds"
                 return False
             parts = subtract([subnet.host_range], reserved) if reserved else [subnet.range]
-            if self._donations.request_space(parts, now):
+            is_requested = self._donations.request_space(parts, now)
+            is_expected = any(self._donations.expects(part, now) for part in parts)
+            if not is_expected and self._borrow(one, subnet, skipped):
+                return True
+            if is_requested:
                 return False
-            addr = self._take_free(one.ident, subnet, skipped, now) if resting else None
+            addr = self._take_free(one, subnet, skipped, now) if resting else None
             if addr is None and (addr := self._take_fixed(subnet, skipped, now)) is None:
                 self._donations.log_no_donor(subnet.range, now)
                 return False
@@ -167,9 +172,11 @@ class Requests:
         self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
-    def _take_free(self, ident: str, subnet: Cidr, skipped: RangeSet, now: float) -> int | None:
-        """Take the ident's previous address, or else one that is not fixed."""
-        state, where = self._context.state, subnet.host_range
+    def _take_free(
+        self, one: AddressRequest, subnet: Cidr, skipped: RangeSet, now: float
+    ) -> int | None:
+        """Take the ident's previous address, or a preferred one, or else one that is not fixed."""
+        state, where, ident = self._context.state, subnet.host_range, one.ident
         fixed = state.fixed.ranges
         avoided = skipped.joined(fixed.clipped(where)) if fixed else skipped
         preferred: Iterable[int] = [
@@ -177,12 +184,38 @@ class Requests:
             for addr in self._previous.inside(ident, where)
             if addr not in skipped and (addr not in fixed or state.fixed.by_age[addr] == ident)
         ]
+        given: Iterable[int] = sorted(
+            addr for addr in one.preferred if where.contains(addr) and addr not in avoided
+        )
         if (network := self._context.subnets.around(where)) is not None:
             whole = subnet_of(network)
             if subnet == whole or ident == NETWORK_IDENT:  # an ip_range is for automatic addresses
+                first = unlikely_fixed([Range(addr, addr + 1) for addr in given], whole.range)
                 free = state.space.fresh_runs(where, now, avoided)
-                preferred = chain(preferred, unlikely_fixed(free, whole.range))
-        return state.allocate(where, now, preferred, avoided)
+                given = chain(first, given, unlikely_fixed(free, whole.range))
+        return state.allocate(where, now, chain(preferred, given), avoided)
+
+    def _borrow(self, one: AddressRequest, subnet: Cidr, skipped: RangeSet) -> bool:
+        """Grant an address of a lost peer, if the subnet is that of an isolated network."""
+        context, state = self._context, self._context.state
+        if (network := context.subnets.around(subnet.range)) is None:
+            return False
+        lenders = set(filter(self._donations.is_lost, context.free_of_peers(subnet.range)))
+        free = [
+            addr
+            for addr in borrowable(context, subnet.range, subnet_of(network).range, lenders)
+            if subnet.host_range.contains(addr)
+            and not (addr in skipped or addr in state.unconfirmed or addr in state.fixed.ranges)
+            and not context.outside.users(addr)
+        ]
+        if not free or context.hold_down.has_duplicate_name:
+            return False
+        again = {*self._previous.inside(one.ident, subnet.range)} or {*one.preferred}
+        addr = next(filter(again.__contains__, free), free[0])
+        ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
+        state.hold_borrowed(Allocation(addr, subnet.prefix_len, ident, one.is_container))
+        context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
+        return True
 
     def _take_fixed(self, subnet: Cidr, skipped: RangeSet, now: float) -> int | None:
         """Take the fixed address that was claimed longest ago, unless a lost peer has space."""
@@ -228,6 +261,16 @@ class Requests:
             )
             self._fail(one, ClaimConflictError(text))
             return True
+        single = Range(cidr.addr, cidr.addr + 1)
+        # in an isolated network, other hosts borrow addresses while the owner is down
+        is_shared = one.record_at is None and self._context.subnets.around(single) is not None
+        for user in self._context.outside.users(cidr.addr) if is_shared else ():
+            if self._context.peers.reachable(user):
+                self._fail_as_used(one, cidr, user)
+                return True
+        if is_shared and self._context.hold_down.covers(single):
+            one.waits_for = f"the end of the hold-down of {cidr}"
+            return False
         if not inside or state.is_mine(cidr.addr) or cidr.addr in state.leased:
             self._record(one, cidr)
             return True
@@ -241,6 +284,9 @@ class Requests:
                 one.tries += 1
                 one.counts_from = now + REQUEST_TIMEOUT_S
             asked = self._donations.request_address(cidr.addr, owner, now)
+            if is_shared and self._donations.is_lost(owner):
+                self._record(one, cidr)
+                return True
         if one.record_at is not None and (not asked or now >= one.record_at):
             self._record(one, cidr)
             return True
@@ -297,10 +343,13 @@ class Requests:
         for one in list(self.claims.values()):
             if one.cidr is not None and one.cidr.addr == addr:
                 del self.claims[one.request]
-                text = f"{self._owned_by(one.cidr, source)} - it is in use there"
-                if name := self.container_at(PeerName.from_int(source), addr):
-                    text += f" by container {name}"
-                self._fail(one, ClaimConflictError(text))
+                self._fail_as_used(one, one.cidr, source)
+
+    def _fail_as_used(self, one: AddressRequest, cidr: Cidr, peer: int) -> None:
+        text = f"{self._owned_by(cidr, peer)} - it is in use there"
+        if name := self.container_at(PeerName.from_int(peer), cidr.addr):
+            text += f" by container {name}"
+        self._fail(one, ClaimConflictError(text))
 
     # --- other requests --------------------------------------------------------------------------
 

@@ -185,6 +185,10 @@ class LocalState:
             self._touch(allocation.addr, -1)
         self._hold(allocation)
 
+    def hold_borrowed(self, allocation: Allocation) -> None:
+        """Record the allocation of an address that another peer owns."""
+        self._hold(allocation)
+
     def _hold(self, allocation: Allocation) -> None:
         self.allocations.add(allocation)
         addr = allocation.addr

@@ -59,9 +59,9 @@ class NamedSubnets:
                 return self._isolated[subnet]
         return None
 
-    def of_host(self, name: PeerName) -> list[Range]:
-        """List the isolated subnets that a host has."""
-        return [subnet.range for subnet, one in self._isolated.items() if name in one.hosts]
+    def of_host(self, name: PeerName) -> dict[Range, NamedNetwork]:
+        """Return the isolated networks that a host has, by subnet."""
+        return {subnet.range: one for subnet, one in self._isolated.items() if name in one.hosts}
 
     def allocated_for(self, address: Cidr) -> NamedNetwork | None:
         """Return the isolated network in whose subnet or ``ip_range`` an address was allocated."""
@@ -86,6 +86,11 @@ class NamedSubnets:
         return self.around(Range(address.addr, address.addr + 1))
 
 
+def is_popular(addr: int) -> bool:
+    """Return whether people like to give an address with this last octet to a container."""
+    return addr % 256 in _POPULAR
+
+
 def unlikely_fixed(free: list[Range], subnet: Range) -> Iterator[int]:
     """Yield the addresses of ``free`` that a Compose file is unlikely to fix, the best first.
 
@@ -93,9 +98,7 @@ def unlikely_fixed(free: list[Range], subnet: Range) -> Iterator[int]:
     """
     middle = Range(subnet.start + min(16, subnet.size // 2), subnet.end - 3)
     for run in free:
-        yield from (
-            one for one in range(*run) if one % 256 not in _POPULAR and middle.contains(one)
-        )
+        yield from (one for one in range(*run) if not is_popular(one) and middle.contains(one))
     # people count upwards from the second address, since a bridge has the first
     first = subnet.start + 1
     rest = [one for run in free for one in range(*run) if one % 256 % 10 and one % 256 < 253]
