@@ -17,7 +17,7 @@ from tests.host.netns_host import ruleset, sh
 from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ConfigError, NetlinkError
-from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.control import reset
 from weftnet.doctor import examination as doctor
 from weftnet.doctor.check import OK, Check
@@ -434,3 +434,11 @@ def faults(*warnings):
     report = {"WarningDetails": [each.record() for each in warnings]}
     checks = doctor.examine(DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node=report))
     return [each for each in checks if each.state != OK]
+
+
+def test_every_fault_of_the_node_is_shown():
+    codes = [code for code in WarningCode if code.severity is not Severity.INFO]
+    given = [NodeWarning(code, text) for code in codes for text in ("one", "another")]
+    report = {"WarningDetails": [each.record() for each in given]}
+    shown = [(each.code, each.detail) for each in doctor._node_warnings(report, [])]
+    assert shown == [(each.code, each.text) for each in given]

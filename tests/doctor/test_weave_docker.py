@@ -36,6 +36,23 @@ def test_docker_host(value: str, warned: bool) -> None:
 
 def test_a_host_without_docker_has_no_check(tmp_path: Path) -> None:
     assert examine_docker(HostFiles(str(tmp_path))) == []
+    assert weave_docker.examine_docker_version(HostFiles(str(tmp_path))) == []
+
+
+@pytest.mark.parametrize(
+    ("version", "warned"),
+    [
+        *((each, True) for each in ("28.0.0", "28.0.0-rc.1", "28.5.2+dfsg4", "29.0.4")),
+        *((each, False) for each in ("27.5.1", "29.1.0", "30.0.0", "5.8.2", "dev", "", None, 28)),
+    ],
+)
+def test_versions_that_map_a_containers_own_address(
+    monkeypatch: pytest.MonkeyPatch, version: object, warned: bool
+) -> None:
+    response = Response(200, json.dumps({"Version": version}).encode(), "/version")
+    monkeypatch.setattr(weave_docker, "request", lambda *_, **__: response)
+    checks = weave_docker.examine_docker_version(HostFiles())
+    assert [(each.state, "29.1" in each.remedy) for each in checks] == [("warn", True)] * warned
 
 
 def found_in(responses: dict[str, bytes]) -> list[str]:

@@ -30,7 +30,7 @@ from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
-from weftnet.doctor.weave_docker import examine_docker, examine_docker_host
+from weftnet.doctor.weave_docker import examine_docker, examine_docker_host, examine_docker_version
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
 from weftnet.host.addresses.kernel import list_gateways
@@ -105,6 +105,8 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)
     checks += examine_docker(options.files)
+    if options.node is None or options.node.get("DockerDriver"):
+        checks += examine_docker_version(options.files)
     checks += examine_docker_host(os.environ, options.api)
     overlaps = {WarningCode.RANGE_OVERLAP, WarningCode.RANGE_INSIDE_ROUTE}
     # a node in a pod reports overlaps itself, with the remedy for a cluster

@@ -1,4 +1,4 @@
-"""Checks for what Docker still expects of Weave Net's proxy and of its plugin for Swarm.
+"""Checks of Docker: its version, and what it still expects of Weave Net's proxy and Swarm plugin.
 
 Neither is replaced. What depends on them goes on running, and fails at its next start.
 
@@ -32,6 +32,10 @@ _SWARM_PLUGIN: Final = re.compile(r"(.*/)?weaveworks/net-plugin([:@].*)?")
 _SWARM_DESCRIPTION: Final = "Weave Net plugin for Docker"
 _PROXY: Final = "Docker proxy"
 
+#: The first release that writes a remote IPAM driver's address as IPv4-mapped, and the first that
+#: no longer does. Ref: moby, libnetwork/endpoint.go, getEtcHostsAddrs.
+_MAPS_FROM, _MAPS_UNTIL = (28, 0), (29, 1)
+
 _Item = TypeVar("_Item")
 
 
@@ -61,6 +65,28 @@ class _Plugin(msgspec.Struct, rename="pascal"):
     name: str = ""
     enabled: bool = False
     config: _PluginConfig = msgspec.field(default_factory=_PluginConfig)
+
+
+class _Version(msgspec.Struct, rename="pascal"):
+    version: str = ""
+
+
+def examine_docker_version(files: HostFiles) -> list[Check]:
+    """Warn of a Docker that puts ``::ffff:`` before containers' own addresses. Blocking."""
+    try:
+        socket = Path(files.path(_DOCKER_SOCKET))
+        text = request(socket, "GET", "/version", timeout_s=_TIMEOUT_S).text
+        version = msgspec.json.decode(text, type=_Version).version
+    except (RequestError, msgspec.DecodeError, RecursionError):  # see examine_docker
+        return []
+    found = re.match(r"(\d{1,4})\.(\d{1,4})(\.\d+)?", version)
+    if found is None or not _MAPS_FROM <= (int(found[1]), int(found[2])) < _MAPS_UNTIL:
+        return []
+    detail = (
+        f"Docker {found[0]} writes a container's own address as ::ffff:A.B.C.D into its /etc/hosts "
+        "on Weftnet's networks, which breaks programs that use 'hostname -i'"
+    )
+    return [Check("Docker version", WARN, detail, "upgrade to Docker 29.1 or later")]
 
 
 def examine_docker(files: HostFiles) -> list[Check]:
