@@ -22,7 +22,7 @@ NETWORKS = (
         "shop_back", IPv4Network("10.32.8.0/22"), internal=True, hosts=_HOSTS | {name_of(4)}
     ),
 )
-_ENDPOINTS = {
+ENDPOINTS = {
     name_of(0): (
         endpoint("shop_front", "shop-app-1", "10.32.4.1/22", "app"),
         endpoint("shop_back", "shop-app-1", "10.32.8.1/22", "app"),
@@ -40,5 +40,5 @@ async def _refuse(name):
 
 
 SHOP = NetworkHost(
-    lambda node: NetworksView(node, NETWORKS, _ENDPOINTS, {name_of(2)}), _refuse, _refuse
+    lambda node: NetworksView(node, NETWORKS, ENDPOINTS, {name_of(2)}), _refuse, _refuse
 )

@@ -8,9 +8,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from tests.api.networks import ENDPOINTS, NETWORKS
 from tests.api.views import THEM, US, forwarder, live, member, node, pair, sample, target
 from tests.control.router_link.fake_router import READY
-from weftnet.api.node_view import ConnectionView, LinkView, PeerView
+from weftnet.api.node_view import ConnectionView, KnownNetworks, LinkView, PeerView
 from weftnet.api.views import report, status
 from weftnet.api.views.printable import json_bytes, json_text, printable
 from weftnet.api.views.template import Template
@@ -256,3 +257,13 @@ def test_json_is_safe_on_a_terminal() -> None:
     indented = json_bytes({"nick": hostile}, indent=4).decode()
     assert indented == f'{{\n    "nick": {json_text(hostile)}\n}}'
     assert printable("a\x00\x9b\u202e\U000e0001é") == "a\\x00\\x9b\\u202e\\U000e0001é"
+
+
+def test_networks_and_containers_of_all_hosts_add_one_line() -> None:
+    view = msgspec.structs.replace(node(), networks=KnownNetworks(NETWORKS, ENDPOINTS))
+    before, line, after = status.summary(view).partition(
+        "       Networks: 3, with 4 containers on all hosts\n"
+    )
+    assert line
+    assert before + after == status.summary(node())
+    assert report.summary(view)["AllHosts"] == {"Networks": 3, "Containers": 4}

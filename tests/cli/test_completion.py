@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.api.networks import SHOP
 from tests.api.served import Served
 from weftnet.cli import completion
 from weftnet.cli.main import main
@@ -52,3 +53,12 @@ def test_namespaces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion, "_NAMED", tmp_path)
     monkeypatch.setitem(os.environ, "PATH", str(tmp_path))
     assert completion.running() == ["blue"]
+
+
+def test_containers_of_all_hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    api = Served(tmp_path, networks=SHOP)
+    monkeypatch.setenv("WEAVE_HTTP_ADDR", str(api.unix))
+    with api.running():
+        offered = completion.pingable()
+    assert "shop-db-1" in offered
+    assert not any("job" in each for each in offered)

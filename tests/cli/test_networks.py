@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from ipaddress import IPv4Network
 
 import pytest
@@ -12,6 +13,7 @@ from tests.api.networks import NETWORKS, SHOP, endpoint
 from tests.api.served import Served
 from tests.ui.network import Network, name_of
 from weftnet.api.views.networks import ROWS_MAX, NetworksView
+from weftnet.cli import client
 from weftnet.cli.main import main
 from weftnet.ui.page import Query
 
@@ -109,5 +111,44 @@ def test_the_web_ui_has_bounded_tables_and_finds_the_rest():
     view = NetworksView(Network.of(2).view(), networks, endpoints, ())
     shown = view.tables(Query())
     assert (len(shown.networks), len(shown.endpoints)) == (ROWS_MAX, ROWS_MAX)
-    assert (shown.networks_total, shown.endpoints_total) == (501, 500)
+    assert (shown.networks_total, shown.endpoints_total, shown.containers_total) == (501, 500, 1)
     assert [one.network for one in view.tables(Query(find="n499")).endpoints] == ["n499"]
+
+
+def test_a_container_with_two_interfaces_on_a_network_counts_once():
+    both = [endpoint("shop_front", "app", f"10.32.4.{last}/22") for last in (1, 2)]
+    view = NetworksView(Network.of(2).view(), NETWORKS[:1], {name_of(1): both}, ())
+    assert [one["Containers"] for one in view.networks()] == [0, 1]
+
+
+@pytest.mark.parametrize("command", ["create", "connect", "disconnect", "prune"])
+def test_commands_of_the_runtimes_are_named(weft, command):
+    code, out, err = weft("network", command, "shop")
+    assert (code, out) == (1, "")
+    assert f"'docker network {command}" in err
+    assert f"'podman network {command}" in err
+
+
+@pytest.mark.parametrize("exposed", [[], ["10.32.0.1/16"]])
+def test_ps_has_the_networks_on_a_terminal_only(weft, monkeypatch, exposed):
+    ident, addresses = b"shop-app-1".hex(), ["10.32.4.1/22", "10.32.8.1/22"]
+    app = {"Container": ident, "Label": "shop-app-1", "Mac": "m1", "Addresses": addresses}
+    own = {"Mac": "m0", "Addresses": exposed}
+    attached, call = {"Attachments": [app], "Expose": own, "NamedNetworks": True}, client.call_json
+
+    def respond(where, method, path, **more):
+        return attached if path == "/attach" else call(where, method, path, **more)
+
+    monkeypatch.setattr(client, "call_json", respond)
+    assert weft("ps")[1].splitlines() == [
+        " ".join(("weave:expose m0", *exposed)),
+        f"{ident[:12]} m1 10.32.4.1/22 10.32.8.1/22",
+    ]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    monkeypatch.setenv("NO_COLOR", "1")
+    assert [line.split() for line in weft("ps")[1].splitlines()] == [
+        ["NETWORK", "CONTAINER", "ADDRESSES", "ID", "MAC"],
+        ["shop_back", "shop-app-1", "10.32.8.1/22", ident[:12], "m1"],
+        ["shop_front", "shop-app-1", "10.32.4.1/22", ident[:12], "m1"],
+        *(["weave", "weave:expose", each, "weave:expose", "m0"] for each in exposed),
+    ]

@@ -38,9 +38,9 @@ def test_terminals_get_colours_and_a_heading(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setenv("NO_COLOR", "1")
     assert terminal.highlight(_PAGE) == _PAGE
     assert networks.format_rows(_ROWS).splitlines() == [
-        "CONTAINER     NAME        MAC                ADDRESSES",
-        "abababababab  shop/web-0  02:00:00:00:00:01",
-        "c1                        02:00:00:00:00:02  10.32.0.2/12",
+        "NETWORK  CONTAINER   ADDRESSES     ID            MAC",
+        "-        c1          10.32.0.2/12  c1            02:00:00:00:00:02",
+        "-        shop/web-0  -             abababababab  02:00:00:00:00:01",
     ]
 
 

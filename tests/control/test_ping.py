@@ -12,8 +12,9 @@ import anyio.lowlevel
 import pytest
 from msgspec.structs import replace
 
+from tests.api.networks import endpoint
 from tests.api.views import forwarder, member, node, target
-from weftnet.api.node_view import LinkView, PeerView
+from weftnet.api.node_view import KnownNetworks, LinkView, PeerView
 from weftnet.api.ping import PingRequest
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import Connection, Snapshot, UnicastRoute
@@ -23,7 +24,7 @@ from weftnet.control.ping.network import Network
 from weftnet.control.ping.queries import CHANNEL, PeerState
 from weftnet.control.ping.results import PingError, Result
 from weftnet.control.ping.session import OLD_DISTANT_MAX, Session
-from weftnet.control.ping.targets import Stranger, resolve
+from weftnet.control.ping.targets import Container, Stranger, resolve
 from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.mesh.gossip.peer_info import PeerInfo
 
@@ -205,6 +206,28 @@ def test_targets():
     for text in (".", "[", "]:", "::", "224.0.0.1", "a:b:c", "/", "\0", "1.2.3"):
         with pytest.raises(PingError):
             resolve(network, text)
+
+
+def test_containers_of_all_hosts_are_targets():
+    endpoints = {
+        HUB: [
+            endpoint("front", "Shop-app-1", "10.32.4.1/22", "app"),
+            endpoint("back", "Shop-app-1", "10.32.8.1/22", "app"),
+            endpoint("back", "shop-db-1", "10.32.8.2/22", "db"),
+        ],
+        FAR: [
+            endpoint("back", "shop-db-1", "10.32.9.2/22", "db"),
+            endpoint("weave", "db", "10.32.0.3/12"),
+        ],
+    }
+    network = Network(replace(Star().network().view, networks=KnownNetworks((), endpoints)))
+    for text in ("Shop-app-1", "app", b"Shop".hex(), "10.32.4.1"):
+        assert resolve(network, text) == Container(IPv4Address("10.32.4.1"), "Shop-app-1", HUB)
+    assert resolve(network, "db") == Container(IPv4Address("10.32.0.3"), "db", FAR)
+    with pytest.raises(PingError, match=r"10\.32\.8\.2 on h2, 10\.32\.9\.2 on h3"):
+        resolve(network, "shop-db-1")
+    with pytest.raises(PingError, match="did you mean shop-db-1"):
+        resolve(network, "shop-db-2")
 
 
 def test_a_shared_nickname_is_ambiguous():

@@ -80,3 +80,9 @@ def test_changes_between_two_samples() -> None:
     more = seen(replace(network, nicks=[*network.nicks, "h6"]))
     assert changes(before, more) == ["h6 joined"]
     assert changes(more, before) == ["h6 left"]
+
+
+def test_every_warning_of_the_node_is_shown() -> None:
+    given = tuple(NodeWarning(code, "text") for code in WarningCode)
+    view = with_fields(seen(Network(["a", "b"])), warnings=given)
+    assert sorted(each.code for each in findings(view)) == sorted(WarningCode)

@@ -182,10 +182,10 @@ def test_search(serve: Serve, chromium: Browser) -> None:
 def test_a_network_leads_to_its_containers_on_all_hosts(serve, chromium):
     chromium.open(serve(Network.of(5)).page)
     chromium.until_text("#live", "Live")
-    assert chromium.text("#endpoints h2") == "Containers on all hosts (5)"
+    assert chromium.text("#endpoints h2") == "Containers on all hosts (4)"
     assert "<b>job</b>\\x1b" in chromium.text("#endpoints")
     chromium.click("#networks tr[id^=network-shop_back] a")
-    chromium.until_text("#endpoints h2", "(2 of 5)")
+    chromium.until_text("#endpoints h2", "(2 of 4)")
     rows = "[...document.querySelectorAll('#endpoints tbody tr')]"
     assert chromium.run(f"return {rows}.map((r) => [...r.cells].map((c) => c.textContent))") == [
         ["shop-app-1", "shop_back", "h1", "10.32.8.1/22"],

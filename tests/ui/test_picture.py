@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import re
 from dataclasses import replace
 from xml.etree import ElementTree as ET
 
@@ -63,6 +65,23 @@ def test_a_full_mesh_shows_only_its_missing_connections():
     assert [key for key in drawn if key.startswith(("gap-", "link-"))] == [
         f"gap-{name_of(1)}-{name_of(2)}"
     ]
+
+
+@pytest.mark.parametrize("size", [3, 4, 5, 6])
+def test_a_small_mesh_shows_every_connection_clear_of_other_hosts(size: int) -> None:
+    drawn = shapes(picture(seen(Network([f"h{index}" for index in range(size)])), "now"))
+
+    def points(shape: ET.Element, name: str) -> list[complex]:
+        found = re.findall(r"([\d.]+) ([\d.]+)", shape.get(name, ""))
+        return [complex(float(x), float(y)) for x, y in found]
+
+    hosts = {points(one, "transform")[0] for key, one in drawn.items() if key.startswith("host-")}
+    links = [points(one, "d") for key, one in drawn.items() if key.startswith("link-")]
+    assert len(links) == math.comb(size - 1, 2)
+    for start, control, end in links:
+        parts = (step / 50 for step in range(51))
+        curve = [(1 - t) ** 2 * start + 2 * t * (1 - t) * control + t**2 * end for t in parts]
+        assert min(abs(at - host) for at in curve for host in hosts - {start, end}) > 30
 
 
 def test_a_nearly_empty_range_is_one_line():

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -21,6 +21,7 @@ from weftnet.contract.ipc import (
     Snapshot,
 )
 from weftnet.contract.members import MembersView
+from weftnet.contract.networks import Endpoint, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamStatus, IpamView, State
@@ -126,6 +127,18 @@ class Membership(msgspec.Struct, frozen=True):
     is_thin: bool = False
 
 
+class KnownNetworks(msgspec.Struct, frozen=True):
+    """The networks of all hosts, without the default one, and each host's endpoints."""
+
+    named: Sequence[NamedNetwork]
+    endpoints: Mapping[PeerName, Sequence[Endpoint]]
+
+    def counts(self) -> dict[str, int]:
+        """Count the networks, with the default one, and the containers of all hosts."""
+        containers = (len({one.container for one in each}) for each in self.endpoints.values())
+        return {"Networks": len(self.named) + 1, "Containers": sum(containers)}
+
+
 class Remedies(msgspec.Struct, frozen=True):
     """The advice in warnings, for a node that is configured by its command line."""
 
@@ -169,6 +182,8 @@ class NodeView(msgspec.Struct, frozen=True):
     policy: PolicyView | None = None
     floods: FloodsView | None = None
     docker: DriverView | None = None
+    #: None where the node has no networks by name.
+    networks: KnownNetworks | None = None
     #: None without host keys.
     members: MembersView | None = None
     plan: AddressPlan = IPV4_ONLY

@@ -6,6 +6,7 @@ The functions query the running node, podman and Docker, and ignore those that d
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -17,6 +18,8 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 _NAMED: Final = Path("/var/run/netns")
 _TIMEOUT_S: Final = 2.0
+#: A name from another host that a shell takes as it is.
+_WORD: Final = re.compile(r"\w[\w./-]*")
 
 
 def attached() -> list[str]:
@@ -54,9 +57,11 @@ def targets() -> list[str]:
 
 
 def pingable() -> list[str]:
-    """Return the nicknames of peers, and the containers attached here."""
+    """Return the nicknames of peers, and the containers of all hosts."""
+    labels = (str(each["Label"]) for each in _get("/endpoints").get("Endpoints", ()))
+    names = (each for each in labels if _WORD.fullmatch(each))
     peers = _get("/report").get("Router", {}).get("Peers") or ()
-    return sorted({*(str(each["NickName"]) for each in peers), *attached()})
+    return sorted({*(str(each["NickName"]) for each in peers), *attached(), *names})
 
 
 def unreachable_peers() -> list[str]:

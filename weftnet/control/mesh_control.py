@@ -22,7 +22,7 @@ from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import Membership, NodeView
+from weftnet.api.node_view import KnownNetworks, Membership, NodeView
 from weftnet.base.names import PeerName
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
@@ -335,6 +335,9 @@ class MeshControl(Control):
         host = self.host.view()
         docker = () if self._docker is None else self._docker.warnings()
         networks = () if self.networks is None else self.networks.warnings()
+        known = None
+        if self.networks is not None:
+            known = KnownNetworks(self.networks.networks(), dict(self.networks.endpoints()))
         return replace(
             view,
             ipam=None if self.ipam is None else self.ipam.view(),
@@ -342,6 +345,7 @@ class MeshControl(Control):
             members=None if self._members is None else self._members.view(),
             floods=self._floods.view(),
             docker=None if self._docker is None else self._docker.view(),
+            networks=known,
             host=replace(host, warnings=(*host.warnings, *networks, *docker)),
             containers=self.containers.view(),
             names=None if self.names is None else self.names.view(),

@@ -126,7 +126,7 @@ def _host_changed(old: Host, new: Host) -> Iterator[str]:
 
 
 def _containers_changed(before: Overview, after: Overview) -> Iterator[str]:
-    old = {(one.ident, one.interface): one.name for one in before.containers or ()}
-    new = {(one.ident, one.interface): one.name for one in after.containers or ()}
+    old = {one.ident: one.name for one in before.containers or ()}
+    new = {one.ident: one.name for one in after.containers or ()}
     yield from (f"container {name} was attached" for key, name in new.items() if key not in old)
     yield from (f"container {name} was detached" for key, name in old.items() if key not in new)

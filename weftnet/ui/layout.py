@@ -3,7 +3,7 @@
 Up to NAMED_MAX hosts are on its left and right, in rows of equal height, so that each has room for
 its name. More are on an ellipse around it, in several rows, one outside the other: each host has a
 direction of its own, so its line to the middle can be distinguished from the others. There they are
-gathered in groups by their names, with gaps between.
+gathered in groups by their names, with gaps between. Three hosts in all form a triangle.
 """
 
 from __future__ import annotations
@@ -95,6 +95,8 @@ def arrange(names: Sequence[str]) -> Layout:
     """Place hosts, given by their names in the order of :func:`weftnet.ui.formatting.natural`."""
     if len(names) > NAMED_MAX:
         return _in_groups(names)
+    if len(names) == 2:
+        return _triangle()
     right = math.ceil(len(names) / 2)
     height = max(min(140.0 + 80 * right, 420.0), _ROW_HEIGHT_PX * right)
     middle = Point(WIDTH / 2, height / 2, 0.0, 0.0)
@@ -103,6 +105,15 @@ def arrange(names: Sequence[str]) -> Layout:
         *(_beside(middle, row, len(names) - right, -1) for row in range(len(names) - right)[::-1]),
     ]
     return Layout(height, middle, tuple(places))
+
+
+def _triangle() -> Layout:
+    """Place two hosts below this one, since in a row it would be between them."""
+    top, down = Point(WIDTH / 2, 40.0, 0.0, 0.0), 160.0
+    across = 0.6 * _ACROSS_PX
+    far = math.hypot(across, down)
+    places = (Point(top.x + x, top.y + down, x / far, down / far) for x in (-across, across))
+    return Layout(down + 2 * top.y, top, tuple(places))
 
 
 def _beside(middle: Point, row: int, rows: int, side: int) -> Point:

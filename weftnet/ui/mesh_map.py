@@ -2,7 +2,7 @@
 
 A line's width is the throughput, its colour the state of the path. In a small network the names and
 figures of all hosts are there, and thin lines show the connections between the others, or in a
-nearly full mesh the missing ones. In a large network the hosts are dots, and
+larger, nearly full mesh only the missing ones. In a large network the hosts are dots, and
 :mod:`weftnet.ui.labels` names those that stand out.
 """
 
@@ -87,7 +87,9 @@ def draw_mesh(parent: Element, view: Overview, focus: Focus, link: HostLink | No
     if len(others) > NAMED_MAX:
         wanted = [host for host in others if not focus.leaves_out(host)]
         draw_labels(parent, wanted, places, layout.middle, focus.chosen)
-    _draw_legend(parent, scale, layout.height + 10, gaps=bool(view.gaps))
+    legend, width = _draw_legend(parent, scale, layout.height + 10, gaps=bool(view.gaps))
+    if link is not None:  # a narrow screen shows the middle of the picture
+        legend.set("transform", f"translate({layout.middle.x - width / 2:.1f} 0)")
     return layout.height + _LEGEND_HEIGHT
 
 
@@ -137,7 +139,8 @@ def _draw_line(
     )
 
 
-def _draw_legend(parent: Element, scale: _Scale, y: float, *, gaps: bool) -> None:
+def _draw_legend(parent: Element, scale: _Scale, y: float, *, gaps: bool) -> tuple[Element, float]:
+    """Draw the legend at the left edge; return it and its width."""
     legend = add(parent, "g", class_="legend", aria_hidden="true")
     x = 18.0
     for bits_per_second, text in _LEGEND:
@@ -147,11 +150,13 @@ def _draw_legend(parent: Element, scale: _Scale, y: float, *, gaps: bool) -> Non
             d=f"M{x:g} {y:g}h24",
             stroke_width=scale.width(bits_per_second),
         )
-        add(legend, "text", text, x=x + 34, y=y + 4)
-        x += 56 + 6.4 * len(text)
+        add(legend, "text", text, x=x + 38, y=y + 4)
+        x += 60 + 6.4 * len(text)
     if gaps:
         add(legend, "path", class_="link gap", d=f"M{x:g} {y:g}h24")
         add(legend, "text", "no direct connection", x=x + 34, y=y + 4)
+        x += 180
+    return legend, x
 
 
 # Hosts ------------------------------------------------------------------------------------------

@@ -268,4 +268,6 @@ class NetworkList(msgspec.Struct, frozen=True):
     networks_total: int
     endpoints: tuple[EndpointRow, ...]
     endpoints_total: int
+    #: A container on several networks has an endpoint on each.
+    containers_total: int
     unlisted: tuple[str, ...] = ()

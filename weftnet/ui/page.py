@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
 from typing import Final
 from urllib.parse import urlencode
 
@@ -29,7 +29,7 @@ from weftnet.ui.overview import (
 from weftnet.ui.range_bar import HEIGHT as RANGE_HEIGHT
 from weftnet.ui.range_bar import draw_range, is_worth_drawing, summary
 
-_COMMAND: Final = re.compile(r"'((?:weft|sysctl|modprobe|ip) [^']+)'")
+_COMMAND: Final = re.compile(r"'((?:weft|docker|podman|sysctl|modprobe|ip) [^']+)'")
 #: The pictures' own margins, which the page does not need.
 _MARGIN: Final = 12
 _HOSTS_SHOWN: Final = 6
@@ -307,7 +307,8 @@ def _add_networks(main: Element, found: NetworkList, query: Query) -> None:
 
 
 def _add_endpoints(main: Element, found: NetworkList, query: Query) -> None:
-    share = _share(found.endpoints, range(found.endpoints_total))
+    shown = {(one.host, one.ident) for one in found.endpoints}
+    share = _share(shown, range(found.containers_total))
     section = _section(main, "endpoints", f"Containers on all hosts ({share})")
     if found.unlisted:
         text = f"Not listed: the containers of older nodes ({_some(found.unlisted)})."
@@ -330,7 +331,8 @@ def _some(hosts: Sequence[str]) -> str:
 
 
 def _add_containers(main: Element, all_: Sequence[Container], found: Sequence[Container]) -> None:
-    section = _section(main, "containers", f"Containers on this host ({_share(found, all_)})")
+    share = _share({one.ident for one in found}, {one.ident for one in all_})
+    section = _section(main, "containers", f"Containers on this host ({share})")
     if not all_:
         text = "None yet. Connect one with 'weft attach NAME'."
         _add_sentence(add(section, "p", class_="quiet"), text)
@@ -404,5 +406,5 @@ def _add_traffic(row: Element, traffic: Traffic | None) -> None:
         add(row, "td", "–" if bits_per_second is None else rate(bits_per_second))
 
 
-def _share(found: Sequence[object], all_: Sequence[object]) -> str:
+def _share(found: Sized, all_: Sized) -> str:
     return f"{len(all_)}" if len(found) == len(all_) else f"{len(found)} of {len(all_)}"

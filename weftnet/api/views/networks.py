@@ -50,7 +50,10 @@ class NetworksView:
         self._named: dict[str, list[NamedNetwork]] = {}
         for network in self._networks:
             self._named.setdefault(network.name, []).append(network)
-        self._counts = Counter(id(self._network_of(*each)) for each in self._endpoints)
+        members = {
+            (id(self._network_of(peer, one)), peer, one.container) for peer, one in self._endpoints
+        }
+        self._counts = Counter(network for network, _, _ in members)
         self._old_peers = old_peers
 
     def networks(self) -> list[dict[str, Any]]:
@@ -96,9 +99,10 @@ class NetworksView:
                     printable(self._nick(peer)),
                     tuple(map(str, one.addresses)),
                 )
-                for peer, one in heapq.nsmallest(ROWS_MAX, found, key=self._order)
+                for peer, one in heapq.nsmallest(ROWS_MAX, found, key=self._by_container)
             ),
             endpoints_total=len(self._endpoints),
+            containers_total=len({(peer, one.container) for peer, one in self._endpoints}),
             unlisted=tuple(sorted(printable(self._nick(one)) for one in self._old_peers)),
         )
 
@@ -154,6 +158,10 @@ class NetworksView:
 
     def _nick(self, peer: PeerName) -> str:
         return self._nicks.get(peer) or str(peer)
+
+    def _by_container(self, found: tuple[PeerName, Endpoint]) -> tuple[str, str, str]:
+        network, container, host = self._order(found)
+        return container, host, network
 
     def _order(self, found: tuple[PeerName, Endpoint]) -> tuple[str, str, str]:
         peer, one = found

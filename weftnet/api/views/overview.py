@@ -57,6 +57,8 @@ _STATES: Final = {Route.RELAYED: State.RELAYED, Route.IDLE: State.IDLE}
 #: Most peers among which missing connections are sought, and most DNS names that a search lists.
 _GAPS_PEERS_MAX: Final = 64
 _RECORDS_MAX: Final = 50
+#: Most other hosts whose connections are all drawn even in a full mesh.
+_ALL_LINKS_MAX: Final = 5
 
 _Pairs = frozenset[tuple[str, str]]
 
@@ -232,7 +234,8 @@ def _links(view: NodeView, chosen: str) -> tuple[_Pairs, _Pairs]:
     possible = itertools.combinations(sorted(str(peer.name) for peer in others), 2)
     missing = frozenset(possible) - present
     if len(missing) < len(present):
-        return of_chosen, missing if len(missing) <= len(others) else frozenset()
+        drawn = present if len(others) <= _ALL_LINKS_MAX else of_chosen
+        return drawn, missing if len(missing) <= len(others) else frozenset()
     return present if len(others) <= DETAILED_MAX else of_chosen, frozenset()
 
 

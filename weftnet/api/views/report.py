@@ -122,6 +122,7 @@ def summary(view: NodeView) -> dict[str, Any]:
         **({} if view.ipam is None else {"IPAM": _ipam_summary(view.ipam.status, view.plan)}),
         **({} if view.names is None else {"DNS": names.summary(view.names)}),
         **({} if view.docker is None else {"DockerDriver": msgspec.to_builtins(view.docker)}),
+        **({} if view.networks is None else {"AllHosts": view.networks.counts()}),
         **_warnings(view),
     }
 

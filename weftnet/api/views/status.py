@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from weftnet.api.node_view import NodeView, PeerView
+from weftnet.api.node_view import KnownNetworks, NodeView, PeerView
 from weftnet.api.views.connections import (
     OwnConnection,
     PeerPath,
@@ -68,10 +68,16 @@ def summary(view: NodeView) -> str:
         + (_line("Offloads", offloads.summary(view.report)) if view.report else "")
         + (_line("FlowCache", printable(flow_cache.summary(cache))) if cache else "")
         + (_line("DockerDriver", view.docker.summary) if view.docker else "")
+        + (_line("Networks", _networks(view.networks)) if view.networks else "")
         + "".join(_line("Warning", printable(warning.line)) for warning in warnings(view))
         + (_ipam_summary(view.ipam.status, view.plan) if view.ipam is not None else "")
         + (_names_summary(view.names) if view.names is not None else "")
     )
+
+
+def _networks(known: KnownNetworks) -> str:
+    networks, containers = known.counts().values()
+    return f"{networks}, with {containers} container{'' if containers == 1 else 's'} on all hosts"
 
 
 def _paths_summary(view: NodeView) -> str:

@@ -7,13 +7,18 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from http import HTTPStatus
+from ipaddress import ip_interface
 from typing import Annotated, Any, Final
 from urllib.parse import quote
 
 import typer
+from typer.core import TyperGroup
 
+from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
 from weftnet.cli.container_ids import EXPOSE_ID, RUNTIME_ID, matching_ids
@@ -23,15 +28,40 @@ from weftnet.options.common import DEFAULT_HTTP_ADDR
 _ID_SHOWN_LEN: Final = 12
 _HOSTS_SHOWN: Final = 4
 
-network = typer.Typer(
-    name="network", help="List, inspect and remove the networks of all hosts.", no_args_is_help=True
-)
+_NETWORK = """
+List, inspect and remove the networks of all hosts. Create one with docker network create -d weave,
+podman network create -d weave, or weft attach --network.
+"""
+#: Commands of ``docker network`` that have no counterpart here, and what does their job.
+_ELSEWHERE: Final = {
+    "create": "run 'docker network create -d weave NAME' or 'podman network create -d weave NAME' "
+    "on each host that needs the network; 'weft attach --network NAME CONTAINER' creates one too",
+    "connect": "run 'docker network connect', 'podman network connect' or "
+    "'weft attach --network NAME CONTAINER'",
+    "disconnect": "run 'docker network disconnect', 'podman network disconnect' or "
+    "'weft detach --network NAME CONTAINER'",
+    "prune": "run 'docker network prune', 'podman network prune' or 'weft network rm NAME'",
+    "list": "did you mean 'weft network ls'?",
+    "remove": "did you mean 'weft network rm'?",
+}
+
+
+class _NetworkGroup(TyperGroup):
+    def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
+        """Find the command. Raises ConfigError, with the remedy, for one of the runtimes'."""
+        if args[0] in _ELSEWHERE and not ctx.resilient_parsing:
+            raise ConfigError(f"No such command 'network {args[0]}'; {_ELSEWHERE[args[0]]}")
+        return super().resolve_command(ctx, args)
+
+
+network = typer.Typer(name="network", cls=_NetworkGroup, help=_NETWORK, no_args_is_help=True)
 app = typer.Typer()
 app.add_typer(network)
 
 _PS = """
-List attached containers with their MAC and IP addresses. The first line, weave:expose, is the host
-itself. With --all-hosts, list the containers of all hosts, with a line for each of their networks.
+List attached containers with their MAC and IP addresses. On a terminal the list is a table with
+their networks and names. weave:expose is the host itself. With --all-hosts, list the containers of
+all hosts, with a line for each of their networks.
 
 CONTAINER is a prefix of an ID in this list, or a name as for weft attach. With --all-hosts it may
 also be a DNS name, such as that of a Compose service.
@@ -105,8 +135,10 @@ def ps(
         if hosts := found["UnlistedHosts"]:
             _note(f"not listed: the containers of older nodes ({_hosts(hosts, _HOSTS_SHOWN)})")
     else:
-        rows = rows_of(client.call_json(http_addr, "GET", "/attach"))
-        matching, formatted = matching_ids, format_rows
+        attached = client.call_json(http_addr, "GET", "/attach")
+        rows, matching, formatted = rows_of(attached), matching_ids, format_rows
+        if is_terminal() and not as_json and attached.get("NamedNetworks"):
+            formatted = partial(format_rows, networks=_networks_by_address(http_addr, rows))
     unknown: list[str] = []
     if containers:
         wanted = {text: matching(text, rows) for text in containers}
@@ -206,16 +238,43 @@ def rows_of(attached: dict[str, Any]) -> list[_Row]:
     return own + list(attached["Attachments"])
 
 
-def format_rows(rows: list[_Row]) -> str:
-    """Return the attachments as ``weft ps`` prints them: a line for each, on terminals a table."""
+def format_rows(rows: list[_Row], networks: Mapping[tuple[str, str], str] | None = None) -> str:
+    """Return the attachments as ``weft ps`` prints them: a line for each, on terminals a table.
+
+    ``networks`` has the name of the network for a container's ID and address.
+    """
     if not is_terminal():
         return "".join(
             f"{_shown(row)} {' '.join((row['Mac'], *row['Addresses']))}\n" for row in rows
         )
-    cells = [
-        (_shown(row), row.get("Label", ""), row["Mac"], " ".join(row["Addresses"])) for row in rows
-    ]
-    return table(("CONTAINER", "NAME", "MAC", "ADDRESSES"), cells)
+    cells = []
+    for row in rows:
+        ident, found = row["Container"], defaultdict(list)
+        usual = row.get("Network") or "-"
+        for address in row["Addresses"]:
+            found[(networks or {}).get((ident, address), usual)].append(address)
+        if not found and ident != EXPOSE_ID:
+            found[usual] = ["-"]
+        cells += [
+            (name, row.get("Label") or _shown(row), " ".join(addresses), _shown(row), row["Mac"])
+            for name, addresses in found.items()
+        ]
+    return _table(("NETWORK", "CONTAINER", "ADDRESSES", "ID", "MAC"), sorted(cells))
+
+
+def _networks_by_address(http_addr: str, rows: list[_Row]) -> dict[tuple[str, str], str]:
+    """Return the networks as ``--all-hosts`` names them, and those of the host's own addresses."""
+    found = {
+        (one["Container"], address): one["Network"]
+        for one in _call(http_addr, "GET", "/endpoints")["Endpoints"]
+        for address in one["Addresses"]
+    }
+    if own := [each for row in rows if row["Container"] == EXPOSE_ID for each in row["Addresses"]]:
+        known = _call(http_addr, "GET", "/networks")
+        names = {subnet: one["Name"] for one in reversed(known) for subnet in one["Subnets"]}
+        for address in own:
+            found[EXPOSE_ID, address] = names.get(str(ip_interface(address).network), "-")
+    return found
 
 
 def _format_endpoints(rows: list[_Row]) -> str:

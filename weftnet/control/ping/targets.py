@@ -42,6 +42,8 @@ class _Known(NamedTuple):
     names: tuple[str, ...]
     ident: str
     container: Container
+    #: Names that hold only within its network, so that any other name comes first.
+    aliases: tuple[str, ...] = ()
 
 
 def resolve(network: Network, text: str, version: int = 0) -> Target:
@@ -62,6 +64,8 @@ def resolve(network: Network, text: str, version: int = 0) -> Target:
     known = list(_containers(network))
     if found := [each for each in known if word in each.names]:
         return _one_container(network, text, found, version)
+    if found := [each for each in known if word in each.aliases]:
+        return _one_container(network, text, found, version)
     if peers := [peer for peer in names if network.nicks[peer].lower().startswith(f"{word}.")]:
         return _one_peer(network, text, peers)
     if found := [one for one in known if len(word) >= _ID_LEN_MIN and one.ident.startswith(word)]:
@@ -69,7 +73,9 @@ def resolve(network: Network, text: str, version: int = 0) -> Target:
     choices = dict.fromkeys([*network.nicks.values(), *(each.container.name for each in known)])
     similar = get_close_matches(word, list(choices)[:_COMPARED_MAX])
     remedy = "see 'weft status peers' and 'weft status dns', or give an address"
-    if network.view.names is None:
+    if network.view.networks is not None:
+        remedy = "see 'weft status peers' and 'weft ps --all-hosts', or give an address"
+    elif network.view.names is None:
         remedy = "see 'weft status peers'; for a container or pod on another host, give its address"
     if absent := strangers(network):
         listed = list_some([str(each.address) for each in absent])
@@ -135,11 +141,18 @@ def _containers(network: Network) -> Iterator[_Known]:
         short = full.removesuffix(domain)
         container = Container(ip_address(entry.addr), short, PeerName.from_int(entry.origin))
         yield _Known((ident, short, full.removesuffix(".")), ident, container)
+    hosts = {} if network.view.networks is None else network.view.networks.endpoints
+    for host, endpoints in hosts.items():
+        for one in endpoints:
+            ident, name = one.container.lower(), one.label or one.container[:12]
+            for each in one.addresses:
+                container = Container(each.ip, name, host)
+                yield _Known((ident, name.lower()), ident, container, one.names)
 
 
 def _one_container(network: Network, text: str, found: list[_Known], version: int) -> Container:
     distinct: dict[object, Container] = {}
-    for _, ident, each in sorted(found, key=lambda known: known.container.address.version):
+    for _, ident, each, _ in sorted(found, key=lambda known: known.container.address.version):
         if version in (0, each.address.version):
             distinct.setdefault((ident, each.host), each)
     containers = list({each.address: each for each in distinct.values()}.values())
