@@ -71,6 +71,7 @@ COPY --from=root /usr/sbin/nft /usr/lib/nft/nft
 COPY --from=build /nft /
 COPY --from=plugins /plugins /
 COPY --from=build /opt/weft /opt/weft
+COPY deploy/compose/compose.yaml /usr/share/weftnet/
 ENV PATH=/opt/weft/bin:/usr/sbin:/usr/bin:/sbin:/bin
 ARG VERSION
 ARG COMMIT

@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.control.processes import weft
 from tests.tree import ROOT
@@ -52,3 +54,36 @@ def test_kustomization() -> None:
     names = re.findall(r"^- name: (\S+)$", text, re.MULTILINE)
     assert len(names) == 3
     assert all(name in MANIFEST for name in names)
+
+
+@pytest.mark.parametrize("directory", [DIRECTORY, ROOT / "deploy"], ids=["example", "override"])
+def test_compose_files_name_only_the_driver(directory: Path) -> None:
+    """podman-compose passes an IPAM driver on, and podman refuses ours."""
+    networks = yaml.safe_load((directory / "compose/compose.yaml").read_text())["networks"]
+    assert {(each["driver"], each.get("ipam")) for each in networks.values()} == {("weave", None)}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "has_file", "has_password"),
+    [
+        ("", False, True),
+        ("192.0.2.1", False, True),
+        ("--join weft1a", False, False),
+        ("--mtu 1400 --join=weft1a", False, False),
+        ("--join weft1a", True, True),
+    ],
+)
+def test_only_a_token_replaces_the_password_of_a_node_under_compose(
+    tmp_path: Path, arguments: str, has_file: bool, has_password: bool
+) -> None:
+    service = yaml.safe_load((ROOT / "deploy/docker/compose.yaml").read_text())["services"]["weft"]
+    *shell, script = service["entrypoint"]
+    password = tmp_path / "password"
+    if has_file:
+        password.touch()
+    script = script.replace("$$", "$").replace("/host/etc/weft/password", str(password))
+    words = service["command"].replace("${WEFT_ARGS:-}", arguments).split()
+    argv = [*shell, script.replace("exec weft", "echo"), *words]
+    option = ["--password-file=/etc/weft/password"] * has_password
+    expected = ["docker-node", *option, *arguments.split()]
+    assert subprocess.check_output(argv, text=True).split() == expected

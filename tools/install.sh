@@ -4,8 +4,8 @@
 #   tools/install.sh install|uninstall
 #
 # PREFIX (/usr/local) is where it goes: a Python environment of its own in lib/weftnet, the command, systemd
-# units, podman's driver, manual pages, completion, the manual and the examples. With DESTDIR everything is put
-# below that directory, for a package. Run tools/setup.sh install first.
+# units, podman's driver, manual pages, completion, the Compose override, the manual and the examples. With DESTDIR
+# everything is put below that directory, for a package. Run tools/setup.sh install first.
 # `install` starts nothing. `uninstall` takes the node off the network first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -52,6 +52,7 @@ install_files() {
     "${python[@]}" -P tools/manual.py "$man"
     gzip -9nf "$man"/*.1
     install -D -m 644 -t "$share/man/man1" "$man"/*.1.gz
+    install -D -m 644 -t "$share/weftnet" deploy/compose/compose.yaml
     # as in the source, so that links between the pages, and the example's kustomization, work
     find ./*.md LICENSE docs examples deploy/docker deploy/kubernetes -type f -exec install -D -m 644 {} "$share/doc/weftnet/{}" \;
     # what "weft --show-completion" prints for the shell that it runs in
@@ -66,7 +67,7 @@ print(make(prog_name="weft", complete_var="_WEFT_COMPLETE", shell=sys.argv[1]))'
 
 remove_files() {
     local unit
-    rm -rf "$stage$home" "$stage$prefix/share/doc/weftnet"
+    rm -rf "$stage$home" "$stage$prefix"/share/{doc/,}weftnet
     for unit in "${units[@]}"; do rm -f "$stage$prefix/lib/systemd/system/$unit"; done
     rm -f "$stage$prefix"/{bin/weft,lib/systemd/network/70-weft.{link,network},share/man/man1/weft{,-*}.1.gz} \
         "$stage$prefix"/share/{bash-completion/completions/weft,fish/vendor_completions.d/weft.fish} \

@@ -2,14 +2,22 @@
 #
 # Put the network's password into /etc/weft/password. On each host but the first, write a line such as
 # WEFT_ARGS=192.0.2.1 into the file .env next to this one. Then: docker compose up -d
+# A host with WEFT_ARGS=--join TOKEN needs no password.
 name: weft
 
 services:
   weft:
     image: localhost/weftnet:0.5.0.dev0
     container_name: weft
+    entrypoint:
+      - sh
+      - -c
+      - |
+        password=--password-file=/etc/weft/password
+        case " $$*" in *" --join"*) [ -e /host/etc/weft/password ] || password= ;; esac
+        exec weft "$$0" $$password "$$@"
     # WEFT_ARGS has peers and options, as weft launch takes them.
-    command: docker-node --password-file /etc/weft/password ${WEFT_ARGS:-}
+    command: docker-node ${WEFT_ARGS:-}
     privileged: true
     network_mode: host
     pid: host

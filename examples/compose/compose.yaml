@@ -1,7 +1,10 @@
-# A visit counter in three tiers, on two hosts. Copy this file to both, and start some services on each:
+# A visit counter in three tiers, on two hosts. Copy this file to both. On each, an override turns off
+# the services that run on the other:
 #
-#   host1$ docker compose up -d db
-#   host2$ docker compose up -d app web
+#   host1$ echo 'services: {web: {scale: 0}, app: {scale: 0}}' >compose.override.yaml
+#   host1$ docker compose up -d
+#   host2$ echo 'services: {db: {scale: 0}}' >compose.override.yaml
+#   host2$ docker compose up -d
 #   host1$ curl http://host2:8080
 name: counter
 
@@ -10,6 +13,7 @@ services:
     image: busybox
     # Forwards each connection to the application.
     command: nc -ll -p 80 -e nc app 80
+    depends_on: [app]
     init: true
     networks: [front]
     ports:
@@ -32,6 +36,7 @@ services:
         END
         chmod +x /www/cgi-bin/index.cgi
         exec httpd -f -h /www
+    depends_on: [db]
     init: true
     networks: [front, back]
     restart: always
@@ -49,5 +54,5 @@ volumes:
   data:
 
 networks:
-  front: {driver: weave, ipam: {driver: weave}}
-  back: {driver: weave, ipam: {driver: weave}, internal: true}
+  front: {driver: weave}
+  back: {driver: weave, internal: true}

@@ -100,3 +100,8 @@ def test_every_debian_package_has_its_licence(podman: Podman) -> None:
         done
     """
     assert set(podman(*RUN, "--entrypoint=sh", NAME, "-ec", script).split()) == {"has"}
+
+
+def test_compose_override(podman: Podman) -> None:
+    found = podman(*RUN, "--entrypoint=cat", NAME, "/usr/share/weftnet/compose.yaml")
+    assert found.strip() == (ROOT / "deploy/compose/compose.yaml").read_text().strip()

@@ -31,6 +31,7 @@ from weftnet.base import timer_scale
 pytestmark = [*NEEDS_DOCKER_HOSTS, pytest.mark.xdist_group("docker")]
 
 EXAMPLE = "/usr/share/doc/weftnet/examples/compose/compose.yaml"
+OVERRIDE = "/root/counter.override.yaml"
 DB, APP = "counter-db-1", "counter-app-1"
 WAIT_S = 120
 
@@ -54,6 +55,8 @@ def launched(hosts: Hosts) -> Hosts:
 def counter(launched: Hosts) -> Counter:
     first, second = launched
     made = Counter(first, second)
+    first.write(OVERRIDE, "services: {}")
+    second.write(OVERRIDE, "services: {db: {scale: 0}}")
     compose(first, "up", "-d", "db")
     made.until_db_is_known()
     for host in launched:
@@ -62,12 +65,13 @@ def counter(launched: Hosts) -> Counter:
             "the peer",
             timeout_s=WAIT_S,
         )
-    compose(second, "up", "-d", "app", "web")
+    compose(second, "up", "-d")
+    assert DB not in second.run("docker", "ps", "--all")
     return made
 
 
 def compose(host: Machine, *words: str) -> None:
-    host.run("docker", "compose", "-f", EXAMPLE, *words)
+    host.run("docker", "compose", "-f", EXAMPLE, "-f", OVERRIDE, *words)
 
 
 def until_named(host: Machine, name: str, *addresses: str) -> None:

@@ -100,6 +100,8 @@ def test_start(hosts: Hosts) -> None:
     GUIDE.section("Use the node").replay(shell_on(*hosts, may_fail=True))
     assert peer_name(weft(second, "report")) == name
     assert "encrypted=true" in weft(second, "status connections")
+    follow(first, GUIDE.section("Compose projects").commands())
+    assert "driver: weave" in first.path("/usr/share/weftnet/compose.yaml").read_text()
     assert "remove its container" in refusal(first, another)
     assert "remove its container" in refusal(second, "weft launch --detach")
     assert "'docker exec'" in refusal(second, "weft reset --yes")

@@ -100,6 +100,8 @@ def test_version_maintainer_and_documents(hosts: tuple[Machine, Machine]) -> Non
     files = set(host.run("dpkg", "--listfiles", "weftnet").splitlines())
     documents = tracked("docs", "examples", "deploy/kubernetes", "README.md", "LICENSE")
     assert {f"/usr/share/doc/weftnet/{file.relative_to(ROOT)}" for file in documents} <= files
+    override = (ROOT / "deploy/compose/compose.yaml").read_text()
+    assert host.run("cat", "/usr/share/weftnet/compose.yaml") == override
     assert [file for file in files if file.endswith("/licenses/bundled/libc6-dev/copyright")]
 
 
