@@ -8,7 +8,6 @@ Source of truth: docs/protocol/attachments.md#named-networks.
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Iterator
 from contextlib import suppress
@@ -19,12 +18,11 @@ from weftnet.base.ip import Address, Family
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.persistent.default_route import METRIC, own_route
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.links import find_link
-from weftnet.linux.routes import list_routes
+from weftnet.linux.policy_routing import METRIC, change, marked_route, table_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.networks.service import NetworkService
 
@@ -116,13 +114,11 @@ class OutsiderRoutes:
 def _set_routes(
     inside: RouteSocket, index: int, families: set[Family], desired: set[_Route]
 ) -> None:
-    present = {
-        (each.destination.network_address, each.source)
+    present = [
+        each
         for family in families
-        for each in list_routes(inside, family, index)
-        if each.destination.prefixlen and each.metric == METRIC
-    }
-    for routes, add in ((present - desired, False), (desired - present, True)):
-        for outsider, source in routes:
-            request = own_route(index, req.Route(req.host_network(outsider)), source, add=add)
-            inside.one(request, errno.EEXIST, errno.ESRCH)
+        for each in table_routes(inside, family)
+        if each.destination.prefixlen and (each.index, each.metric) == (index, METRIC)
+    ]
+    wanted = (marked_route(req.host_network(to), index, None, source) for to, source in desired)
+    change(inside, present, wanted)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from pathlib import Path
+from typing import NamedTuple
 
 from weftnet.base.ip import Family
 from weftnet.containers.interfaces import DesiredInterface
@@ -18,8 +19,8 @@ from weftnet.linux.addresses import list_addresses
 from weftnet.linux.link_requests import Route
 from weftnet.linux.links import Link, find_link
 from weftnet.linux.netns import Netns
-from weftnet.linux.routes import list_routes
-from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.policy_routing import table_routes
+from weftnet.linux.rtnetlink import Request, RouteSocket
 from weftnet.linux.settings.interfaces import guard_host_end, guard_problems
 
 
@@ -91,14 +92,34 @@ def _host_problems(
     bridge = find_link(host, desired.bridge)
     if bridge is None:
         found.append(f"bridge {desired.bridge} is missing")
-    elif outer.bridge != bridge.index:
-        found.append(f"{outer.name} is not on bridge {desired.bridge}")
-    elif outer.hairpin != desired.hairpin:
-        found.append(f"hairpin of {outer.name} is {'on' if outer.hairpin else 'off'}")
-    if not outer.up:
-        found.append(f"{outer.name} is down")
-    if desired.mtu is not None and outer.mtu < desired.mtu:
-        found.append(f"{outer.name} has MTU {outer.mtu}, not {desired.mtu}")
+    differences = _differences(outer, desired, None if bridge is None else bridge.index)
+    return found + [each.problem for each in differences]
+
+
+class _Difference(NamedTuple):
+    """A fault of a host end, and its repair. Without ``request``, finishing the port repairs it."""
+
+    problem: str
+    change: str
+    request: Request | None = None
+
+
+def _differences(port: Link, desired: DesiredInterface, bridge: int | None) -> list[_Difference]:
+    """Compare a host end with its record; ``bridge`` is its bridge's index, if that exists."""
+    found, name = [], port.name
+    if bridge is not None and port.bridge != bridge:
+        problem = f"{name} is not on bridge {desired.bridge}"
+        request = req.join(port.index, name, bridge)
+        found.append(_Difference(problem, f"joined to {desired.bridge}", request))
+    elif bridge is not None and port.hairpin != desired.hairpin:
+        now, wanted = ("on", "off") if port.hairpin else ("off", "on")
+        found.append(_Difference(f"hairpin of {name} is {now}", f"hairpin set {wanted}"))
+    if not port.up:
+        found.append(_Difference(f"{name} is down", "set up"))
+    if (mtu := desired.mtu) is not None and port.mtu < mtu:
+        problem = f"{name} has MTU {port.mtu}, not {mtu}"
+        request = req.set_mtu(port.index, name, mtu)
+        found.append(_Difference(problem, f"MTU set to {mtu}", request))
     return found
 
 
@@ -108,14 +129,7 @@ def is_as_desired(port: Link, desired: DesiredInterface, bridge: int) -> bool:
     ``bridge`` is the index of the bridge that the port belongs on. A port that was moved to another
     bridge stays there.
     """
-    if not bridge or port.bridge not in (0, bridge):
-        return True
-    return (
-        port.bridge == bridge
-        and port.up
-        and port.hairpin == desired.hairpin
-        and (desired.mtu is None or port.mtu >= desired.mtu)
-    )
+    return not bridge or port.bridge not in (0, bridge) or not _differences(port, desired, bridge)
 
 
 def repair_host_end(
@@ -135,20 +149,12 @@ def repair_host_end(
         return []
     if outer.bridge not in (0, bridge.index):
         return []
-    changed = []
-    if not outer.bridge:
-        host.one(req.join(outer.index, outer.name, bridge.index))
-        changed.append(f"joined to {desired.bridge}")
-    if not outer.up:
-        changed.append("set up")
-    if desired.mtu is not None and outer.mtu < desired.mtu:
-        host.one(req.set_mtu(outer.index, outer.name, desired.mtu))
-        changed.append(f"MTU set to {desired.mtu}")
-    if outer.bridge and outer.hairpin != desired.hairpin:
-        changed.append(f"hairpin set {'on' if desired.hairpin else 'off'}")
-    if changed:
+    differences = _differences(outer, desired, bridge.index)
+    for request in (each.request for each in differences if each.request is not None):
+        host.one(request)
+    if differences:
         host.one(req.finish_host_end(outer.index, outer.name, outer.alias, hairpin=desired.hairpin))
-    return [f"{outer.name} {each}" for each in changed]
+    return [f"{outer.name} {each.change}" for each in differences]
 
 
 def write_alias(host: RouteSocket, record: Attachment) -> None:
@@ -186,6 +192,7 @@ def _missing_routes(inside: RouteSocket, index: int, desired: DesiredInterface) 
     here = {
         Route(each.destination, each.gateway)
         for family in {Family.of(route.destination) for route in routes}
-        for each in list_routes(inside, family, index)
+        for each in table_routes(inside, family)
+        if each.index == index
     }
     return [f"route {route.destination} is missing" for route in routes if route not in here]

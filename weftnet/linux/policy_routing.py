@@ -1,7 +1,8 @@
 """Routes in any table, and the rules that select tables, reconciled with a desired set.
 
 The node's entries have a protocol number of their own, so it finds them again without a record and
-leaves all others alone. Calls block, and raise NetlinkError.
+leaves all others alone. Routes in attached containers are marked by a metric instead. Calls block,
+and raise NetlinkError.
 
 Source of truth: Linux include/uapi/linux/rtnetlink.h, fib_rules.h.
 """
@@ -11,7 +12,7 @@ from __future__ import annotations
 import errno
 import struct
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from ipaddress import ip_address
 from typing import Final
 
@@ -27,12 +28,17 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 MAIN: Final = routes.MAIN
 #: Not assigned in iproute2's rt_protos.
 PROTOCOL: Final = 119
+#: The protocol of routes that are added with ``ip route``, and by Docker.
+BOOT: Final = 3
+#: The mark of the node's routes in attached containers. It is high, so that such a route does not
+#: hinder one that the user or the runtime adds later.
+METRIC: Final = 6783
 #: rtmsg: family, prefix lengths of destination and source, protocol, scope, type. A rule's header
 #: has its action in the place of the type.
 _HEAD: Final = struct.Struct("=BBB2xBBB4x")
 _RANGE: Final = struct.Struct("=HH")
 _DST, _SRC, _OIF, _GATEWAY, _PRIORITY, _SUPPRESS, _TABLE = 1, 2, 4, 5, 6, 14, 15
-_RULE_PROTOCOL, _IP_PROTO, _SPORT_RANGE = 21, 22, 23
+_PREFSRC, _RULE_PROTOCOL, _IP_PROTO, _SPORT_RANGE = 7, 21, 22, 23
 _UNICAST, _THROW, _TO_TABLE, _SCOPE_LINK = 1, 9, 1, 253
 
 
@@ -47,17 +53,21 @@ class TableRoute(msgspec.Struct, frozen=True):
     gateway: Address | None = None
     table: int = MAIN
     metric: int = 0
+    source: Address | None = None
+    protocol: int = PROTOCOL
 
     def request(self, *, add: bool) -> Request:
         """Request the addition or the deletion of the route."""
         to = self.destination
         scope = _SCOPE_LINK if self.index and self.gateway is None else 0
         kind = _UNICAST if self.index else _THROW
-        body = _HEAD.pack(Family.of(to).af, to.prefixlen, 0, PROTOCOL, scope, kind)
+        body = _HEAD.pack(Family.of(to).af, to.prefixlen, 0, self.protocol, scope, kind)
         body += attribute(_DST, to.network_address.packed) + attribute(_OIF, self.index)
         body += attribute(_TABLE, self.table) + attribute(_PRIORITY, self.metric)
         if self.gateway is not None:
             body += attribute(_GATEWAY, self.gateway.packed)
+        if self.source is not None:
+            body += attribute(_PREFSRC, self.source.packed)
         what = f"route {to}"
         return (
             Request(rt.NEWROUTE, body, what, rt.APPEND) if add else Request(rt.DELROUTE, body, what)
@@ -94,27 +104,48 @@ class Rule(msgspec.Struct, frozen=True):
 Entry = TableRoute | Rule
 
 
+def marked_route(
+    destination: Network, index: int, gateway: Address | None, source: Address | None
+) -> TableRoute:
+    """Return a route for an attached container."""
+    return TableRoute(destination, index, gateway, MAIN, METRIC, source, BOOT)
+
+
+def table_routes(netlink: RouteSocket, family: Family, *, table: int = MAIN) -> list[TableRoute]:
+    """List the routes of a table, or with 0 of all tables."""
+    return [_table_route(each) for each in list_routes(netlink, family, table=table)]
+
+
 def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRoute]:
-    """Add the missing entries in order, and delete the node's others; return others' routes."""
+    """Make the entries with the node's protocol the desired ones; return others' routes."""
     ours: list[Entry] = []
     others = []
     for family in Family:
         rules = (_read_rule(family, each) for each in _list_rules(netlink, family))
         ours += reversed([each for each in rules if each is not None])
-        for route in list_routes(netlink, family, table=0):
-            if route.protocol == PROTOCOL:
-                ours.append(_table_route(route))
-            else:
-                others.append(_table_route(route))
-    wanted, present = dict.fromkeys(desired), set(ours)
-    # IPv6 would merge an old and a new next hop into one multipath route
-    early = [each for each in ours if isinstance(each, TableRoute) and each.gateway is not None]
-    steps: list[tuple[Entry, bool]] = [(each, False) for each in early if each not in wanted]
-    steps += [(each, True) for each in wanted if each not in present]
-    steps += [(each, False) for each in ours if each not in wanted and each not in early]
-    for entry, add in steps:
-        netlink.one(entry.request(add=add), errno.EEXIST, errno.ESRCH, errno.ENOENT)
+        found = table_routes(netlink, family, table=0)
+        ours += [each for each in found if each.protocol == PROTOCOL]
+        others += [each for each in found if each.protocol != PROTOCOL]
+    change(netlink, ours, desired)
     return others
+
+
+def change(netlink: RouteSocket, present: Collection[Entry], desired: Iterable[Entry]) -> None:
+    """Add the missing entries in order, and delete those that are not desired."""
+    wanted, known = dict.fromkeys(desired), set(present)
+    stale = [each for each in present if each not in wanted]
+    missing = [each for each in wanted if each not in known]
+    # IPv6 would merge an old and a new next hop into one multipath route, or refuse the new one
+    replaced = {(each.destination, each.table) for each in missing if isinstance(each, TableRoute)}
+    early = [
+        each
+        for each in stale
+        if isinstance(each, TableRoute) and (each.destination, each.table) in replaced
+    ]
+    late = [each for each in stale if each not in early]
+    for entries, add in ((early, False), (missing, True), (late, False)):
+        for entry in entries:
+            netlink.one(entry.request(add=add), errno.EEXIST, errno.ESRCH, errno.ENOENT)
 
 
 def own_routes(netlink: RouteSocket, family: Family, index: int) -> set[TableRoute]:
@@ -131,7 +162,8 @@ def _list_rules(netlink: RouteSocket, family: Family) -> list[bytes]:
 
 
 def _table_route(route: KernelRoute) -> TableRoute:
-    return TableRoute(route.destination, route.index, route.gateway, route.table, route.metric)
+    where = (route.destination, route.index, route.gateway, route.table)
+    return TableRoute(*where, route.metric, route.source, route.protocol)
 
 
 def _read_rule(family: Family, message: bytes) -> Rule | None:

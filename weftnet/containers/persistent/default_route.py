@@ -1,31 +1,21 @@
 """A default route of each family, for a container that has no other.
 
 It leads to the gateway of a named network, or to the exposed host.
-The route has a high metric. So it does not hinder a default route that the user or the runtime adds
-later, and the node knows it as its own.
 
 Ref: rtnetlink(7).
 """
 
 from __future__ import annotations
 
-import errno
 from collections.abc import Collection, Mapping
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.containers.records import Attachment
-from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
-from weftnet.linux.netlink import attribute
 from weftnet.linux.netns import Netns
-from weftnet.linux.routes import KernelRoute, list_routes
-from weftnet.linux.rtnetlink import DELROUTE, Request, RouteSocket
-
-METRIC: Final = 6783
-_RTA_PRIORITY: Final = 6
-_RTA_PREFSRC: Final = 7
-
+from weftnet.linux.policy_routing import METRIC, TableRoute, change, marked_route, table_routes
+from weftnet.linux.rtnetlink import RouteSocket
 
 #: The gateways for addresses on isolated networks.
 NextHops = Mapping[Interface, Address | None]
@@ -78,31 +68,15 @@ def has_default_route(netns: Netns) -> bool:
         return any(route.metric == METRIC for route in routes)
 
 
-def _defaults(inside: RouteSocket, family: Family) -> list[KernelRoute]:
-    return [route for route in list_routes(inside, family) if not route.destination.prefixlen]
+def _defaults(inside: RouteSocket, family: Family) -> list[TableRoute]:
+    return [each for each in table_routes(inside, family) if not each.destination.prefixlen]
 
 
 def _set(inside: RouteSocket, index: int, family: Family, hop: _Hop | None) -> bool:
-    has_default = removed = False
-    for route in _defaults(inside, family):
-        is_ours = (route.index, route.metric) == (index, METRIC)
-        found = _Hop(route.gateway, route.source) if route.gateway and is_ours else None
-        if found is not None and found != hop:
-            old = req.Route(family.everywhere, found.gateway)
-            inside.one(own_route(index, old, found.source, add=False), errno.ESRCH)
-            removed = True
-        else:
-            has_default = True
-    if hop is not None and not has_default:
-        new = req.Route(family.everywhere, hop.gateway)
-        inside.one(own_route(index, new, hop.source, add=True), errno.EEXIST)
-    return removed
-
-
-def own_route(index: int, route: req.Route, source: Address | None, *, add: bool) -> Request:
-    """Request the addition or the deletion of a route with the node's metric."""
-    request = req.add_route(index, route)
-    request.body += attribute(_RTA_PRIORITY, METRIC)
-    if source is not None:
-        request.body += attribute(_RTA_PREFSRC, source.packed)
-    return request if add else Request(DELROUTE, request.body, request.what)
+    found = _defaults(inside, family)
+    ours = [each for each in found if each.gateway and (each.index, each.metric) == (index, METRIC)]
+    desired = [] if hop is None else [marked_route(family.everywhere, index, *hop)]
+    if len(found) > len(ours):  # beside another default route, ours may only stay
+        desired = [each for each in desired if each in ours]
+    change(inside, ours, desired)
+    return any(each not in desired for each in ours)
