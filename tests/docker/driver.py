@@ -11,7 +11,6 @@ from weftnet.base.names import PeerName
 from weftnet.docker.app import build_app
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import EngineError, Ipam, NetworkInfo, Subnet
-from weftnet.docker.joins import Joins
 from weftnet.docker.networks import Networks
 from weftnet.docker.pools import Pools
 from weftnet.networks.service import NetworkService
@@ -41,7 +40,7 @@ class Driver:
         self.service = NetworkService(PeerName(b"\2\0\0\0\0\1"), addresses)
         self.networks = Networks(state, addresses, self.service, self.engine, **options)
         self.pools = Pools(addresses, lambda: [*addresses.held.items()], self.networks)
-        self._app = build_app(self.pools, self.networks, Endpoints, Joins)
+        self._app = build_app(self.pools, self.networks, Endpoints)
 
     async def call(self, name, body):
         content = body if isinstance(body, bytes) else json.dumps(body)

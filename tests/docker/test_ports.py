@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from weftnet.base.errors import ConfigError
-from weftnet.docker.duties import Duties, Duty
-from weftnet.docker.endpoints import port_of
+from weftnet.containers.runtimes.description import HostPort, read_description
+from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
 from weftnet.docker.layouts import described
 from weftnet.docker.messages import EndpointRequest, PortBinding, options_of
-from weftnet.docker.ports import Forward, HostPort, container_ports, ipv6_forwards
+from weftnet.docker.ports import Forward, container_ports, ipv6_forwards
 from weftnet.host.firewall.ports import Published
 from weftnet.state.store import StateStore
 
@@ -72,18 +72,19 @@ def test_an_invalid_option_is_named(key, value):
 
 @pytest.mark.anyio
 async def test_a_restart_keeps_the_ports_of_existing_links(state):
-    duties = Duties(state, list)
+    table = EndpointTable(state, list)
     for port, address in (("lo", "fd00::1"), ("vethweplgone", "fd00::2")):
         forwards = (Forward("tcp", ANY6, 8080, 80),)
-        duties.put(
-            port, Duty(host=HOST, ipv6=IPv6Address(address), forwards=forwards, is_forwarded=True)
+        table.configure(
+            table.add(port),
+            Setup(host=HOST, ipv6=IPv6Address(address), forwards=forwards, is_forwarded=True),
         )
-    await duties.save()
+    await table.save()
     calls = []
-    duties = Duties(state, lambda ports: calls.append(list(ports)))
-    duties.put("lo", Duty())
+    table = EndpointTable(state, lambda ports: calls.append(list(ports)))
+    table.remove(table.get("lo"))
     assert calls == [[Published("tcp", ANY6, 8080, IPv6Address("fd00::1"), 80)], []]
-    await duties.save()
+    await table.save()
     assert not state.rows("SELECT * FROM setting WHERE key GLOB 'docker-*'")
 
 
@@ -96,12 +97,12 @@ async def test_a_restart_keeps_the_ports_of_existing_links(state):
         ("a", -1, (False, False)),
     ],
 )
-def test_a_withheld_gateway_ranks_as_docker_would_rank_it(state, name, priority, expected):
-    duties = Duties(state, list)
-    duties.put(port_of("a" * 64), Duty(host=HOST))
+def test_a_withheld_gateway_ranks_as_docker_would_rank_it(name, priority, expected):
+    endpoint = Endpoint(port_of("a" * 64), Setup(host=HOST))
     networks = {
         "local": {"EndpointID": "b" * 64, "Gateway": "172.18.0.1"},
         name: {"EndpointID": "a" * 64, "GwPriority": priority},
     }
-    (duty,) = described({"NetworkSettings": {"Networks": networks}}, duties).values()
-    assert (duty.leads, duty.outranks) == expected
+    container = read_description({"NetworkSettings": {"Networks": networks}})
+    ((_, setup),) = described(container, [endpoint])
+    assert (setup.leads, setup.outranks) == expected

@@ -15,7 +15,6 @@ from starlette.routing import Route
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.docker.endpoints import Endpoints
-from weftnet.docker.joins import Joins
 from weftnet.docker.messages import (
     AddressRequest,
     EndpointRequest,
@@ -51,18 +50,18 @@ _CONSTANT: Final[dict[str, Reply]] = {
 }
 
 
-def build_app(pools: Pools, networks: Networks, endpoints: Endpoints, joins: Joins) -> Starlette:
+def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlette:
     """Build the HTTP application; each call is a POST with a JSON body."""
     calls: dict[str, tuple[type, Callable[[Any], Awaitable[Reply]]]] = {
         "IpamDriver.RequestPool": (PoolRequest, pools.request_pool),
         "IpamDriver.RequestAddress": (AddressRequest, pools.request_address),
         "NetworkDriver.CreateNetwork": (NetworkRequest, networks.create),
         "NetworkDriver.DeleteNetwork": (NetworkRequest, networks.delete),
-        "NetworkDriver.CreateEndpoint": (EndpointRequest, joins.create),
+        "NetworkDriver.CreateEndpoint": (EndpointRequest, endpoints.create),
         "NetworkDriver.DeleteEndpoint": (EndpointRequest, endpoints.delete),
-        "NetworkDriver.Join": (EndpointRequest, joins.join),
-        "NetworkDriver.EndpointOperInfo": (EndpointRequest, joins.settle),
-        "NetworkDriver.Leave": (EndpointRequest, joins.leave),
+        "NetworkDriver.Join": (EndpointRequest, endpoints.join),
+        "NetworkDriver.EndpointOperInfo": (EndpointRequest, endpoints.settle),
+        "NetworkDriver.Leave": (EndpointRequest, endpoints.leave),
     }
 
     async def serve(request: Request) -> Response:

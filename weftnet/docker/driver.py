@@ -27,14 +27,11 @@ from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.containers.service import ContainerService
 from weftnet.contract.docker import DriverView
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.duties import Duties
+from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
 from weftnet.docker.host_routes import HostRoutes
-from weftnet.docker.layouts import Layouts
-from weftnet.docker.messages import (
-    DRIVERS,
-)
+from weftnet.docker.messages import DRIVERS
 from weftnet.docker.networks import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
@@ -75,8 +72,8 @@ class DockerDriver:
     ) -> None:
         self._host = host
         # before the host's first rules, which would otherwise lack these ports
-        self._duties = Duties(state, partial(host.set_published, source="docker"))
-        self._routes = HostRoutes(host, self._duties)
+        self._table = EndpointTable(state, partial(host.set_published, source="docker"))
+        self._routes = HostRoutes(host, self._table)
         self._containers = containers
         self._names = names
         files = containers.attachments.host.files
@@ -185,7 +182,6 @@ class DockerDriver:
     async def _start(self, tasks: TaskGroup) -> ApiServer:
         from weftnet.api.server import ApiServer
         from weftnet.docker.app import build_app
-        from weftnet.docker.joins import Joins
         from weftnet.docker.sync import EngineSync
 
         containers, names, pools = self._containers, self._names, self._pools
@@ -193,22 +189,20 @@ class DockerDriver:
         registry = attachments.registry
         dns = None if names is None else names.namespaces
         plan, networks = pools.addresses.plan, self._networks.service
-        layouts = Layouts(
-            attachments.host, plan, networks, self._duties, self._routes, self._engine
+        table, join_host = self._table, self._host.addresses.join
+        sandboxes = Sandboxes(
+            attachments.host, plan, networks, table, self._routes, self._engine, dns, tasks
         )
-        sandboxes = Sandboxes(attachments.host, dns, layouts, tasks)
-        endpoints = Endpoints(containers, pools, self._networks, sandboxes, tasks)
+        endpoints = Endpoints(containers, pools, self._networks, table, sandboxes, join_host, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
         pools.restore_leases(registry.has_ident)
-        await endpoints.restore()
-        sandboxes.restored.set()
+        await sandboxes.restore(filter(is_endpoint, registry.records))
         with logged("cannot restore the routes to Docker's containers"):
             await self._routes.reconcile()
-        joins = Joins(plan, self._networks, endpoints, sandboxes, self._host.addresses.join)
-        registry.watch(joins.keep_only)
+        registry.watch(endpoints.keep_only)
         networks.changed.connect(sandboxes.networks_changed)
         liveness.events.subscribe(self._engine.socket, sandboxes.notify)
         liveness.events.subscribe(self._engine.socket, sync.notify)
         tasks.start_soon(sync.run)
-        return ApiServer(build_app(pools, self._networks, endpoints, joins))
+        return ApiServer(build_app(pools, self._networks, endpoints))

@@ -5,14 +5,18 @@ containers at boot. So an attachment begins under the endpoint's id, and gets th
 Docker can be asked (:mod:`weftnet.docker.sync`). The name of its host end, which has the beginning
 of the endpoint's id, never changes.
 
-Source of truth: docs/protocol/docker.md#endpoints.
+The response to Join leaves as much as it can to Docker. The rest becomes the endpoint's setup.
+
+Source of truth: docs/protocol/docker.md#endpoints, #routes.
 """
 
 from __future__ import annotations
 
 import errno
 import re
-from ipaddress import IPv4Interface, IPv6Interface
+import string
+from collections.abc import Awaitable, Callable, Container
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_interface
 from typing import Final
 
 import anyio
@@ -26,25 +30,35 @@ from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
+from weftnet.containers.runtimes.description import Description, Membership
 from weftnet.containers.service import ContainerService
-from weftnet.docker.messages import WAIT_S, EndpointInterface, EndpointRequest, Reply, parsed
+from weftnet.contract.networks import NamedNetwork
+from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
+from weftnet.docker.messages import (
+    WAIT_S,
+    EndpointInterface,
+    EndpointRequest,
+    Reply,
+    options_of,
+    parsed,
+)
 from weftnet.docker.networks import Networks
 from weftnet.docker.pools import Pools
+from weftnet.docker.routes import overlap
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.settings import Network, check_endpoint_options
 from weftnet.linux import link_requests as req
-from weftnet.linux.interface_names import host_ifname
+from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link, read_link
 
 #: The beginning of ``Attachment.network``; no name of a CNI network has a colon.
 _NETWORK_PREFIX: Final = "docker:"
 #: The container's end while it is on the host, named as Weave Net names it.
 _OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
-
-
-def port_of(endpoint: str) -> str:
-    """Return the name of an endpoint's host end."""
-    return host_ifname(endpoint, "", legacy=True)
+#: The route type 1 has no gateway.
+_MULTICAST: Final = {"Destination": str(req.MULTICAST), "RouteType": 1}
+#: Gives the host an address in a network, from a range if there is one.
+JoinHost = Callable[[NamedNetwork, IPv4Network | None], Awaitable[IPv4Address]]
 
 
 def is_endpoint(record: Attachment) -> bool:
@@ -53,7 +67,7 @@ def is_endpoint(record: Attachment) -> bool:
 
 
 class Endpoints:
-    """The endpoints on the node's own bridge.
+    """The handlers of Docker's calls about endpoints, which are on the node's own bridge.
 
     Methods raise WeftError if a request is invalid, or the kernel, allocator or disk fails.
     """
@@ -63,7 +77,9 @@ class Endpoints:
         containers: ContainerService,
         pools: Pools,
         networks: Networks,
+        table: EndpointTable,
         sandboxes: Sandboxes,
+        join_host: JoinHost,
         tasks: TaskGroup,
     ) -> None:
         attachments = self._attachments = containers.attachments
@@ -72,29 +88,30 @@ class Endpoints:
         self._pools = pools
         self._plan = pools.addresses.plan
         self._networks = networks
+        self._table = table
         self._sandboxes = sandboxes
+        self._routes = sandboxes.host_routes
+        self._join_host = join_host
         self._bridge = containers.bridge
         self._bridge_ready = containers.bridge_ready
         self._tasks = tasks
         self._locks = KeyedLocks()
-        #: The host ends after Leave, which a late description must not put back.
-        self.left: set[str] = set()
-        self._deleting: dict[str, anyio.Event] = {}
 
     def find(self, port: str) -> Attachment | None:
         """Return the attachment with this host end."""
         return next((each for each in self._registry.records if each.host_ifname == port), None)
 
-    async def restore(self) -> None:
-        """Serve the namespaces of the endpoints that the node had before its start."""
-        for record in filter(is_endpoint, self._registry.records):
-            if record.netns:
-                await self._sandboxes.join(record.netns, record)
+    def keep_only(self, ports: Container[str]) -> None:
+        """Forget all endpoints but those with these host ends."""
+        for endpoint in (each for each in self._table if each.port not in ports):
+            self._sandboxes.leave(endpoint)
+            if endpoint.deleted is None:  # else the end of its detach removes it
+                self._table.remove(endpoint)
 
     async def create(self, request: EndpointRequest) -> Reply:
         """Attach an endpoint, with the container's end left on the host."""
         endpoint, given = request.endpoint, request.interface or EndpointInterface()
-        network = self._networks.get(request.network)
+        network, options = self._networks.get(request.network), options_of(request)
         number, addresses = self._addresses(given, network)
         await self._await_deletions()
         ident = self._pools.ident_for(number)
@@ -126,6 +143,7 @@ class Endpoints:
                 )
         finally:
             await self._pools.end_lease(ident, is_attached=self._registry.has_ident(ident))
+        self._table.add(record.host_ifname).options = options
         # Docker refuses a response that repeats what it has given
         added = {} if given.mac_address else {"MacAddress": record.mac}
         if addresses[-1].version == 6 and not given.address6:
@@ -167,28 +185,120 @@ class Endpoints:
                 remedy += ", or create the network with --ipam-driver weave"
             raise ClaimConflictError(f"{err}; {remedy}") from err
 
+    async def join(self, request: EndpointRequest) -> Reply:
+        """Name the interface that Docker has to move, and its routes."""
+        port, path = port_of(request.endpoint), request.sandbox_key
+        if (record := self.find(port)) is None:
+            raise ConfigError(f"endpoint {request.endpoint} is not attached")
+        endpoint, settings = self._table.add(port), self._networks.get(request.network)
+        self._sandboxes.leave(endpoint)
+        endpoint.has_left = False
+        exists = self._sandboxes.exists(path)
+        setup = replace(await self._setup(request, record), placed=self._conflicts(path, record))
+        has_ipv4 = record.addresses[0].version == 4
+        reply: Reply = {}
+        if not setup.placed:
+            prefix = settings.prefix or DEFAULT_IFNAME
+            reply["InterfaceName"] = _names(request.endpoint, endpoint.options.ifname, prefix)
+            is_first = not self._sandboxes.joined(path)  # the kernel takes a route only once
+            if is_first and has_ipv4 and settings.multicast:
+                reply["StaticRoutes"] = [_MULTICAST]
+        # With a gateway, Docker omits docker_gwbridge and may revoke the ports of another bridge.
+        # It also needs a route to the gateway when it sets up the namespace.
+        if setup.hop is not None and not setup.bindings and (exists or not setup.placed):
+            if record.addresses[-1].version == 6 and (has_ipv4 or setup.gateway):
+                reply["GatewayIPv6"] = str(self._plan.mapped(setup.hop))
+            if has_ipv4:  # Docker before 28 ignores a gateway of IPv6 alone
+                reply["Gateway"] = str(setup.hop)
+                setup = Setup(placed=setup.placed)
+        try:
+            self._table.configure(endpoint, setup)
+            if endpoint.has_setup:
+                await self._table.save()
+                await self._routes.reconcile()
+            endpoint.awaits_placement = setup.placed
+            await self._sandboxes.join(endpoint, path, record)
+            await self._sandboxes.place(endpoint)
+        except BaseException:
+            self._sandboxes.leave(endpoint)
+            raise
+        return reply
+
+    def _conflicts(self, path: str, record: Attachment) -> bool:
+        """Return whether Docker would find a route that overlaps with an endpoint's subnet."""
+        exists = self._sandboxes.exists(path)
+        return any(
+            overlap(record.addresses, other.addresses)
+            for endpoint, other in self._sandboxes.joined(path).items()
+            if exists or not endpoint.setup.placed
+        )
+
+    async def _setup(self, request: EndpointRequest, record: Attachment) -> Setup:
+        """Return an endpoint's next hops and ports, as if Docker took care of none."""
+        settings = self._networks.get(request.network)
+        bindings = () if settings.internal else options_of(request).bindings or ()
+        named = self._networks.named(request.network)
+        own = [each for each in map(self._plan.number, record.addresses) if each is not None]
+        host, gateway = None, None if named is None else named.gateway
+        if named is not None and named.isolated:
+            if named.internal:
+                return Setup()
+            ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
+            host = await self._join_host(named, ip_range)
+        else:  # each host may have its own gateway for such a network
+            texts = (*settings.gateways, *settings.gateways6)
+            given = (self._plan.number(ip_interface(each)) for each in texts)
+            subnets = {each.network for each in own}
+            gateway = next((one.ip for one in given if one and one.network in subnets), None)
+        if any(each.ip == gateway for each in own):
+            gateway = None
+        setup = Setup(host=host, gateway=gateway, bindings=bindings)
+        if not isinstance(last := record.addresses[-1], IPv6Interface):
+            return setup
+        # until Docker's API has named a network, it may be internal
+        is_external = bool(settings.name) and not settings.internal
+        if setup.hop is None and is_external and (link_hop := await self._routes.next_hop()):
+            setup = replace(setup, link_hop=link_hop, routed=last)
+        return replace(setup, ipv6=last.ip) if settings.ipv6 and (host or setup.routed) else setup
+
+    async def settle(self, request: EndpointRequest) -> Reply:
+        """Use EndpointOperInfo, which follows each Join, to finish before the program starts."""
+        if (endpoint := self._table.get(port_of(request.endpoint))) is not None:
+            await self._sandboxes.settle(endpoint, request)
+        return {"Value": {}}
+
+    async def leave(self, request: EndpointRequest) -> Reply:
+        """Let go of the container's namespace."""
+        endpoint = self._table.add(port_of(request.endpoint))
+        endpoint.has_left = True
+        self._sandboxes.leave(endpoint)
+        return {}
+
     async def delete(self, request: EndpointRequest) -> Reply:
         """Begin to detach an endpoint; one that is unknown is no error.
 
         Docker need not wait while the kernel deletes the pair, which takes tens of milliseconds. It
         ignores a failure anyway, which the next comparison with its endpoints makes up for.
         """
-        port = port_of(request.endpoint)
-        if port not in self._deleting:
-            self._deleting[port] = anyio.Event()
-            self._tasks.start_soon(self._delete, port)
+        endpoint = self._table.add(port_of(request.endpoint))
+        if endpoint.deleted is None:
+            endpoint.deleted = anyio.Event()
+            self._tasks.start_soon(self._delete, endpoint, endpoint.deleted)
         return {}
 
-    async def _delete(self, port: str) -> None:
+    async def _delete(self, endpoint: Endpoint, done: anyio.Event) -> None:
         try:
             with logged("cannot detach an endpoint of Docker"):
-                await self.remove(port)
+                await self.remove(endpoint.port)
         finally:
-            self._deleting.pop(port).set()
+            endpoint.deleted = None
+            done.set()
+        if self.find(endpoint.port) is None:
+            self._table.remove(endpoint)
 
     async def _await_deletions(self) -> None:
         """Wait for the detaches that have begun, whose addresses Docker takes for free."""
-        for done in list(self._deleting.values()):
+        for done in [each.deleted for each in self._table if each.deleted is not None]:
             await done.wait()
 
     async def remove(self, port: str) -> None:
@@ -197,12 +307,27 @@ class Endpoints:
             if (record := self.find(port)) is not None:
                 await self._attachments.detach(*record.key, everything=True)
 
-    async def identify(
-        self, endpoint: str, network: str, container: str, name: str, sandbox: str
-    ) -> bool:
+    def has_next_hop(self, container: str) -> bool:
+        """Return whether the node sets a default route in a container."""
+        ports = {each.host_ifname for each in self._registry.records if each.container == container}
+        return any(each.port in ports and each.setup.has_hop for each in self._table)
+
+    async def describe(self, container: Description) -> list[str]:
+        """Apply Docker's description; return the driver's networks that have an interface there."""
+        ours = [
+            network
+            for network, member in container.networks.items()
+            if member.endpoint and await self._identify(member, container)
+        ]
+        self._sandboxes.describe(container)
+        return ours
+
+    async def _identify(self, member: Membership, container: Description) -> bool:
         """Record the container of an endpoint; return False if it has no interface there yet."""
-        port = port_of(endpoint)
-        await self._sandboxes.place(port)
+        port, sandbox = port_of(member.endpoint), container.network_settings.sandbox_key
+        if self.find(port) is None:
+            return False
+        await self._sandboxes.place(endpoint := self._table.add(port))
         async with self._locks.hold(port):
             record = self.find(port)
             if record is None or (seen := await self._host.run(self._container_end, port)) is None:
@@ -210,10 +335,10 @@ class Endpoints:
             with self._host.files.netns(sandbox) as netns:
                 known = replace(
                     record,
-                    container=container,
+                    container=container.id,
                     ifname=seen.ifname,
-                    label=name,
-                    network=_NETWORK_PREFIX + network,
+                    label=container.name.lstrip("/"),
+                    network=_NETWORK_PREFIX + member.network,
                     netns=sandbox,
                     netns_id=netns.ident,
                     # a container may have IPv6 turned off
@@ -221,9 +346,9 @@ class Endpoints:
                 )
             if known != record:
                 await self._attachments.rename(record, known)
-            if port in self.left:
+            if endpoint.has_left:
                 return False
-            await self._sandboxes.join(sandbox, known)
+            await self._sandboxes.join(endpoint, sandbox, known)
         return True
 
     async def remove_unclaimed(self) -> None:
@@ -246,6 +371,12 @@ class Endpoints:
 def _present(addresses: tuple[Interface, ...], seen: ContainerEnd) -> tuple[Interface, ...]:
     found = tuple(each for each in addresses if each.version == 4 or each in seen.addresses)
     return found or addresses
+
+
+def _names(endpoint: str, ifname: str, prefix: str) -> Reply:
+    """Name an interface; a Docker that ignores ``DstName`` appends a number to the prefix."""
+    prefix = ifname.rstrip(string.digits)[:13] or prefix
+    return {"SrcName": offered(endpoint), "DstPrefix": prefix, "DstName": ifname}
 
 
 def offered(endpoint: str) -> str:

@@ -26,6 +26,7 @@ from weftnet.base.errors import WeftError
 from weftnet.base.http_request import Response
 from weftnet.base.ip import Network
 from weftnet.containers.runtimes.api_client import request
+from weftnet.containers.runtimes.description import Description, read_description
 from weftnet.docker.messages import DRIVERS
 
 _T = TypeVar("_T")
@@ -59,11 +60,9 @@ class Ipam(msgspec.Struct, rename="pascal"):
 
 
 class Member(msgspec.Struct, rename="pascal"):
-    """An endpoint, as a network or a container lists it."""
+    """An endpoint, as a network lists it."""
 
     endpoint: str = msgspec.field(default="", name="EndpointID")
-    network: str = msgspec.field(default="", name="NetworkID")
-    gw_priority: int = 0
     address: str = msgspec.field(default="", name="IPv4Address")
     address6: str = msgspec.field(default="", name="IPv6Address")
 
@@ -115,15 +114,6 @@ class DefaultPool(msgspec.Struct, frozen=True, rename="pascal"):
         except ValueError:
             return False
         return subnet[0] in base and subnet.prefixlen == max(self.size, base.prefixlen)
-
-
-class _Joined(msgspec.Struct, rename="pascal"):
-    networks: dict[str, Member] | None = None
-
-
-class _Listed(msgspec.Struct, rename="pascal"):
-    names: list[str] | None = None
-    network_settings: _Joined | None = None
 
 
 class _Info(msgspec.Struct, rename="pascal"):
@@ -185,9 +175,10 @@ class Engine:
         body = {"Container": container, "Force": True}
         await self._send("POST", f"/networks/{quote(network)}/disconnect", body)
 
-    async def container(self, ident: str) -> dict[str, Any] | None:
-        """Return the description of a container."""
-        return await self._get(f"/containers/{quote(ident)}/json", dict[str, Any], waits=True)
+    async def container(self, ident: str) -> Description | None:
+        """Return the description of a container, once its start is over."""
+        found = await self._get(f"/containers/{quote(ident)}/json", dict[str, Any], waits=True)
+        return None if found is None else read_description(found)
 
     async def is_preferred(self, network: str, endpoint: str) -> bool:
         """Return whether an endpoint has its container's highest ``gw_priority``, above 0.
@@ -197,28 +188,27 @@ class Engine:
         if (info := await self.network(network)) is None:
             return False
         ids = [key for key, one in (info.containers or {}).items() if one.endpoint == endpoint]
-        path = f"/containers/json?all=1&filters={quote(json.dumps({'id': ids}))}"
-        for listed in (await self._get(path, list[_Listed]) if ids else None) or ():
-            members = (listed.network_settings or _Joined()).networks or {}
-            own = members.pop(info.name, Member()).gw_priority
-            return own > max([0, *(each.gw_priority for each in members.values())])
+        for listed in await self._containers(id=ids) if ids else ():
+            priorities = {name: each.priority for name, each in listed.networks.items()}
+            return priorities.pop(info.name, 0) > max([0, *priorities.values()])
         return False
 
     async def stopped(self) -> list[str]:
         """Return the ids of the containers that have exited."""
-        filters = quote(json.dumps({"status": ["exited"]}))
-        found = await self._get(f"/containers/json?all=1&filters={filters}", list[dict[str, Any]])
-        return [str(each.get("Id")) for each in found or ()]
+        return [each.id for each in await self._containers(status=["exited"])]
 
     async def names_on(self, network: str) -> list[str]:
         """Return the names of the containers of a network, whether or not they run."""
-        filters = quote(json.dumps({"network": [network]}))
-        found = await self._get(f"/containers/json?all=1&filters={filters}", list[_Listed])
-        return sorted(name.lstrip("/") for each in found or () for name in each.names or ())
+        found = await self._containers(network=[network])
+        return sorted(name.lstrip("/") for each in found for name in each.names)
 
     async def start(self, ident: str) -> None:
         """Start a container."""
         await self._send("POST", f"/containers/{quote(ident)}/start")
+
+    async def _containers(self, **filters: list[str]) -> list[Description]:
+        path = f"/containers/json?all=1&filters={quote(json.dumps(filters))}"
+        return [read_description(each) for each in await self._get(path, list[Any]) or ()]
 
     async def _get(self, path: str, kind: type[_T], *, waits: bool = False) -> _T | None:
         response = await self._in_thread(partial(self._request, "GET", path), waits=waits)

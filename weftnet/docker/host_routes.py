@@ -8,7 +8,6 @@ Source of truth: docs/protocol/docker.md#ipv6-on-open-networks.
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Iterable
 from contextlib import suppress
@@ -20,11 +19,11 @@ from anyio.to_thread import run_sync
 
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
-from weftnet.docker.duties import Duties
+from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.host.service import HostService
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.devices import index_of
-from weftnet.linux.policy_routing import TableRoute, own_routes
+from weftnet.linux.policy_routing import TableRoute, change, own_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import forwarding
 
@@ -35,16 +34,16 @@ _METRIC: Final = 2048
 
 
 class HostRoutes:
-    """The routes and rules of the host that the duties need. Methods raise WeftError."""
+    """The routes and rules of the host that the endpoints need. Methods raise WeftError."""
 
-    def __init__(self, host: HostService, duties: Duties) -> None:
+    def __init__(self, host: HostService, table: EndpointTable) -> None:
         self._host = host
         self._bridge = host.settings.bridge
-        self._duties = duties
+        self._table = table
         self._lock = anyio.Lock()
         #: The addresses that have their route; None until the kernel's routes are compared.
         self._applied: set[IPv6Interface] | None = None
-        host.add_outbound(each.network for each in duties.routed())
+        host.add_outbound(each.network for each in table.routed())
 
     async def next_hop(self) -> IPv6Address | None:
         """Make the host forward IPv6, and return its link-local address; None if it cannot."""
@@ -53,7 +52,7 @@ class HostRoutes:
     async def reconcile(self) -> None:
         """Add and delete routes; a route follows the rules that close its subnet to others."""
         async with self._lock:
-            if (wanted := self._duties.routed()) != self._applied:
+            if (wanted := self._table.routed()) != self._applied:
                 if new := wanted - (self._applied or set()):
                     self._host.add_outbound(each.network for each in new)
                     await self.apply_rules()
@@ -62,7 +61,7 @@ class HostRoutes:
                 self._applied = wanted
 
     async def apply_rules(self) -> None:
-        """Wait until the packet filter has the subnets and ports of all duties."""
+        """Wait until the packet filter has the subnets and ports of all endpoints."""
         await self._host.require_rules(up_to_date=True)
 
     def _next_hop(self) -> IPv6Address | None:
@@ -81,5 +80,4 @@ class HostRoutes:
             return
         wanted = {TableRoute(IPv6Network(int(each)), index, metric=_METRIC) for each in addresses}
         with RouteSocket() as netlink:
-            for each in wanted ^ own_routes(netlink, Family.IPV6, index):
-                netlink.one(each.request(add=each in wanted), errno.EEXIST, errno.ESRCH)
+            change(netlink, own_routes(netlink, Family.IPV6, index), wanted)

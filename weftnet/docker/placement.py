@@ -16,7 +16,7 @@ from weftnet.base.errors import NetlinkError
 from weftnet.containers.interfaces import has_ipv6
 from weftnet.containers.inventory import container_end
 from weftnet.docker.messages import EndpointOptions
-from weftnet.docker.routes import DEFAULT, Layout, Leg, UpLink, entries
+from weftnet.docker.routes import DEFAULT, Layout, UpLink, Veth, entries
 from weftnet.linux import link_requests as req
 from weftnet.linux import policy_routing
 from weftnet.linux.links import Link, find_link, find_link_of
@@ -48,23 +48,23 @@ def apply_layout(
     """
     netns.refuse_own()
     with netns.run(RouteSocket) as inside:
-        up = {leg.port: link for leg in layout.legs if (link := _up_link(host, leg.port))}
+        up = {veth.port: link for veth in layout.veths if (link := _up_link(host, veth.port))}
         placed = []
-        for leg in (each for each in layout.legs if each.port in unplaced):
-            options, is_early = unplaced[leg.port], layout.is_early(leg, up)
-            end = _move(host, inside, netns, leg.port, options.ifname or _NAMES)
-            netns.run(partial(_configure, inside, end, leg, options, is_early=is_early))
-            if link := _up_link(host, leg.port):
-                up[leg.port] = link
+        for veth in (each for each in layout.veths if each.port in unplaced):
+            options, is_early = unplaced[veth.port], layout.is_early(veth, up)
+            end = _move(host, inside, netns, veth.port, options.ifname or _NAMES)
+            netns.run(partial(_configure, inside, end, veth, options, is_early=is_early))
+            if link := _up_link(host, veth.port):
+                up[veth.port] = link
             if not is_early:
-                placed.append(leg.port)
+                placed.append(veth.port)
         others = policy_routing.reconcile(inside, list(entries(layout, up)))
     if any(
-        one.fallback and (one.port not in up or layout.is_early(one, up)) for one in layout.legs
+        one.fallback and (one.port not in up or layout.is_early(one, up)) for one in layout.veths
     ):
         return Applied(tuple(placed), None)
     has_ours = any(
-        one.fallback and 6 in up[one.port].versions for one in layout.legs if one.port in up
+        one.fallback and 6 in up[one.port].versions for one in layout.veths if one.port in up
     )
     has_other = any(
         (one.destination, one.table) == (DEFAULT[6], policy_routing.MAIN) for one in others
@@ -94,10 +94,10 @@ def _move(host: RouteSocket, inside: RouteSocket, netns: Netns, port: str, name:
 
 
 def _configure(
-    inside: RouteSocket, end: Link, leg: Leg, options: EndpointOptions, *, is_early: bool
+    inside: RouteSocket, end: Link, veth: Veth, options: EndpointOptions, *, is_early: bool
 ) -> None:
     # Docker before 28 turns IPv6 off in a new namespace, which would remove an early address
-    addresses = [each for each in leg.addresses if each.version == 4 or not is_early]
+    addresses = [each for each in veth.addresses if each.version == 4 or not is_early]
     guard_container_end(end.name)
     if has_ipv6(addresses):
         enable_ipv6(end.name)

@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.ip import Address
+from weftnet.containers.runtimes.description import HostPort
 from weftnet.docker.messages import PortBinding
 from weftnet.host.firewall.expressions import ACCEPT, TO_HOST, daddr, dport, match
 from weftnet.host.firewall.ruleset import delete_table, empty_table
@@ -30,13 +31,6 @@ _PRIORITY: Final = -90
 
 #: IP protocol, first and last port.
 PortRange = tuple[int, int, int]
-
-
-class HostPort(msgspec.Struct, rename="pascal"):
-    """A port of the host that Docker has reserved, as it describes a container."""
-
-    host_ip: str = ""
-    host_port: str = ""
 
 
 class Forward(msgspec.Struct, frozen=True, order=True):
@@ -59,7 +53,7 @@ def container_ports(bindings: Iterable[PortBinding]) -> tuple[PortRange, ...]:
 
 
 def ipv6_forwards(
-    bindings: Sequence[PortBinding], reserved: Mapping[str, list[HostPort] | None]
+    bindings: Sequence[PortBinding], reserved: Mapping[str, list[HostPort]]
 ) -> tuple[Forward, ...]:
     """Return the ports to forward by IPv6, of a container whose start has succeeded.
 
@@ -89,13 +83,13 @@ def ipv6_forwards(
     return tuple(merged)
 
 
-def fixed_ports(bindings: Iterable[PortBinding]) -> dict[str, list[HostPort] | None]:
+def fixed_ports(bindings: Iterable[PortBinding]) -> dict[str, list[HostPort]]:
     """Return what Docker will list for the given host ports, if it binds them on all addresses."""
     found: dict[str, list[HostPort]] = {}
     for each in filter(is_fixed, bindings):
         listed = found.setdefault(f"{each.port}/{_NAMES[each.proto]}", [])
         listed.append(HostPort("::", str(each.host_port)))
-    return {**found}
+    return found
 
 
 def is_fixed(binding: PortBinding) -> bool:

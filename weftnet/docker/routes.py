@@ -28,7 +28,7 @@ _METRIC: Final = 2048
 _PORT_MAX: Final = 0xFFFE
 
 
-class Leg(msgspec.Struct, frozen=True):
+class Veth(msgspec.Struct, frozen=True):
     """One of the container's interfaces on the overlay, by the name ``port`` of its host end.
 
     - ``placed``: the node configures it instead of Docker.
@@ -50,14 +50,14 @@ class Leg(msgspec.Struct, frozen=True):
 class Layout(msgspec.Struct, frozen=True):
     """A container's interfaces, its published ports, and the addresses that these may lead to."""
 
-    legs: tuple[Leg, ...] = ()
+    veths: tuple[Veth, ...] = ()
     ports: tuple[PortRange, ...] = ()
     targets: tuple[Address, ...] = ()
 
-    def is_early(self, leg: Leg, up: Mapping[str, object]) -> bool:
+    def is_early(self, veth: Veth, up: Mapping[str, object]) -> bool:
         """Return whether Docker has yet to set up an interface that overlaps with this one."""
-        waiting = (each for each in self.legs if not each.placed and each.port not in up)
-        return leg.placed and any(overlap(leg.addresses, each.addresses) for each in waiting)
+        waiting = (each for each in self.veths if not each.placed and each.port not in up)
+        return veth.placed and any(overlap(veth.addresses, each.addresses) for each in waiting)
 
 
 class UpLink(msgspec.Struct, frozen=True):
@@ -74,20 +74,20 @@ def overlap(ours: Iterable[Interface], others: tuple[Interface, ...]) -> bool:
 
 def entries(layout: Layout, up: Mapping[str, UpLink]) -> Iterator[Entry]:
     """Yield the routes and rules for the interfaces that are up, each after those that it needs."""
-    for leg in layout.legs:
-        if (link := up.get(leg.port)) is None:
+    for veth in layout.veths:
+        if (link := up.get(veth.port)) is None:
             continue
-        for address in (each for each in leg.addresses if each.version in link.versions):
-            if not layout.is_early(leg, up):
-                yield from _on_link(layout, leg, address, link.index, up)
-                yield from _defaults(layout, leg, address, link.index)
+        for address in (each for each in veth.addresses if each.version in link.versions):
+            if not layout.is_early(veth, up):
+                yield from _on_link(layout, veth, address, link.index, up)
+                yield from _defaults(layout, veth, address, link.index)
             elif address.version == 4:
                 yield from _early(layout, address.network, link.index)
 
 
 def _early(layout: Layout, subnet: Network, index: int) -> Iterator[Entry]:
-    for leg in layout.legs:
-        for other in (each.network for each in leg.addresses if not leg.placed):
+    for veth in layout.veths:
+        for other in (each.network for each in veth.addresses if not veth.placed):
             if other.overlaps(subnet) and other.prefixlen > subnet.prefixlen:
                 yield TableRoute(other, 0, table=_EARLY)
     yield TableRoute(subnet, index, table=_EARLY)
@@ -95,23 +95,23 @@ def _early(layout: Layout, subnet: Network, index: int) -> Iterator[Entry]:
 
 
 def _on_link(
-    layout: Layout, leg: Leg, address: Interface, index: int, up: Mapping[str, UpLink]
+    layout: Layout, veth: Veth, address: Interface, index: int, up: Mapping[str, UpLink]
 ) -> Iterator[Entry]:
-    if leg.placed and address.version == 4:
+    if veth.placed and address.version == 4:
         yield TableRoute(address.network, index)
-    for other in layout.legs:
-        if other is not leg and other.port in up:
+    for other in layout.veths:
+        if other is not veth and other.port in up:
             for each in (one for one in other.outsiders if one in address.network):
                 yield TableRoute(host_network(each), index, metric=_METRIC)
 
 
-def _defaults(layout: Layout, leg: Leg, address: Interface, index: int) -> Iterator[Entry]:
+def _defaults(layout: Layout, veth: Veth, address: Interface, index: int) -> Iterator[Entry]:
     family, everywhere = Family.of(address), DEFAULT[address.version]
-    if leg.broadcasts and family is Family.IPV4:
+    if veth.broadcasts and family is Family.IPV4:
         yield TableRoute(_BROADCAST, index, metric=_METRIC)
-    if leg.fallback is not None and family is Family.IPV6:
-        yield TableRoute(everywhere, index, leg.fallback, metric=_METRIC)
-    for hop in (each for each in leg.outbound if each.version == address.version):
+    if veth.fallback is not None and family is Family.IPV6:
+        yield TableRoute(everywhere, index, veth.fallback, metric=_METRIC)
+    for hop in (each for each in veth.outbound if each.version == address.version):
         yield TableRoute(everywhere, index, hop, _OUTBOUND, _METRIC)
         # replies of published ports return by the path of their requests
         for protocol, first, last in layout.ports:

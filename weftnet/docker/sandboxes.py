@@ -10,71 +10,89 @@ Source of truth: docs/protocol/docker.md#names, #routes.
 
 from __future__ import annotations
 
+import errno
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+import socket
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
 from typing import Final
 
 import anyio
 import msgspec
 from anyio.abc import TaskGroup
+from msgspec.structs import replace
 
-from weftnet.base.errors import WeftError
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import NftError, WeftError
+from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import logged
 from weftnet.containers.records import Attachment
+from weftnet.containers.runtimes.description import Description
 from weftnet.containers.runtimes.events import Connected, Event, Notice
-from weftnet.docker.duties import Duty
-from weftnet.docker.layouts import Layouts
-from weftnet.docker.messages import EndpointRequest
-from weftnet.docker.placement import is_up
+from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup
+from weftnet.docker.engine import Engine
+from weftnet.docker.host_routes import HostRoutes
+from weftnet.docker.layouts import described, desired_layout
+from weftnet.docker.messages import EndpointRequest, PortBinding
+from weftnet.docker.placement import apply_layout, is_up
+from weftnet.docker.ports import fixed_ports, ipv6_forwards, is_fixed, redirect_table
 from weftnet.docker.routes import Layout
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.netns import Netns
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.settings import forwarding, sysctl
 from weftnet.nameserver.namespaces import NamespaceServers
+from weftnet.networks.service import NetworkService
 
 log = logging.getLogger(__name__)
 
 #: Time between two checks for an interface: usually, and if routes wait for it.
 _POLL_S, _URGENT_POLL_S = 0.025, 0.004
 _WAIT_S: Final = 120.0
+#: Longest delay of a container's start by a request to Docker's API.
+_EARLY_S: Final = 2.0
 
 
 class _Sandbox(msgspec.Struct):
-    """A namespace, its endpoints by their host ends, and the layouts of its routes and table."""
+    """A namespace, its endpoints with their attachments, and the layouts of routes and table."""
 
     path: str
-    records: dict[str, Attachment] = {}
-    container: str = ""
-    settled: set[str] = set()
+    joined: dict[Endpoint, Attachment] = {}
     routed: Layout = Layout()
     redirected: Layout = Layout()
     routing: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
     redirecting: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
-    inspecting: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
 
 
 class Sandboxes:
     """The namespaces with endpoints of the driver, by their paths. ``dns`` is None without DNS."""
 
     def __init__(
-        self, host: HostAccess, dns: NamespaceServers | None, layouts: Layouts, tasks: TaskGroup
+        self,
+        host: HostAccess,
+        plan: AddressPlan,
+        networks: NetworkService,
+        table: EndpointTable,
+        host_routes: HostRoutes,
+        engine: Engine,
+        dns: NamespaceServers | None,
+        tasks: TaskGroup,
     ) -> None:
-        self.layouts = layouts
-        #: Set once the endpoints from before the node's start have joined; until then, a layout
-        #: would lack routes that are in use.
-        self.restored = anyio.Event()
-        self._duties = layouts.duties
+        self.host_routes = host_routes
         self._host = host
+        self._desired = partial(desired_layout, plan=plan, networks=networks)
+        self._table = table
+        self._engine = engine
         self._dns = dns
         self._tasks = tasks
         self._by_path: dict[str, _Sandbox] = {}
-        self._by_port: dict[str, _Sandbox] = {}
         self._is_connected = False
 
-    def records(self, path: str) -> Mapping[str, Attachment]:
-        """Return the endpoints in a namespace, by their host ends."""
-        return self._by_path[path].records if path in self._by_path else {}
+    def joined(self, path: str) -> Mapping[Endpoint, Attachment]:
+        """Return the endpoints in a namespace, with their attachments."""
+        return self._by_path[path].joined if path in self._by_path else {}
 
     def exists(self, path: str) -> bool:
         """Return whether Docker has created a namespace yet."""
@@ -82,156 +100,193 @@ class Sandboxes:
             netns.close()
         return netns is not None
 
-    async def join(self, path: str, record: Attachment) -> None:
-        """Serve an endpoint in a namespace. If that exists, its names work when this returns."""
-        port = record.host_ifname
-        is_new = port not in self.records(path)
-        if is_new and port in self._by_port:
-            self.leave(port)
-        sandbox = self._by_port[port] = self._by_path.setdefault(path, _Sandbox(path))
-        sandbox.records[port] = record
-        if record.netns:  # until then the record has the endpoint's ID
-            sandbox.container = record.container
-            self._inspect_soon(sandbox)
-        if is_new:
-            self._soon(self._finish, sandbox, port)
-            if self._dns is not None:
-                await self._dns.join(path, record)
+    async def restore(self, records: Iterable[Attachment]) -> None:
+        """Serve the endpoints from before the node's start."""
+        records = [each for each in records if each.netns]
+        for record in records:  # all before any task runs, or a layout would lack routes in use
+            self._enter(self._table.add(record.host_ifname), record.netns, record)
+        for record in records:
+            if self._dns is not None and self._table.get(record.host_ifname) is not None:
+                await self._dns.join(record.netns, record)
 
-    async def place(self, port: str) -> None:
+    async def join(self, endpoint: Endpoint, path: str, record: Attachment) -> None:
+        """Serve an endpoint in a namespace. If that exists, its names work when this returns."""
+        if self._enter(endpoint, path, record) and self._dns is not None:
+            await self._dns.join(path, record)
+
+    def _enter(self, endpoint: Endpoint, path: str, record: Attachment) -> bool:
+        """Put an endpoint into a namespace, or update its attachment; return True if it is new."""
+        if (is_new := endpoint not in self.joined(path)) and endpoint.sandbox:
+            self.leave(endpoint)
+        sandbox = self._by_path.setdefault(path, _Sandbox(path))
+        endpoint.sandbox, sandbox.joined[endpoint] = path, record
+        if is_new:
+            self._soon(partial(self._finish, endpoint), sandbox)
+        return is_new
+
+    async def place(self, endpoint: Endpoint) -> None:
         """Configure an interface now, if that is up to the node and its namespace exists.
 
         Raises:
             WeftError: the kernel refused.
         """
-        if port in self.layouts.unplaced and port in self._by_port:
-            await self._route(self._by_port[port])
+        if endpoint.awaits_placement and endpoint.sandbox:
+            await self._route(self._by_path[endpoint.sandbox])
 
-    async def settle(self, port: str, request: EndpointRequest) -> None:
-        """Apply an endpoint's duty now, as far as its namespace exists; a failure is logged."""
-        if (sandbox := self._by_port.get(port)) is None or port not in self._duties:
+    async def settle(self, endpoint: Endpoint, request: EndpointRequest) -> None:
+        """Apply an endpoint's setup now, as far as its namespace exists; a failure is logged."""
+        if (sandbox := self._by_path.get(endpoint.sandbox)) is None or not endpoint.has_setup:
             return
         with logged("cannot configure a container's interface before its start"):
-            if (duty := self._duties.get(port)).leads is None and port not in sandbox.settled:
-                sandbox.settled.add(port)
-                self.layouts.forward_early(port, sandbox.records)
-                if duty.has_hop and self._is_connected and self.exists(sandbox.path):
-                    await self.layouts.rank_early(port, request)
+            if endpoint.setup.leads is None and not endpoint.is_settled:
+                endpoint.is_settled = True
+                self._forward_early(endpoint, sandbox)
+                if endpoint.setup.has_hop and self._is_connected and self.exists(sandbox.path):
+                    await self._rank_early(endpoint, request)
             await self._route(sandbox)
             await self._redirect(sandbox)
-            if self._duties.get(port).is_forwarded:
-                await self.layouts.host_routes.apply_rules()
+            if endpoint.setup.is_forwarded:
+                await self.host_routes.apply_rules()
 
-    def leave(self, port: str) -> None:
-        """Stop serving the endpoint with this host end, and its namespace with the last one."""
-        had_duty = port in self._duties
-        self._duties.put(port, Duty())
-        self.layouts.unplaced.pop(port, None)
-        if (sandbox := self._by_port.pop(port, None)) is None:
+    def leave(self, endpoint: Endpoint) -> None:
+        """Stop serving an endpoint, and its namespace with the last one."""
+        had_setup, sandbox = endpoint.has_setup, self._by_path.get(endpoint.sandbox)
+        self._table.configure(endpoint, Setup())
+        endpoint.sandbox, endpoint.awaits_placement, endpoint.is_settled = "", False, False
+        if sandbox is None:
             return
-        del sandbox.records[port]
-        sandbox.settled.discard(port)
-        if not sandbox.records:
+        del sandbox.joined[endpoint]
+        if not sandbox.joined:
             del self._by_path[sandbox.path]
         if self._dns is not None:
-            self._dns.leave(port)
-        if had_duty or sandbox.routed.legs:
+            self._dns.leave(endpoint.port)
+        if had_setup or sandbox.routed.veths:
             self._soon(self._reconcile, sandbox)
 
-    def keep_only(self, ports: Mapping[str, object]) -> None:
-        """Leave for all endpoints but those with these host ends."""
-        for port in {*self._by_port, *self._duties.ports()} - ports.keys():
-            self.leave(port)
+    def describe(self, container: Description) -> None:
+        """Follow Docker's description: a network of any driver may take over gateway and ports."""
+        if (sandbox := self._by_path.get(container.network_settings.sandbox_key)) is None:
+            return
+        for endpoint, setup in described(container, sandbox.joined):
+            self._table.configure(endpoint, setup)
+        if any(each.setup.has_hop for each in sandbox.joined):
+            self._soon(self._reconcile, sandbox)
 
     def notify(self, notice: Notice) -> None:
-        """Handle an event of Docker: a network of any driver may take over a container's ports."""
+        """Note whether Docker's API responds, which the stream of its events shows."""
         if not isinstance(notice, Event):
             self._is_connected = isinstance(notice, Connected)
-        elif notice.type == "network" and (container := notice.attributes.get("container")):
-            for sandbox in self._by_path.values():
-                if sandbox.container == container:
-                    self._inspect_soon(sandbox)
 
     def networks_changed(self) -> None:
-        """Follow a change of gateways or outsiders."""
+        """Follow a change of gateways or foreign addresses."""
         for sandbox in self._by_path.values():
-            if sandbox.routed.legs and sandbox.routed != self.layouts.desired(sandbox.records):
+            if sandbox.routed.veths and sandbox.routed != self._desired(sandbox.joined):
                 self._soon(self._reconcile, sandbox)
 
-    def _soon(self, step: Callable[..., Awaitable[None]], sandbox: _Sandbox, *args: str) -> None:
-        ports = set(sandbox.records)
+    def _soon(self, step: Callable[[_Sandbox], Awaitable[None]], sandbox: _Sandbox) -> None:
+        endpoints = set(sandbox.joined)
 
         async def attempt() -> None:
-            await self.restored.wait()
             try:
-                await step(sandbox, *args)
+                await step(sandbox)
             except (WeftError, TimeoutError) as err:
-                if ports and ports <= sandbox.records.keys():  # not overtaken by a Leave
+                if endpoints and endpoints <= sandbox.joined.keys():  # not overtaken by a Leave
                     fields = kv(netns=sandbox.path, err=str(err) or "Docker has not set it up")
                     log.warning("cannot configure a container's interface", extra=fields)
 
         self._tasks.start_soon(attempt)
 
-    def _inspect_soon(self, sandbox: _Sandbox) -> None:
-        if self._is_connected and any(self._duties.get(port).has_hop for port in sandbox.records):
-            self._soon(self._inspect, sandbox)
-
-    async def _inspect(self, sandbox: _Sandbox) -> None:
-        async with sandbox.inspecting:
-            await self.layouts.inspect(sandbox.container)
-        await self._reconcile(sandbox)
-
-    async def _finish(self, sandbox: _Sandbox, port: str) -> None:
+    async def _finish(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
         """Route, guard and announce an interface once it is up."""
-        host = self._host
+        host, port = self._host, endpoint.port
         with anyio.fail_after(_WAIT_S):
             if not self.exists(sandbox.path):
-                while port in sandbox.records and not self.exists(sandbox.path):
+                while endpoint in sandbox.joined and not self.exists(sandbox.path):
                     await self._pause(sandbox)
                 # such a Docker has reserved the ports by now, and may not call the driver again
-                self.layouts.forward_early(port, sandbox.records)
-            if port in self._duties:
+                self._forward_early(endpoint, sandbox)
+            if endpoint.has_setup:
                 self._soon(self._redirect, sandbox)
-            await self.place(port)
-            while port in sandbox.records and not await host.run(is_up, host.netlink, port):
+            await self.place(endpoint)
+            while endpoint in sandbox.joined and not await host.run(is_up, host.netlink, port):
                 await self._pause(sandbox)
             try:
                 await self._route(sandbox)
-                while port in self.layouts.unplaced:  # until Docker's own interfaces are up
+                while endpoint.awaits_placement:  # until Docker's own interfaces are up
                     await self._pause(sandbox)
             finally:
-                if port in sandbox.records and (netns := self._open(sandbox.path)) is not None:
+                if endpoint in sandbox.joined and (netns := self._open(sandbox.path)) is not None:
                     with netns:
                         await host.run(host.attacher.finish, netns, port)
         await self._redirect(sandbox)
-        await self._duties.save()
+        await self._table.save()
 
     async def _pause(self, sandbox: _Sandbox) -> None:
-        is_urgent = any(port in self._duties for port in sandbox.records)
+        is_urgent = any(each.has_setup for each in sandbox.joined)
         await anyio.sleep(_URGENT_POLL_S if is_urgent else _POLL_S)
 
+    async def _rank_early(self, endpoint: Endpoint, request: EndpointRequest) -> None:
+        """Let an endpoint lead if its priority is the highest; the description decides the rest."""
+        with anyio.move_on_after(_EARLY_S):
+            is_preferred = await self._engine.is_preferred(request.network, request.endpoint)
+            if is_preferred and endpoint.has_setup:
+                self._table.configure(endpoint, replace(endpoint.setup, leads=True, outranks=True))
+
     async def _reconcile(self, sandbox: _Sandbox) -> None:
-        await self.layouts.host_routes.reconcile()
+        await self.host_routes.reconcile()
         await self._route(sandbox)
         await self._redirect(sandbox)
-        await self._duties.save()
+        await self._table.save()
 
     async def _route(self, sandbox: _Sandbox) -> None:
+        """Give a namespace its interfaces and routes, and the host its forwarded ports."""
         async with sandbox.routing:
-            layout = self.layouts.desired(self.records(sandbox.path))
-            if (layout.legs or sandbox.routed.legs) and (netns := self._open(sandbox.path)):
+            host, joined = self._host, self.joined(sandbox.path)
+            layout = self._desired(joined)
+            if (layout.veths or sandbox.routed.veths) and (netns := self._open(sandbox.path)):
+                unplaced = {each.port: each.options for each in joined if each.awaits_placement}
                 with netns:
-                    await self.layouts.apply(netns, layout)
+                    done = await host.run(apply_layout, host.netlink, netns, layout, unplaced)
+                for each in (one for one in joined if one.port in done.placed):
+                    each.awaits_placement = False
+                if done.routes_ipv6 is not None:
+                    self._forward(joined, layout, routes_ipv6=done.routes_ipv6)
                 sandbox.routed = layout
 
+    def _forward_early(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
+        """Forward the ports that the user has chosen. Call it once Docker has reserved them."""
+        setup = endpoint.setup
+        if setup.ipv6 is not None and setup.bindings and setup.leads is None:
+            # Docker may be set to bind to one address by default, which is the same for all ports
+            sample = next(filter(is_fixed, setup.bindings), None)
+            listed = fixed_ports(setup.bindings) if sample and _is_bound_everywhere(sample) else {}
+            forwards = ipv6_forwards(setup.bindings, listed)
+            self._table.configure(endpoint, replace(setup, forwards=forwards))
+            self._forward(sandbox.joined, self._desired(sandbox.joined), routes_ipv6=True)
+
+    def _forward(self, endpoints: Iterable[Endpoint], layout: Layout, *, routes_ipv6: bool) -> None:
+        # otherwise the ports stay with Docker's proxy, or with a bridge of Docker that has IPv6
+        forwards = sysctl.read(forwarding.path_of(forwarding.FORWARDING[Family.IPV6])) == "1"
+        routers = {each.port for each in layout.veths if each.fallback and forwards and routes_ipv6}
+        for each in endpoints:
+            is_forwarded = each.port in routers and bool(each.setup.forwards)
+            self._table.configure(each, replace(each.setup, is_forwarded=is_forwarded))
+
     async def _redirect(self, sandbox: _Sandbox) -> None:
+        """Lead published ports to servers that listen only on the container's overlay address."""
         async with sandbox.redirecting:
-            whole = self.layouts.desired(self.records(sandbox.path))
+            whole = self._desired(self.joined(sandbox.path))
             layout = Layout((), whole.ports, whole.targets if whole.ports else ())
             if layout != sandbox.redirected and (netns := self._open(sandbox.path)):
                 with netns:
                     netns.refuse_own()
-                    await self.layouts.redirect(netns, layout)
+                    try:
+                        await nft.transact(
+                            redirect_table(layout.ports, layout.targets), netns=netns
+                        )
+                    except NftError as err:
+                        message = "published ports reach only servers that listen on all addresses"
+                        log.warning(message, extra=kv(netns=netns.path, err=err))
                 sandbox.redirected = layout
 
     def _open(self, path: str) -> Netns | None:
@@ -240,3 +295,14 @@ class Sandboxes:
             return self._host.files.netns(path)
         except (NetnsGoneError, NetnsError):
             return None
+
+
+def _is_bound_everywhere(binding: PortBinding) -> bool:
+    """Return whether a host port is taken even at a loopback address that nobody would name."""
+    kind = socket.SOCK_STREAM if binding.proto == socket.IPPROTO_TCP else socket.SOCK_DGRAM
+    try:
+        with socket.socket(socket.AF_INET, kind) as probe:
+            probe.bind(("127.67.83.1", binding.host_port))
+    except OSError as err:
+        return err.errno == errno.EADDRINUSE
+    return False

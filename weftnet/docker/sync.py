@@ -14,10 +14,9 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import anyio
-import msgspec
 from anyio.abc import TaskGroup
 
 from weftnet.base.errors import ConfigError, WeftError
@@ -31,21 +30,15 @@ from weftnet.containers.liveness.service import Liveness, Source, Verdict
 from weftnet.containers.liveness.sources import presence
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import StoppedError
-from weftnet.containers.runtimes.description import generated_names, hostnames
+from weftnet.containers.runtimes.description import Description
 from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.endpoints import Endpoints, is_endpoint, port_of
-from weftnet.docker.engine import (
-    WAITING_MAX,
-    Engine,
-    EngineError,
-    Member,
-    NetworkInfo,
-)
+from weftnet.docker.endpoint_table import port_of
+from weftnet.docker.endpoints import Endpoints, is_endpoint
+from weftnet.docker.engine import WAITING_MAX, Engine, NetworkInfo
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.pools import Pools
-from weftnet.docker.restarts import failed_starts
 from weftnet.docker.specs import default_spec, defect
 from weftnet.nameserver.local import EndpointNames
 from weftnet.nameserver.service import NameService
@@ -58,16 +51,8 @@ COMPARE_S: Final = scaled(30.0)
 _FRESH_S: Final = scaled(20.0)
 #: Time after which a node that still runs takes a reset for abandoned.
 _RESET_S: Final = 300.0
-
-
-class _Settings(msgspec.Struct, rename="pascal"):
-    sandbox_key: str = ""
-    networks: dict[str, Member] | None = None
-
-
-class _Container(msgspec.Struct, rename="pascal"):
-    name: str
-    network_settings: _Settings
+#: Longest chain of containers that share namespaces, for their order of start.
+_DEPTH_MAX: Final = 4
 
 
 class EngineSync:
@@ -116,8 +101,10 @@ class EngineSync:
             self._is_new = self._is_connected = isinstance(notice, Connected)
             self._trigger.set()
         elif notice.type == "network" and notice.attributes.get("type") in DRIVERS:
-            if notice.action == "connect":
-                container = notice.attributes.get("container", "")
+            container = notice.attributes.get("container", "")
+            if notice.action == "connect" or (
+                notice.action == "disconnect" and self._endpoints.has_next_hop(container)
+            ):
                 self._tasks.start_soon(_logged, self._identify, container)
             elif notice.action == "create":
                 self._tasks.start_soon(_logged, self._on_create, notice.actor)
@@ -190,7 +177,7 @@ class EngineSync:
         self.warnings = warnings if problem is None else [problem, *warnings]
         if self._is_new:
             names = {each.name for each in networks}
-            failed = await failed_starts(self._engine, names)
+            failed = await self._failed_starts(names)
             self._tasks.start_soon(self._retry_starts, failed)
             self._is_new = False
 
@@ -226,33 +213,48 @@ class EngineSync:
             if (found := await self._engine.container(container)) is not None:
                 await self._apply_description(container, found)
 
-    async def _apply_description(self, container: str, found: dict[str, Any]) -> None:
-        seen = _read(found)
-        name, settings = seen.name.lstrip("/"), seen.network_settings
+    async def _apply_description(self, container: str, found: Description) -> None:
         former = {one.label for one in self._registry.records if one.container == container}
-        ours = [
-            network
-            for network, member in (settings.networks or {}).items()
-            if member.endpoint
-            and await self._endpoints.identify(
-                member.endpoint, member.network, container, name, settings.sandbox_key
-            )
-        ]
+        ours = await self._endpoints.describe(found)
         if not ours or self._names is None:
             return
         endpoints, internal = [], []
-        for network, member in (settings.networks or {}).items():
+        for network, member in found.networks.items():
             if network in ours and (record := self._endpoints.find(port_of(member.endpoint))):
-                names = hostnames(found, [network])
-                endpoints.append(EndpointNames(record.addresses, names, generated_names(found)))
+                names = found.hostnames([network])
+                endpoints.append(EndpointNames(record.addresses, names, found.generated_names()))
                 is_internal = self._networks.get(member.network).internal
             else:
                 other = await self._engine.network(member.network or network)
                 is_internal = other is not None and other.internal
             if is_internal:
                 internal.append(network)
-        self._names.namespaces.describe(settings.sandbox_key, found, internal)
+        self._names.namespaces.describe(found.network_settings.sandbox_key, found, internal)
         await self._names.local.name_endpoints(container, endpoints, former - {""})
+
+    async def _failed_starts(self, networks: set[str]) -> list[list[str]]:
+        """Return the containers of these networks that Docker could not restart, in groups.
+
+        Docker does not try again after a failed start, whatever the restart policy says. With a
+        node in a container, that happens at each start of dockerd.
+        """
+        groups: list[list[str]] = [[] for _ in range(_DEPTH_MAX)]
+        for ident in await self._engine.stopped():
+            found = await self._engine.container(ident) or Description()
+            restarts = found.host_config.restart_policy.name not in ("", "no")
+            if found.state.error and restarts and (depth := await self._depth(found, networks)):
+                groups[depth - 1].append(ident)
+        return groups
+
+    async def _depth(self, found: Description, networks: set[str], limit: int = _DEPTH_MAX) -> int:
+        """Return the length of the longest chain of containers from this one to a network; or 0."""
+        depth, config = 0 if networks.isdisjoint(found.networks) else 1, found.host_config
+        for mode in (config.network_mode, config.pid_mode, config.ipc_mode) if limit > 1 else ():
+            kind, _, ident = mode.partition(":")
+            other = await self._engine.container(ident) if kind == "container" else None
+            if other is not None and (below := await self._depth(other, networks, limit - 1)):
+                depth = max(depth, below + 1)
+        return depth
 
     async def _retry_starts(self, groups: list[list[str]]) -> None:
         for group in groups:
@@ -328,13 +330,6 @@ class EngineSync:
 def _containers_by_port(networks: list[NetworkInfo]) -> dict[str, str]:
     members = (each for network in networks for each in (network.containers or {}).items())
     return {port_of(member.endpoint): container for container, member in members}
-
-
-def _read(container: dict[str, Any]) -> _Container:
-    try:
-        return msgspec.convert(container, _Container)
-    except msgspec.ValidationError as err:
-        raise EngineError(f"cannot read Docker's description of a container: {err}") from err
 
 
 def _own_ipam(network: NetworkInfo) -> NodeWarning:

@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, Final
+from typing import Final
 
 import anyio
 import anyio.to_thread
@@ -28,7 +28,7 @@ from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.records import Attachment
-from weftnet.containers.runtimes.description import Joined, guards_queries, joined_networks
+from weftnet.containers.runtimes.description import Description, Joined
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import open_files
@@ -131,11 +131,11 @@ class NamespaceServers:
                 if is_hidden:
                     space.given = Netns.from_fd(netns.fileno(), record.netns)
 
-    def describe(self, path: str, found: Mapping[str, Any], internal: Iterable[str]) -> None:
+    def describe(self, path: str, found: Description, internal: Iterable[str]) -> None:
         """Apply Docker's description of a container; ``internal`` names its internal networks."""
         if (space := self._by_path.get(path)) is not None:
-            space.joined = joined_networks(found, internal)
-            space.is_guarded = guards_queries(found)
+            space.joined = found.joined_networks(internal)
+            space.is_guarded = found.guards_queries()
             self._set_scope(space)
             space.responder.is_paused = False
             space.described.set()

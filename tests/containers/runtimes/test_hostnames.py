@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.containers.runtimes.fake_docker import docker_at
-from weftnet.containers.runtimes.description import fetch_hostnames, hostnames, joined_networks
+from weftnet.containers.runtimes.description import fetch_hostnames, hostnames, read_description
 
 IDENT = "0123456789ab" + "c" * 52
 
@@ -80,5 +80,5 @@ def test_networks_are_in_dockers_order():
     plain = {"IPAddress": "10.32.0.2", "IPPrefixLen": 24}
     routed = plain | {"Gateway": "10.32.0.1"}
     networks = {"a": routed, "b": plain, "d": routed, "c": routed, "e": plain | {"GwPriority": 1}}
-    found = joined_networks({"NetworkSettings": {"Networks": networks}}, internal=["a"])
+    found = read_description({"NetworkSettings": {"Networks": networks}}).joined_networks(["a"])
     assert [each.name for each in found] == list("ecdba")

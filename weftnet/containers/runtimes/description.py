@@ -1,4 +1,4 @@
-"""The DNS names, variables and paths in the description of a Docker or podman container.
+"""The description of a Docker or podman container, and the names and paths in it.
 
 Source of truth: Docker Engine API, "Inspect a container"; podman-container-inspect(1).
 """
@@ -7,14 +7,19 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import cache
 from ipaddress import ip_interface
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec import inspect
 
 from weftnet.base.ip import Interface
 from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
 
 LABEL: Final = "weftnet.names"
+_COMPOSE: Final = "com.docker.compose."
 #: Host names and aliases that a runtime generates are a prefix of the container's id.
 _SHORT_ID_LEN: Final = 12
 
@@ -22,39 +27,6 @@ _SHORT_ID_LEN: Final = 12
 Rename = Callable[[str, Iterable[str], Iterable[str]], Awaitable[None]]
 #: The prefix of podman's own API, which Docker does not have.
 _LIBPOD: Final = "/v4.0.0/libpod"
-
-
-def hostnames(found: Mapping[str, Any], only: Iterable[str] | None = None) -> tuple[str, ...]:
-    """Return the names in a container's description from Docker's API.
-
-    These are its name, its host name if the user set one, its aliases in the runtime's networks,
-    and those in its label ``weftnet.names``, separated by commas. A service of Compose is also
-    ``SERVICE.PROJECT``, since its alias may be that of another project too. A full name ends in a
-    dot.
-
-    ``only`` names the networks whose aliases count, if not all do.
-    """
-    ident = str(found.get("Id", ""))
-    config = _table(found.get("Config"))
-    names = [str(found.get("Name") or "").lstrip("/")]
-    host, domain = str(config.get("Hostname") or ""), str(config.get("Domainname") or "")
-    names.append(f"{host}.{domain}." if host and domain else f"{host}." if "." in host else host)
-    networks = _networks(found)
-    for network in networks if only is None else only:
-        aliases = networks[network].get("Aliases")
-        names += map(str, aliases if isinstance(aliases, list) else ())
-    labels = _table(config.get("Labels"))
-    service, project = (labels.get(f"com.docker.compose.{key}") for key in ("service", "project"))
-    if service and project and labels.get("com.docker.compose.oneoff") != "True":
-        names.append(f"{service}.{project}")
-    names += str(labels.get(LABEL) or "").split(",")
-    made = ident[:_SHORT_ID_LEN]
-    return tuple(dict.fromkeys(name for each in names if (name := each.strip()) and name != made))
-
-
-def generated_names(found: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the rest of Docker's ``DNSNames``, which 20.10 lacks: short ID and host name."""
-    return str(found.get("Id", ""))[:_SHORT_ID_LEN], str(_config(found).get("Hostname") or "")
 
 
 class Joined(NamedTuple):
@@ -66,40 +38,167 @@ class Joined(NamedTuple):
     links: tuple[tuple[str, str], ...] = ()
 
 
-def joined_networks(found: Mapping[str, Any], internal: Iterable[str]) -> list[Joined]:
-    """Return the networks in the order in which Docker's resolver searches them.
+class Membership(msgspec.Struct, rename="pascal"):
+    """A container's endpoint on a network. ``gw_priority`` is None before Docker 28."""
 
-    That is by gateway priority, the ``internal`` ones last, by the number of gateways, and by name.
-    The default bridge has no names, so it comes last of all.
-    """
-    internal, ranked = set(internal), {}
-    for name, each in _networks(found).items():
-        addresses = []
-        for kind in ("IP", "GlobalIPv6"):
-            with suppress(ValueError):
-                length = each.get(f"{kind}PrefixLen")
-                addresses.append(ip_interface(f"{each.get(f'{kind}Address')}/{length}"))
-        pairs = (str(one).lower().split(":") for one in each.get("Links") or ())
-        links = tuple((pair[-1].rpartition("/")[2], pair[0].lstrip("/")) for pair in pairs)
-        gateways = bool(each.get("Gateway")) + bool(each.get("IPv6Gateway"))
-        rank = (name == "bridge", -(each.get("GwPriority") or 0), name in internal, -gateways, name)
-        ranked[rank] = Joined(name, tuple(addresses), name in internal, links)
-    return [ranked[rank] for rank in sorted(ranked) if ranked[rank].addresses]
+    endpoint: str = msgspec.field(default="", name="EndpointID")
+    network: str = msgspec.field(default="", name="NetworkID")
+    address: str = msgspec.field(default="", name="IPAddress")
+    length: int = msgspec.field(default=0, name="IPPrefixLen")
+    address6: str = msgspec.field(default="", name="GlobalIPv6Address")
+    length6: int = msgspec.field(default=0, name="GlobalIPv6PrefixLen")
+    gateway: str = ""
+    gateway6: str = msgspec.field(default="", name="IPv6Gateway")
+    gw_priority: int | None = None
+    aliases: list[str] = []
+    links: list[str] = []
 
-
-def guards_queries(found: Mapping[str, Any]) -> bool:
-    """Return whether Docker's resolver keeps the container's queries inside internal networks.
-
-    Old versions query a resolver on the host's loopback from the host; ``GwPriority`` shows a new
-    one. Servers of ``--dns`` are always queried from the container.
-    """
-    is_new = any("GwPriority" in each for each in _networks(found).values())
-    return is_new or bool(_table(found.get("HostConfig")).get("Dns"))
+    @property
+    def priority(self) -> int:
+        """The priority of its gateway."""
+        return self.gw_priority or 0
 
 
-def _networks(found: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
-    networks = _table(_table(found.get("NetworkSettings")).get("Networks"))
-    return {name: _table(each) for name, each in networks.items()}
+class HostPort(msgspec.Struct, rename="pascal"):
+    """A port of the host that the runtime has reserved."""
+
+    host_ip: str = ""
+    host_port: str = ""
+
+
+class _NetworkSettings(msgspec.Struct, rename="pascal"):
+    sandbox_key: str = ""
+    networks: dict[str, Membership] = {}
+    ports: dict[str, list[HostPort]] = {}
+
+
+class _Config(msgspec.Struct, rename="pascal"):
+    hostname: str = ""
+    domainname: str = ""
+    env: list[str] = []
+    labels: dict[str, str] = {}
+
+
+class _RestartPolicy(msgspec.Struct, rename="pascal"):
+    name: str = ""
+
+
+class _HostConfig(msgspec.Struct, rename="pascal"):
+    dns: list[str] = []
+    network_mode: str = ""
+    pid_mode: str = ""
+    ipc_mode: str = ""
+    restart_policy: _RestartPolicy = msgspec.field(default_factory=_RestartPolicy)
+
+
+class _State(msgspec.Struct, rename="pascal"):
+    error: str = ""
+
+
+class Description(msgspec.Struct, rename="pascal"):
+    """A container, as an inspection or a list describes it; only a list has ``names``."""
+
+    id: str = ""
+    name: str = ""
+    names: list[str] = []
+    state: _State = msgspec.field(default_factory=_State)
+    config: _Config = msgspec.field(default_factory=_Config)
+    host_config: _HostConfig = msgspec.field(default_factory=_HostConfig)
+    network_settings: _NetworkSettings = msgspec.field(default_factory=_NetworkSettings)
+
+    @property
+    def networks(self) -> dict[str, Membership]:
+        """The endpoints by the names of their networks."""
+        return self.network_settings.networks
+
+    def hostnames(self, only: Iterable[str] | None = None) -> tuple[str, ...]:
+        """Return the container's DNS names.
+
+        These are its name, its host name if the user set one, its aliases in the runtime's
+        networks, and those in its label ``weftnet.names``, separated by commas. A service of
+        Compose is also ``SERVICE.PROJECT``, since its alias may be that of another project too. A
+        full name ends in a dot.
+
+        ``only`` names the networks whose aliases count, if not all do.
+        """
+        host, domain, labels = self.config.hostname, self.config.domainname, self.config.labels
+        names = [self.name.lstrip("/")]
+        names.append(
+            f"{host}.{domain}." if host and domain else f"{host}." if "." in host else host
+        )
+        for network in self.networks if only is None else only:
+            names += self.networks[network].aliases
+        service, project = (labels.get(f"{_COMPOSE}{key}") for key in ("service", "project"))
+        if service and project and labels.get(f"{_COMPOSE}oneoff") != "True":
+            names.append(f"{service}.{project}")
+        names += labels.get(LABEL, "").split(",")
+        made = self.id[:_SHORT_ID_LEN]
+        return tuple(dict.fromkeys(name for one in names if (name := one.strip()) and name != made))
+
+    def generated_names(self) -> tuple[str, ...]:
+        """Return the rest of Docker's ``DNSNames``, which 20.10 lacks: short ID and host name."""
+        return self.id[:_SHORT_ID_LEN], self.config.hostname
+
+    def joined_networks(self, internal: Iterable[str]) -> list[Joined]:
+        """Return the networks in the order in which Docker's resolver searches them.
+
+        That is by gateway priority, the ``internal`` ones last, by the number of gateways, and by
+        name. The default bridge has no names, so it comes last of all.
+        """
+        internal, ranked = set(internal), {}
+        for name, each in self.networks.items():
+            addresses = []
+            for address, length in ((each.address, each.length), (each.address6, each.length6)):
+                with suppress(ValueError):
+                    addresses.append(ip_interface(f"{address}/{length}"))
+            pairs = (one.lower().split(":") for one in each.links)
+            links = tuple((pair[-1].rpartition("/")[2], pair[0].lstrip("/")) for pair in pairs)
+            gateways = bool(each.gateway) + bool(each.gateway6)
+            rank = (name == "bridge", -each.priority, name in internal, -gateways, name)
+            ranked[rank] = Joined(name, tuple(addresses), name in internal, links)
+        return [ranked[rank] for rank in sorted(ranked) if ranked[rank].addresses]
+
+    def guards_queries(self) -> bool:
+        """Return whether Docker's resolver keeps the container's queries inside internal networks.
+
+        Old versions query a resolver on the host's loopback from the host; ``GwPriority`` shows a
+        new one. Servers of ``--dns`` are always queried from the container.
+        """
+        is_new = any(each.gw_priority is not None for each in self.networks.values())
+        return is_new or bool(self.host_config.dns)
+
+
+def read_description(found: object) -> Description:
+    """Read decoded JSON. Runtimes differ, so a value of another type counts as empty."""
+    described: Description = _read(found, _declared())
+    return described
+
+
+@cache
+def _declared() -> inspect.Type:
+    return inspect.type_info(Description)
+
+
+def _read(value: object, kind: inspect.Type) -> Any:
+    table = value if isinstance(value, dict) else {}
+    match kind:
+        case inspect.StructType():
+            given = (each for each in kind.fields if each.encode_name in table)
+            return kind.cls(**{one.name: _read(table[one.encode_name], one.type) for one in given})
+        case inspect.DictType():
+            return {key: _read(each, kind.value_type) for key, each in table.items()}
+        case inspect.ListType() if isinstance(value, list):
+            return [_read(each, kind.item_type) for each in value]
+        case inspect.ListType():
+            return []
+        case inspect.StrType():
+            return str(value or "")
+    return value if isinstance(value, int) else 0
+
+
+def hostnames(found: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the DNS names of a container; see :meth:`Description.hostnames`."""
+    return read_description(found).hostnames()
 
 
 def fetch_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
@@ -114,21 +213,16 @@ def fetch_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
     return ()
 
 
-def _table(value: object) -> Mapping[str, Any]:
-    return value if isinstance(value, dict) else {}
-
-
 def variable(found: Mapping[str, Any], name: str) -> str:
     """Return the value of one of the container's environment variables; "" if it is not set."""
-    listed = _config(found).get("Env")
-    pairs = (str(each).partition("=") for each in (listed if isinstance(listed, list) else ()))
+    pairs = (each.partition("=") for each in read_description(found).config.env)
     return {key: value for key, _, value in pairs}.get(name, "")
 
 
 def own_names(found: Mapping[str, Any]) -> list[str]:
     """Return the names under which the container looks itself up, the full one first."""
-    config = _config(found)
-    host, domain = (str(config.get(key) or "").rstrip(".") for key in ("Hostname", "Domainname"))
+    config = read_description(found).config
+    host, domain = config.hostname.rstrip("."), config.domainname.rstrip(".")
     full = f"{host}.{domain}" if host and domain else host
     return [name for name in dict.fromkeys((full, host, host.partition(".")[0])) if name]
 
@@ -150,8 +244,3 @@ def runtime_paths(found: Mapping[str, Any], socket: Path | None) -> dict[str, st
     if found.get("PidFile") and found.get("StaticDir"):
         return {"pid_file": str(found["PidFile"]), "directory": str(found["StaticDir"])}
     return {} if socket is None else {"socket": str(socket)}
-
-
-def _config(found: Mapping[str, Any]) -> Mapping[str, Any]:
-    config = found.get("Config")
-    return config if isinstance(config, dict) else {}

@@ -1,0 +1,179 @@
+"""The state of Docker's endpoints, with one record for each.
+
+A record's setup is kept in the state file, because Docker passes a container's ports only once, and
+its API may be down when the node starts.
+
+Source of truth: docs/protocol/docker.md#endpoints, #routes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import IPv4Address, IPv6Address, IPv6Interface
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from weftnet.docker.messages import EndpointOptions, PortBinding
+from weftnet.docker.ports import Forward
+from weftnet.host.firewall.ports import Published
+from weftnet.linux.devices import is_missing
+from weftnet.linux.interface_names import host_ifname
+from weftnet.state.store import StateStore
+
+_PREFIX: Final = "docker-endpoint:"
+
+
+def port_of(endpoint: str) -> str:
+    """Return the name of an endpoint's host end."""
+    return host_ifname(endpoint, "", legacy=True)
+
+
+class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the node configures for an endpoint in Docker's stead; mostly nothing, ``Setup()``.
+
+    - ``placed``: the node configures the interface.
+    - ``host``, ``gateway``: next hops that Docker does not set, in the ring's form.
+    - ``link_hop``, ``routed``: without these, the next hop for IPv6, and the address to which the
+      host has a route (:mod:`weftnet.docker.host_routes`).
+    - ``bindings``: the ports that the container publishes.
+    - ``ipv6``: the endpoint's address on a network with ``--ipv6``.
+    - ``leads``: whether Docker would choose this endpoint as gateway; None until it is asked.
+    - ``outranks``: it leads by a higher priority than that of Docker's gateway.
+    - ``forwards``: the ports that the host forwards to ``ipv6``, if ``is_forwarded``.
+    """
+
+    placed: bool = False
+    host: IPv4Address | None = None
+    gateway: IPv4Address | None = None
+    link_hop: IPv6Address | None = None
+    routed: IPv6Interface | None = None
+    bindings: tuple[PortBinding, ...] = ()
+    ipv6: IPv6Address | None = None
+    leads: bool | None = None
+    outranks: bool = False
+    forwards: tuple[Forward, ...] = ()
+    is_forwarded: bool = False
+
+    @property
+    def hop(self) -> IPv4Address | None:
+        """The next hop of the endpoint's default route."""
+        return self.gateway or self.host
+
+    @property
+    def has_hop(self) -> bool:
+        """True if the node sets a default route of any family."""
+        return bool(self.hop or self.link_hop)
+
+
+class Endpoint(msgspec.Struct, eq=False):
+    """An endpoint, by the name ``port`` of its host end.
+
+    - ``setup``: only :meth:`EndpointTable.configure` changes it.
+    - ``options``: those of CreateEndpoint; Join has only those of the container.
+    - ``sandbox``: the path of its container's namespace, from Join to Leave.
+    - ``has_left``: Docker has called Leave, which a late description must not undo.
+    - ``awaits_placement``: the node has yet to configure its interface.
+    - ``is_settled``: Docker has called EndpointOperInfo since Join.
+    - ``deleted``: exists from DeleteEndpoint on, and is set when the detach is over.
+    """
+
+    port: str
+    setup: Setup = Setup()
+    options: EndpointOptions = EndpointOptions()
+    sandbox: str = ""
+    has_left: bool = False
+    awaits_placement: bool = False
+    is_settled: bool = False
+    deleted: anyio.Event | None = None
+
+    @property
+    def has_setup(self) -> bool:
+        """True if the node configures anything in Docker's stead."""
+        return self.setup != Setup()
+
+
+class EndpointTable:
+    """The owner of all records. ``publish`` gets their forwarded ports, at once and on changes.
+
+    Raises:
+        ConfigError: the state file cannot be read or written.
+    """
+
+    def __init__(self, state: StateStore, publish: Callable[[Iterable[Published]], None]) -> None:
+        self._state = state
+        self._publish = publish
+        self._lock = anyio.Lock()
+        self._by_port: dict[str, Endpoint] = {}
+        self._unsaved: set[str] = set()
+        for key, value in state.rows("SELECT * FROM setting WHERE key GLOB ?", (f"{_PREFIX}*",)):
+            if is_missing(port := key.removeprefix(_PREFIX)):
+                self._unsaved.add(port)
+                continue
+            with contextlib.suppress(msgspec.DecodeError):
+                setup = msgspec.json.decode(
+                    value, type=Setup, dec_hook=lambda kind, text: kind(text)
+                )
+                self._by_port[port] = Endpoint(port, setup)
+        self._publish_all()
+
+    def __iter__(self) -> Iterator[Endpoint]:
+        return iter([*self._by_port.values()])
+
+    def get(self, port: str) -> Endpoint | None:
+        """Return the record with this host end."""
+        return self._by_port.get(port)
+
+    def add(self, port: str) -> Endpoint:
+        """Return the record with this host end, which is new unless it exists."""
+        return self._by_port.setdefault(port, Endpoint(port))
+
+    def remove(self, endpoint: Endpoint) -> None:
+        """Forget an endpoint."""
+        self.configure(endpoint, Setup())
+        self._by_port.pop(endpoint.port, None)
+
+    def routed(self) -> set[IPv6Interface]:
+        """Return the addresses that need a host route."""
+        return {each.setup.routed for each in self if each.setup.routed}
+
+    def configure(self, endpoint: Endpoint, setup: Setup) -> None:
+        """Change the setup of an endpoint; :meth:`save` stores it."""
+        if (before := endpoint.setup) == setup:
+            return
+        if not endpoint.has_setup and endpoint.port in self._by_port:  # it is the newest now
+            self._by_port[endpoint.port] = self._by_port.pop(endpoint.port)
+        endpoint.setup = setup
+        self._unsaved.add(endpoint.port)
+        if before.is_forwarded or setup.is_forwarded:
+            self._publish_all()
+
+    async def save(self) -> None:
+        """Write the changes to the state file."""
+        async with self._lock:
+            for port in list(self._unsaved):
+                setup = self._setup_of(port)
+                await anyio.to_thread.run_sync(self._write, _PREFIX + port, setup)
+                if self._setup_of(port) == setup:
+                    self._unsaved.discard(port)
+
+    def _setup_of(self, port: str) -> Setup:
+        return self._by_port[port].setup if port in self._by_port else Setup()
+
+    def _write(self, key: str, setup: Setup) -> None:
+        if setup == Setup():
+            self._state.forget_setting(key)
+        else:
+            self._state.set_setting(key, msgspec.json.encode(setup, enc_hook=str).decode())
+
+    def _publish_all(self) -> None:
+        # the newest first: an older endpoint with the same port is one that Docker has lost
+        self._publish(
+            Published(one.protocol, one.host_ip, one.host_port, setup.ipv6, one.port, one.count)
+            for setup in (each.setup for each in reversed(self._by_port.values()))
+            if setup.is_forwarded and setup.ipv6 is not None
+            for one in setup.forwards
+        )
