@@ -50,6 +50,14 @@ _CONSTANT: Final[dict[str, Reply]] = {
 }
 
 
+def _respond(body: Reply, status: int = 200) -> Response:
+    """Respond, and close the connection.
+
+    A call would fail if it met the server's closing of an idle one: Docker repeats it without body.
+    """
+    return JSONResponse(body, status, {"Connection": "close"})
+
+
 def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlette:
     """Build the HTTP application; each call is a POST with a JSON body."""
     calls: dict[str, tuple[type, Callable[[Any], Awaitable[Reply]]]] = {
@@ -67,20 +75,20 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlet
     async def serve(request: Request) -> Response:
         call = request.path_params["call"]
         if call in _CONSTANT:
-            return JSONResponse(_CONSTANT[call])
+            return _respond(_CONSTANT[call])
         if call not in calls:
-            return JSONResponse({"Err": "the driver does not have this call"}, 404)
+            return _respond({"Err": "the driver does not have this call"}, 404)
         kind, handler = calls[call]
         if not (body := await request.body()):
-            return JSONResponse({"Err": _EMPTY}, 400)
+            return _respond({"Err": _EMPTY}, 400)
         try:
             message: object = msgspec.json.decode(body, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as err:
-            return JSONResponse({"Err": f"invalid request: {err}"}, 400)
+            return _respond({"Err": f"invalid request: {err}"}, 400)
         try:
-            return JSONResponse(await handler(message))
+            return _respond(await handler(message))
         except WeftError as err:
             log.warning("request of Docker failed", extra=kv(call=call, err=err))
-            return JSONResponse({"Err": str(err)}, 500)
+            return _respond({"Err": str(err)}, 500)
 
     return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])
