@@ -90,12 +90,7 @@ async def test_a_restart_keeps_the_ports_of_existing_links(state):
 
 @pytest.mark.parametrize(
     ("name", "priority", "expected"),
-    [
-        ("a", 0, (True, False)),
-        ("z", 0, (False, False)),
-        ("z", 1, (True, True)),
-        ("a", -1, (False, False)),
-    ],
+    [("a", 0, True), ("z", 0, False), ("z", 1, True), ("a", -1, False)],
 )
 def test_a_withheld_gateway_ranks_as_docker_would_rank_it(name, priority, expected):
     endpoint = Endpoint(port_of("a" * 64), Setup(host=HOST))
@@ -105,4 +100,4 @@ def test_a_withheld_gateway_ranks_as_docker_would_rank_it(name, priority, expect
     }
     container = read_description({"NetworkSettings": {"Networks": networks}})
     ((_, setup),) = described(container, [endpoint])
-    assert (setup.leads, setup.outranks) == expected
+    assert setup.leads is expected

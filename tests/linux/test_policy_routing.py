@@ -9,7 +9,7 @@ import pytest
 
 from weftnet.docker.routes import Layout, UpLink, Veth, entries
 from weftnet.lab.lab import Lab
-from weftnet.linux.policy_routing import reconcile
+from weftnet.linux.policy_routing import change, list_entries
 from weftnet.linux.rtnetlink import RouteSocket
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio]
@@ -30,7 +30,7 @@ async def test_a_layout_comes_and_goes() -> None:
     hops = (ip_address("10.40.1.1"), ip_address("fd00::1"))
     addresses = (ip_interface("10.40.1.3/24"), ip_interface("fd00::3/64"))
     outsiders = frozenset({ip_address("10.40.1.9")})
-    narrow = Veth("narrow", addresses, outsiders=outsiders, fallback=hops[1], outbound=hops)
+    narrow = Veth("narrow", addresses, outsiders=outsiders, fallback=hops[1], hops=hops, leads=True)
     wide = Veth("wide", (ip_interface("10.32.0.1/12"),), placed=True)
     layout = Layout((narrow, wide), ((6, 80, 81), (17, 65000, 65535)))
     async with Lab(1, containers=0) as lab:
@@ -43,7 +43,7 @@ async def test_a_layout_comes_and_goes() -> None:
             links = host.call(socket.if_nameindex)
             found = {name: UpLink(at, frozenset({4, 6})) for at, name in links if name in up}
             with host.call(RouteSocket) as netlink:
-                reconcile(netlink, list(entries(layout, found)))
+                change(netlink, list_entries(netlink)[0], entries(layout, found))
             return (await sh(_LIST)).replace(" linkdown", "")
 
         await sh(_SET_UP)

@@ -19,9 +19,13 @@ from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, start_dockers
 from tests.runtimes.docker_driver import SERVER, fetch, until_clean, until_network
 from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
+from weftnet.base.ip import Family
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.linux.links import all_links
 from weftnet.linux.netns import Netns
+from weftnet.linux.routes import list_routes
+from weftnet.linux.rtnetlink import RouteSocket
 
 pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
@@ -96,6 +100,21 @@ async def reaches(client, server, address: str, port: int = 90, *, source="", **
     await until(works, f"{address} port {port} responds to {source or 'the client'}", timeout_s=20)
 
 
+async def _has_routes(docker: Docker, name: str, ipv4: str, ipv6: str | None = None) -> None:
+    """Wait until the main table has one default route for each family, through these interfaces."""
+    container = await box(docker, name)
+
+    def devices() -> list[str]:
+        links = dict(container.call(socket.if_nameindex))
+        with container.call(RouteSocket) as inside:
+            routes = [each for family in Family for each in list_routes(inside, family)]
+        return [links.get(each.index, "") for each in routes if not each.destination.prefixlen]
+
+    with contextlib.suppress(AssertionError):
+        await until(lambda: devices() == [ipv4, ipv6 or ipv4], timeout_s=20)
+    assert devices() == [ipv4, ipv6 or ipv4]
+
+
 async def test_routes_and_ports() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts
@@ -132,14 +151,36 @@ async def test_routes_and_ports() -> None:
 
 async def _the_host_is_the_gateway(docker: Docker, lan: Host) -> Box:
     app = await run(docker, "app", "--net=front")
-    assert [name for _, name in app.call(socket.if_nameindex) if "eth" in name] == ["ethwe0"]
+    assert [name for _, name in app.call(socket.if_nameindex) if "eth" in name] == ["eth0"]
+    await _has_routes(docker, "app", "eth0")
     await reaches(app, lan, lan.address, source=docker.host.address)
     await reaches(app, lan, LAN6, source=HOST6)
     await docker(*OURS, "--internal", "--subnet=10.40.3.0/24", "back")
     routes = await docker("run", "--rm", "--net=back", IMAGE, "sh", "-c", "ip route; ip -6 route")
-    assert "ethwe0" in routes
+    assert "dev eth0" in routes
     assert "default" not in routes
+    await _alternative_names(docker, app)
     return app
+
+
+async def _alternative_names(docker: Docker, app: Box) -> None:
+    """Connect networks with other prefixes; "wide" has that of earlier releases."""
+
+    def names() -> list[str]:
+        with app.call(RouteSocket) as inside:
+            links = [each for each in all_links(inside) if each.kind == "veth"]
+        return sorted(" ".join((each.name, *each.altnames)) for each in links)
+
+    prefix = "--opt=com.docker.network.container_iface_prefix="
+    await docker(*OURS, "--subnet=10.40.5.0/24", f"{prefix}ethwe", "wide")
+    await docker(*OURS, "--subnet=10.40.6.0/24", f"{prefix}net", "own")
+    await until(lambda: names() == ["eth0 ethwe0"])
+    for network in ("own", "wide"):
+        await docker("network", "connect", network, "app")
+    assert names() == ["eth0 ethwe1", "ethwe0", "net0 ethwe2"]
+    await docker("network", "disconnect", "own", "app")
+    await docker("network", "disconnect", "wide", "app")
+    assert names() == ["eth0 ethwe1"]
 
 
 async def _dockers_bridges_are_apart(docker: Docker, app: Box) -> None:
@@ -183,7 +224,10 @@ async def _published_ports(docker: Docker, lan: Host, app: Box) -> Box:
         docker, "web", "--net=front", "--expose=94", "-P", *(f"-p={each}" for each in ports)
     )
     own = web.on("front")
-    assert "255.255.255.255 dev ethwe0" in await docker("exec", "web", "ip", "route")
+    await _has_routes(docker, "web", "eth0")
+    for target in ("255.255.255.255", lan.address):
+        shown = await docker("exec", "web", "ip", "route", "get", target)
+        assert {"eth0", own} <= set(shown.split())
     chosen = {port: int(web.settings["Ports"][f"{port}/tcp"][0]["HostPort"]) for port in (92, 94)}
     for target, source, named in ((host.address, lan.address, own), (HOST6, LAN6, mapped(own))):
         for bound in (("", 90), (named, 90)):
@@ -256,14 +300,16 @@ async def _options_of_endpoints(docker: Docker, lan: Host) -> None:
         ranked = await run(docker, name, *networks, *ports)
 
         async def is_preferred(name: str = name) -> bool:
-            return "dev lan " in await docker("exec", name, "ip", "route", "get", lan.address)
+            shown = await docker("exec", name, "ip", "route", "get", lan.address)
+            return bool({"lan", "lan0"} & set(shown.split()))  # Docker 28 appends a number
 
         await until(is_preferred)
-        assert await docker("exec", name, "cat", "/proc/sys/net/ipv4/conf/wide/tag") == "7"
+        tag = await docker("exec", name, "sh", "-c", "cat /proc/sys/net/ipv4/conf/wide*/tag")
+        assert tag == "7"
     first = ("run", "--rm", "--net=local", "-p=5091:90")
-    for network, target in (("front", lan.address), ("weave", LAN6)):
+    for network, target, own in (("front", lan.address, "10.40.1."), ("weave", LAN6, "fd00:32:")):
         preferred = f"--net=name={network},gw-priority=1"
-        assert "dev ethwe0" in await docker(*first, preferred, IMAGE, "ip", "route", "get", target)
+        assert f"src {own}" in await docker(*first, preferred, IMAGE, "ip", "route", "get", target)
     await reaches(lan, ranked, docker.host.address, 5090, source=lan.address)
 
 
@@ -275,6 +321,8 @@ async def _the_ports_outlast_changes(docker: Docker, lan: Host, web: Box) -> Non
         for target, source in ((host.address, lan.address), (HOST6, LAN6)):
             await reaches(lan, web, target, 8090, source=source)
             await reaches(web, lan, source)
+        await _has_routes(docker, "web", "eth0")
+    await _dockers_route_returns(docker, lan)
     assert "cannot configure" not in host.weft.stderr()
     await host.kill_weft()
     with _without_api(docker):
@@ -284,13 +332,44 @@ async def _the_ports_outlast_changes(docker: Docker, lan: Host, web: Box) -> Non
     await reaches(web, await box(docker, "plain"), "10.40.1.9")
 
 
+async def _dockers_route_returns(docker: Docker, lan: Host) -> None:
+    """Connect networks that rank by their names: early, front, local."""
+    both = await run(docker, "both", "--net=local", "-p=5092:90", "--cap-add=NET_ADMIN")
+
+    async def gateway_is(network: str) -> None:
+        own = (await box(docker, "both")).on(network)
+
+        async def is_only_route() -> bool:
+            script = f"ip route | grep -c default; ip route get {lan.address}"
+            shown = (await docker("exec", "both", "sh", "-c", script, check=False)).split()
+            return shown[0] == "1" and own in shown
+
+        await until(is_only_route, f"the default route is on {network}")
+        await reaches(lan, both, docker.host.address, 5092, source=lan.address)
+        await reaches(both, lan, lan.address)
+
+    await docker("network", "create", "early")
+    for verb, network, leader in (
+        ("connect", "front", "front"),
+        ("connect", "early", "early"),
+        ("disconnect", "early", "front"),
+        ("disconnect", "front", "local"),
+    ):
+        await docker("network", verb, network, "both")
+        await gateway_is(leader)
+    other = str(IPv4Address(both.on("local")) + 100)
+    await docker("exec", "both", "ip", "route", "replace", "default", "via", other)
+    await docker("network", "connect", "front", "both")
+    assert f"default via {other} " in await docker("exec", "both", "ip", "route")
+
+
 async def _isolation_outlasts_the_state_file(docker: Docker, plain: Box) -> None:
     host = docker.host
     await docker(*OURS, "--subnet=10.40.4.0/24", "idle")
     db, peer = [
         await run(docker, name, "--net=back", "--cap-add=NET_ADMIN") for name in ("db", "peer")
     ]
-    await docker("exec", "db", "ip", "route", "add", "default", "dev", "ethwe0")
+    await docker("exec", "db", "ip", "route", "add", "default", "dev", "eth0")
     assert "cannot configure" not in host.weft.stderr()
     await host.kill_weft()
     await host.run("sh", "-c", f"rm {host.state_prefix}data.db*")

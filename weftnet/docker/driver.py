@@ -197,7 +197,7 @@ class DockerDriver:
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
         pools.restore_leases(registry.has_ident)
-        await sandboxes.restore(filter(is_endpoint, registry.records))
+        await endpoints.restore()
         with logged("cannot restore the routes to Docker's containers"):
             await self._routes.reconcile()
         registry.watch(endpoints.keep_only)

@@ -42,7 +42,6 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``bindings``: the ports that the container publishes.
     - ``ipv6``: the endpoint's address on a network with ``--ipv6``.
     - ``leads``: whether Docker would choose this endpoint as gateway; None until it is asked.
-    - ``outranks``: it leads by a higher priority than that of Docker's gateway.
     - ``forwards``: the ports that the host forwards to ``ipv6``, if ``is_forwarded``.
     """
 
@@ -54,7 +53,6 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     bindings: tuple[PortBinding, ...] = ()
     ipv6: IPv6Address | None = None
     leads: bool | None = None
-    outranks: bool = False
     forwards: tuple[Forward, ...] = ()
     is_forwarded: bool = False
 
@@ -75,6 +73,9 @@ class Endpoint(msgspec.Struct, eq=False):
     - ``setup``: only :meth:`EndpointTable.configure` changes it.
     - ``options``: those of CreateEndpoint; Join has only those of the container.
     - ``sandbox``: the path of its container's namespace, from Join to Leave.
+    - ``network``: the name of its network, by which Docker ranks gateways; "" after a restart.
+    - ``needs_altname``: its interface would have been ``ethweN``, but has another prefix.
+    - ``is_ethwe``: its interface gets such a name, which must be free until then.
     - ``has_left``: Docker has called Leave, which a late description must not undo.
     - ``awaits_placement``: the node has yet to configure its interface.
     - ``is_settled``: Docker has called EndpointOperInfo since Join.
@@ -85,6 +86,9 @@ class Endpoint(msgspec.Struct, eq=False):
     setup: Setup = Setup()
     options: EndpointOptions = EndpointOptions()
     sandbox: str = ""
+    network: str = ""
+    needs_altname: bool = False
+    is_ethwe: bool = False
     has_left: bool = False
     awaits_placement: bool = False
     is_settled: bool = False

@@ -55,6 +55,7 @@ from weftnet.linux.links import find_link, read_link
 _NETWORK_PREFIX: Final = "docker:"
 #: The container's end while it is on the host, named as Weave Net names it.
 _OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
+_ISOLATED_PREFIX: Final = "eth"
 #: The route type 1 has no gateway.
 _MULTICAST: Final = {"Destination": str(req.MULTICAST), "RouteType": 1}
 #: Gives the host an address in a network, from a range if there is one.
@@ -100,6 +101,18 @@ class Endpoints:
     def find(self, port: str) -> Attachment | None:
         """Return the attachment with this host end."""
         return next((each for each in self._registry.records if each.host_ifname == port), None)
+
+    async def restore(self) -> None:
+        """Serve the endpoints that the node had before its start."""
+        records = [each for each in self._registry.records if is_endpoint(each) and each.netns]
+        await self._sandboxes.restore({self._recall(each): each for each in records})
+
+    def _recall(self, record: Attachment) -> Endpoint:
+        """Return an endpoint whose Join an earlier run of the node has handled."""
+        endpoint, stem = self._table.add(record.host_ifname), record.ifname.rstrip(string.digits)
+        prefix = self._networks.get(record.network.removeprefix(_NETWORK_PREFIX)).prefix
+        endpoint.needs_altname = stem != DEFAULT_IFNAME and stem in (prefix, _ISOLATED_PREFIX)
+        return endpoint
 
     def keep_only(self, ports: Container[str]) -> None:
         """Forget all endpoints but those with these host ends."""
@@ -196,10 +209,15 @@ class Endpoints:
         exists = self._sandboxes.exists(path)
         setup = replace(await self._setup(request, record), placed=self._conflicts(path, record))
         has_ipv4 = record.addresses[0].version == 4
+        ifname, prefix = endpoint.options.ifname, self._prefix(request.network)
+        endpoint.network = settings.name
+        endpoint.needs_altname = not (setup.placed or ifname or prefix == DEFAULT_IFNAME)
+        stem = ifname.rstrip(string.digits)[:13] or ("" if setup.placed else prefix)
+        endpoint.is_ethwe = stem == DEFAULT_IFNAME
         reply: Reply = {}
-        if not setup.placed:
-            prefix = settings.prefix or DEFAULT_IFNAME
-            reply["InterfaceName"] = _names(request.endpoint, endpoint.options.ifname, prefix)
+        if not setup.placed:  # a Docker that ignores DstName appends a number to the prefix
+            names = {"SrcName": offered(request.endpoint), "DstPrefix": stem, "DstName": ifname}
+            reply["InterfaceName"] = names
             is_first = not self._sandboxes.joined(path)  # the kernel takes a route only once
             if is_first and has_ipv4 and settings.multicast:
                 reply["StaticRoutes"] = [_MULTICAST]
@@ -223,6 +241,13 @@ class Endpoints:
             self._sandboxes.leave(endpoint)
             raise
         return reply
+
+    def _prefix(self, network: str) -> str:
+        """Return the prefix of the interfaces of a network."""
+        named = self._networks.named(network)
+        is_isolated = named is not None and named.isolated
+        default = _ISOLATED_PREFIX if is_isolated else DEFAULT_IFNAME
+        return self._networks.get(network).prefix or default
 
     def _conflicts(self, path: str, record: Attachment) -> bool:
         """Return whether Docker would find a route that overlaps with an endpoint's subnet."""
@@ -271,7 +296,7 @@ class Endpoints:
         """Let go of the container's namespace."""
         endpoint = self._table.add(port_of(request.endpoint))
         endpoint.has_left = True
-        self._sandboxes.leave(endpoint)
+        await self._sandboxes.release(endpoint)
         return {}
 
     async def delete(self, request: EndpointRequest) -> Reply:
@@ -348,6 +373,8 @@ class Endpoints:
                 await self._attachments.rename(record, known)
             if endpoint.has_left:
                 return False
+            if not endpoint.sandbox:
+                self._recall(known)
             await self._sandboxes.join(endpoint, sandbox, known)
         return True
 
@@ -371,12 +398,6 @@ class Endpoints:
 def _present(addresses: tuple[Interface, ...], seen: ContainerEnd) -> tuple[Interface, ...]:
     found = tuple(each for each in addresses if each.version == 4 or each in seen.addresses)
     return found or addresses
-
-
-def _names(endpoint: str, ifname: str, prefix: str) -> Reply:
-    """Name an interface; a Docker that ignores ``DstName`` appends a number to the prefix."""
-    prefix = ifname.rstrip(string.digits)[:13] or prefix
-    return {"SrcName": offered(endpoint), "DstPrefix": prefix, "DstName": ifname}
 
 
 def offered(endpoint: str) -> str:

@@ -180,18 +180,19 @@ class Engine:
         found = await self._get(f"/containers/{quote(ident)}/json", dict[str, Any], waits=True)
         return None if found is None else read_description(found)
 
-    async def is_preferred(self, network: str, endpoint: str) -> bool:
-        """Return whether an endpoint has its container's highest ``gw_priority``, above 0.
+    async def priority_if_first(self, network: str, endpoint: str) -> int | None:
+        """Return an endpoint's ``gw_priority`` if it is its container's first by that and by name.
 
         Unlike an inspection, these requests do not wait for the end of the container's start.
         """
         if (info := await self.network(network)) is None:
-            return False
+            return None
         ids = [key for key, one in (info.containers or {}).items() if one.endpoint == endpoint]
         for listed in await self._containers(id=ids) if ids else ():
-            priorities = {name: each.priority for name, each in listed.networks.items()}
-            return priorities.pop(info.name, 0) > max([0, *priorities.values()])
-        return False
+            ranks = sorted((-each.priority, name) for name, each in listed.networks.items())
+            if ranks and ranks[0][1] == info.name:
+                return -ranks[0][0]
+        return None
 
     async def stopped(self) -> list[str]:
         """Return the ids of the containers that have exited."""

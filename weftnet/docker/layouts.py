@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 from ipaddress import IPv4Address
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,11 +17,7 @@ from weftnet.containers.runtimes.description import Description
 from weftnet.docker.endpoint_table import Endpoint, Setup, port_of
 from weftnet.docker.ports import container_ports, ipv6_forwards
 from weftnet.docker.routes import Layout, Veth
-from weftnet.linux.settings import sysctl
 from weftnet.networks.service import NetworkService
-
-#: Docker sets this only without its userland proxy.
-_HAIRPIN: Final = sysctl.NET / "ipv4/conf/docker_gwbridge/route_localnet"
 
 
 def desired_layout(
@@ -32,7 +27,9 @@ def desired_layout(
     if not any(each.has_setup for each in joined):
         return Layout()
     routed = (each for each in joined if each.setup.has_hop)
-    first = min(routed, key=lambda one: (not one.setup.leads, not one.setup.hop), default=None)
+    first = min(
+        routed, key=lambda one: (not one.setup.leads, not one.setup.hop, one.network), default=None
+    )
     publishing = sorted(joined, key=lambda one: not one.setup.bindings)
     return Layout(
         tuple(
@@ -51,19 +48,12 @@ def _veth(
     outsiders = _both_families(plan, () if network is None else network.outsiders)
     veth = Veth(record.host_ifname, record.addresses, setup.placed, frozenset(outsiders))
     if is_first and (hop := setup.link_hop) is not None:
-        is_preferred = setup.leads and setup.outranks
-        return replace(veth, fallback=hop, outbound=(hop,) if is_preferred else ())
+        return replace(veth, hops=(hop,), leads=bool(setup.leads), fallback=hop)
     if not is_first or setup.hop is None:
         return veth
-    veth = replace(veth, broadcasts=setup.leads is not False)
-    if Family.IPV6 in plan.families:
-        veth = replace(veth, fallback=plan.mapped(setup.host or setup.hop))
-    # Docker's default route also leads through this host, which mostly is as good
-    is_elsewhere = setup.gateway is not None and (network is None or network.gateway_held)
-    blocks_neighbours = sysctl.read(_HAIRPIN) == "1"
-    if setup.leads is not False and (is_elsewhere or blocks_neighbours or setup.outranks):
-        veth = replace(veth, outbound=_both_families(plan, [setup.hop]))
-    return veth
+    fallback = plan.mapped(setup.host or setup.hop) if Family.IPV6 in plan.families else None
+    hops = _both_families(plan, [setup.hop])
+    return replace(veth, hops=hops, leads=setup.leads, fallback=fallback)
 
 
 def _both_families(plan: AddressPlan, numbers: Collection[IPv4Address]) -> tuple[Address, ...]:
@@ -83,9 +73,7 @@ def described(
         return bool(one.gateway or setup.hop or (setup.link_hop and one.priority > 0))
 
     first = next(filter(competes, members), "")
-    dockers = next((one.priority for one in members.values() if one.gateway), 0)
     for port in ours.keys() & members.keys():
         setup, reserved = ours[port].setup, container.network_settings.ports
         forwards = ipv6_forwards(setup.bindings, reserved) if setup.ipv6 else ()
-        outranks = members[port].priority > dockers
-        yield ours[port], replace(setup, leads=port == first, outranks=outranks, forwards=forwards)
+        yield ours[port], replace(setup, leads=port == first, forwards=forwards)

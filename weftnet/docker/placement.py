@@ -1,31 +1,44 @@
 """The kernel calls that give a container's namespace its layout. They block.
 
-Source of truth: docs/protocol/docker.md#overlapping-subnets.
+Source of truth: docs/protocol/docker.md#interface-names, #routes, #overlapping-subnets.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Mapping
+import itertools
+import string
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import msgspec
 
 from weftnet.base.errors import NetlinkError
+from weftnet.base.ip import Address, Family
 from weftnet.containers.interfaces import has_ipv6
-from weftnet.containers.inventory import container_end
+from weftnet.containers.inventory import container_end, read_addresses
 from weftnet.docker.messages import EndpointOptions
-from weftnet.docker.routes import DEFAULT, Layout, UpLink, Veth, entries
+from weftnet.docker.routes import DockersRoute, Layout, UpLink, Veth, entries
 from weftnet.linux import link_requests as req
 from weftnet.linux import policy_routing
+from weftnet.linux.addresses import list_addresses
+from weftnet.linux.interface_names import DEFAULT_IFNAME, HOST_PREFIX
 from weftnet.linux.links import Link, find_link, find_link_of
 from weftnet.linux.netns import Netns
+from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, PROTOCOL, TableRoute
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings.interfaces import enable_ipv6, guard_container_end, set_all
 
 #: Docker numbers its interfaces without a look at the namespace, so these need another prefix.
 _NAMES: Final = "ethwex%d"
+#: The bridge that Docker adds to a container whose networks have no gateway.
+_SPARE_BRIDGE: Final = "docker_gwbridge"
+#: Docker gives no metric, so its routes have the kernel's default.
+_DOCKERS_METRIC: Final = {Family.IPV4: 0, Family.IPV6: 1024}
+#: The kernel has no alternative names, or the interface has left.
+_NO_ALTNAME: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV)
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -58,7 +71,10 @@ def apply_layout(
                 up[veth.port] = link
             if not is_early:
                 placed.append(veth.port)
-        others = policy_routing.reconcile(inside, list(entries(layout, up)))
+        try:
+            has_other = _set_routes(host, inside, layout, up)
+        except NetlinkError:  # Docker may have removed its interface meanwhile
+            has_other = _set_routes(host, inside, layout, up)
     if any(
         one.fallback and (one.port not in up or layout.is_early(one, up)) for one in layout.veths
     ):
@@ -66,10 +82,116 @@ def apply_layout(
     has_ours = any(
         one.fallback and 6 in up[one.port].versions for one in layout.veths if one.port in up
     )
-    has_other = any(
-        (one.destination, one.table) == (DEFAULT[6], policy_routing.MAIN) for one in others
-    )
     return Applied(tuple(placed), has_ours and not has_other)
+
+
+def _set_routes(
+    host: RouteSocket, inside: RouteSocket, layout: Layout, up: Mapping[str, UpLink]
+) -> bool:
+    """Reconcile routes and rules; return whether IPv6 has a default route beside the node's."""
+    ours, others = policy_routing.list_entries(inside)
+    defaults = [
+        each
+        for each in others
+        if not each.destination.prefixlen and each.table in (MAIN, DEFAULT_TABLE)
+    ]
+    read = (_read_dockers(host, inside, each) for each in defaults)
+    dockers = [each for each in read if each is not None]
+    present = [*ours, *(each.route for each in dockers)]
+    # a route in the main table is newer than a displaced one, which never returns beside another
+    newest = sorted(dockers, key=lambda each: each.route.table == MAIN)
+    current = {each.route.destination: each for each in newest}
+    taken = {each.slot for each in defaults if each.table == MAIN and each not in present}
+    desired = [
+        each
+        for each in entries(layout, up, [*current.values()])
+        if each in present or not (isinstance(each, TableRoute) and each.slot in taken)
+    ]
+    policy_routing.change(inside, present, desired)
+    return any(each.destination.version == 6 for each in defaults)
+
+
+def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> DockersRoute | None:
+    """Describe a default route if Docker has added it, and not a VPN or the user."""
+    family = Family.of(route.destination)
+    if (route.protocol, route.metric) != (policy_routing.BOOT, _DOCKERS_METRIC[family]):
+        return None
+    if not route.index or (link := find_link_of(inside, route.index)) is None:
+        return None
+    is_spare = False
+    if link.kind == "veth":  # the gateway is on a bridge of the host
+        outer = find_link_of(host, link.peer_index)
+        if outer is None or outer.name.startswith(HOST_PREFIX):
+            return None
+        bridge = find_link_of(host, outer.bridge) if outer.bridge else None
+        if bridge is None or route.gateway not in _ips(host, bridge.index, family):
+            return None
+        is_spare = bridge.name == _SPARE_BRIDGE
+    elif link.kind not in ("macvlan", "ipvlan"):
+        return None
+    return DockersRoute(route, _ips(inside, link.index, family), is_spare)
+
+
+def _ips(netlink: RouteSocket, index: int, family: Family) -> tuple[Address, ...]:
+    found = read_addresses(list_addresses(netlink, index), index)
+    return tuple(each.ip for each in found if each.version == family.version)
+
+
+def has_gateway(netns: Netns) -> bool:
+    """Return whether a container has a default route for IPv4 that is not the node's."""
+    with netns.run(RouteSocket) as inside:
+        found = policy_routing.table_routes(inside, Family.IPV4, table=0)
+    return any(not one.destination.prefixlen and one.protocol != PROTOCOL for one in found)
+
+
+def set_altnames(
+    host: RouteSocket, netns: Netns, ports: Iterable[str], rivals: Iterable[str]
+) -> None:
+    """Give the interfaces with these host ends the first free names ``ethweN`` as alternatives.
+
+    Docker fails on a name that is taken. So there are none until the ``rivals`` are up, which get
+    such names from Docker.
+    """
+    if not all(is_up(host, port) for port in rivals):
+        _remove_altnames(host, netns, ports)
+    elif ends := [end for end in _far_ends(host, ports) if end.up and not _altnames(end)]:
+        with netns.run(RouteSocket) as inside:
+            for end in sorted(ends, key=lambda each: each.name):
+                for number in itertools.count():
+                    request = req.set_altname(end.index, f"{DEFAULT_IFNAME}{number}", add=True)
+                    if inside.one(request, errno.EEXIST, *_NO_ALTNAME).errno != errno.EEXIST:
+                        break
+
+
+def retire(host: RouteSocket, netns: Netns, port: str, *, is_placed: bool) -> None:
+    """Prepare an interface for Docker's part of a Leave.
+
+    Docker would move an alternative name to the host. It does not remove a placed interface, whose
+    default route would then be in the way of the next one.
+    """
+    _remove_altnames(host, netns, [port])
+    for end in _far_ends(host, [port] if is_placed else []):
+        with netns.run(RouteSocket) as inside:
+            inside.one(req.set_down(end.index, end.name), errno.ENODEV)
+
+
+def _remove_altnames(host: RouteSocket, netns: Netns, ports: Iterable[str]) -> None:
+    if names := [(end.index, name) for end in _far_ends(host, ports) for name in _altnames(end)]:
+        with netns.run(RouteSocket) as inside:
+            for index, name in names:
+                inside.one(req.set_altname(index, name, add=False), errno.ENOENT, *_NO_ALTNAME)
+
+
+def _altnames(link: Link) -> list[str]:
+    return [each for each in link.altnames if each.rstrip(string.digits) == DEFAULT_IFNAME]
+
+
+def _far_ends(host: RouteSocket, ports: Iterable[str]) -> Iterator[Link]:
+    for link in (find_link(host, port) for port in ports):
+        if link is not None and link.peer_nsid is not None and link.peer_nsid >= 0:
+            with suppress(NetlinkError):  # the namespace is being deleted
+                if (end := find_link_of(host, link.peer_index, netnsid=link.peer_nsid)) is not None:
+                    yield end
 
 
 def is_up(host: RouteSocket, port: str) -> bool:

@@ -5,23 +5,21 @@ Source of truth: docs/protocol/docker.md#routes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
-from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.docker.ports import PortRange
 from weftnet.linux.link_requests import host_network
-from weftnet.linux.policy_routing import MAIN, Entry, Rule, TableRoute
+from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, Entry, Rule, TableRoute
 
-DEFAULT: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/0"), 6: IPv6Network("::/0")}
-_BROADCAST: Final = IPv4Network("255.255.255.255/32")
-#: Tables for the subnets that Docker must not see yet, and for a default route before Docker's.
-_EARLY, _OUTBOUND = 6783, 6784
-#: The first of the rules, just before that of the main table.
-_PRIORITY: Final = 32700
+#: The table for the subnets that Docker must not see yet.
+_EARLY: Final = 6783
+#: The first of the rules before that of the main table, and the rule after it.
+_PRIORITY, _LAST = 32700, 32767
 #: Worse than Docker's, which fails to add a default route beside one of the same metric.
 _METRIC: Final = 2048
 #: The kernel refuses a rule with the last port.
@@ -33,18 +31,18 @@ class Veth(msgspec.Struct, frozen=True):
 
     - ``placed``: the node configures it instead of Docker.
     - ``outsiders``: addresses in its subnets that are on other networks.
-    - ``fallback``: next hop for IPv6 while Docker has none.
-    - ``outbound``: next hops that take precedence over Docker's.
-    - ``broadcasts``: it gets limited broadcasts, which would follow Docker's default route.
+    - ``hops``: the next hops of its default routes.
+    - ``leads``: these replace Docker's; None if Docker has not ranked the networks yet.
+    - ``fallback``: the host, as next hop for IPv6 where Docker has none.
     """
 
     port: str
     addresses: tuple[Interface, ...]
     placed: bool = False
     outsiders: frozenset[Address] = frozenset()
+    hops: tuple[Address, ...] = ()
+    leads: bool | None = False
     fallback: Address | None = None
-    outbound: tuple[Address, ...] = ()
-    broadcasts: bool = False
 
 
 class Layout(msgspec.Struct, frozen=True):
@@ -67,22 +65,54 @@ class UpLink(msgspec.Struct, frozen=True):
     versions: frozenset[int]
 
 
+class DockersRoute(msgspec.Struct, frozen=True):
+    """A default route of Docker, in the main table or displaced, and its interface's addresses.
+
+    ``is_spare``: it is that of ``docker_gwbridge``, so no other network has a gateway.
+    """
+
+    route: TableRoute
+    sources: tuple[Address, ...]
+    is_spare: bool
+
+
 def overlap(ours: Iterable[Interface], others: tuple[Interface, ...]) -> bool:
     """Return whether Docker would refuse two interfaces with these addresses in one container."""
     return any(one.network.overlaps(other.network) for one in ours for other in others)
 
 
-def entries(layout: Layout, up: Mapping[str, UpLink]) -> Iterator[Entry]:
-    """Yield the routes and rules for the interfaces that are up, each after those that it needs."""
+def entries(
+    layout: Layout, up: Mapping[str, UpLink], dockers: Sequence[DockersRoute] = ()
+) -> Iterator[Entry]:
+    """Yield the routes and rules for the interfaces that are up, each after those that it needs.
+
+    Docker's default routes are among them, in the table where they belong.
+    """
+    staying = {Family.of(each.route.destination): each for each in dockers}
+    is_unrivalled = all(each.is_spare for each in dockers)
     for veth in layout.veths:
         if (link := up.get(veth.port)) is None:
             continue
+        leads = is_unrivalled if veth.leads is None else veth.leads
         for address in (each for each in veth.addresses if each.version in link.versions):
-            if not layout.is_early(veth, up):
-                yield from _on_link(layout, veth, address, link.index, up)
-                yield from _defaults(layout, veth, address, link.index)
-            elif address.version == 4:
-                yield from _early(layout, address.network, link.index)
+            if layout.is_early(veth, up):
+                if address.version == 4:
+                    yield from _early(layout, address.network, link.index)
+                continue
+            yield from _on_link(layout, veth, address, link.index, up)
+            family = Family.of(address)
+            hop = next((each for each in veth.hops if leads and Family.of(each) is family), None)
+            fallback = veth.fallback if family is Family.IPV6 else None
+            if hop is not None:
+                others = [_default(link.index, fallback)] if fallback and fallback != hop else []
+                yield from _displaced(layout, family, staying.pop(family, None), others)
+            if hop := hop or fallback:
+                yield _default(link.index, hop)
+    yield from (replace(each.route, table=MAIN) for each in staying.values())
+
+
+def _default(index: int, hop: Address) -> TableRoute:
+    return TableRoute(Family.of(hop).everywhere, index, hop, metric=_METRIC)
 
 
 def _early(layout: Layout, subnet: Network, index: int) -> Iterator[Entry]:
@@ -105,21 +135,22 @@ def _on_link(
                 yield TableRoute(host_network(each), index, metric=_METRIC)
 
 
-def _defaults(layout: Layout, veth: Veth, address: Interface, index: int) -> Iterator[Entry]:
-    family, everywhere = Family.of(address), DEFAULT[address.version]
-    if veth.broadcasts and family is Family.IPV4:
-        yield TableRoute(_BROADCAST, index, metric=_METRIC)
-    if veth.fallback is not None and family is Family.IPV6:
-        yield TableRoute(everywhere, index, veth.fallback, metric=_METRIC)
-    for hop in (each for each in veth.outbound if each.version == address.version):
-        yield TableRoute(everywhere, index, hop, _OUTBOUND, _METRIC)
-        # replies of published ports return by the path of their requests
-        for protocol, first, last in layout.ports:
-            if 0 < first <= _PORT_MAX:
-                yield Rule(
-                    family, _PRIORITY + 1, MAIN, ports=(protocol, first, min(last, _PORT_MAX))
-                )
-        yield Rule(family, _PRIORITY + 2, MAIN, skips_default=True)
-        # IPv4 has no source yet in a socket's first lookup; connections from Docker's address stay
-        sources = (address.ip, IPv4Address(0)) if family is Family.IPV4 else (None,)
-        yield from (Rule(family, _PRIORITY + 3, _OUTBOUND, each) for each in sources)
+def _displaced(
+    layout: Layout, family: Family, dockers: DockersRoute | None, others: list[TableRoute]
+) -> Iterator[Entry]:
+    """Yield the default routes that leave the main table, and the rules for what still takes them.
+
+    That is the replies of published ports, and connections of Docker's address.
+    """
+    if not (routes := others if dockers is None else [dockers.route, *others]):
+        return
+    yield from (replace(each, table=DEFAULT_TABLE) for each in routes)
+    yield Rule(family, _PRIORITY + 1, MAIN, skips_default=True)
+    for protocol, first, last in layout.ports:
+        if 0 < first <= _PORT_MAX:
+            ports = (protocol, first, min(last, _PORT_MAX))
+            yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, ports=ports)
+    for source in () if dockers is None else dockers.sources:
+        yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, source)
+    if family is Family.IPV6:  # IPv4 has this rule anyway
+        yield Rule(family, _LAST, DEFAULT_TABLE)

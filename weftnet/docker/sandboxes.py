@@ -36,7 +36,7 @@ from weftnet.docker.engine import Engine
 from weftnet.docker.host_routes import HostRoutes
 from weftnet.docker.layouts import described, desired_layout
 from weftnet.docker.messages import EndpointRequest, PortBinding
-from weftnet.docker.placement import apply_layout, is_up
+from weftnet.docker.placement import apply_layout, has_gateway, is_up, retire, set_altnames
 from weftnet.docker.ports import fixed_ports, ipv6_forwards, is_fixed, redirect_table
 from weftnet.docker.routes import Layout
 from weftnet.linux.errors import NetnsError, NetnsGoneError
@@ -48,7 +48,7 @@ from weftnet.networks.service import NetworkService
 
 log = logging.getLogger(__name__)
 
-#: Time between two checks for an interface: usually, and if routes wait for it.
+#: Time between two checks for an interface: usually, and if routes or a name wait for it.
 _POLL_S, _URGENT_POLL_S = 0.025, 0.004
 _WAIT_S: Final = 120.0
 #: Longest delay of a container's start by a request to Docker's API.
@@ -100,13 +100,12 @@ class Sandboxes:
             netns.close()
         return netns is not None
 
-    async def restore(self, records: Iterable[Attachment]) -> None:
-        """Serve the endpoints from before the node's start."""
-        records = [each for each in records if each.netns]
-        for record in records:  # all before any task runs, or a layout would lack routes in use
-            self._enter(self._table.add(record.host_ifname), record.netns, record)
-        for record in records:
-            if self._dns is not None and self._table.get(record.host_ifname) is not None:
+    async def restore(self, records: Mapping[Endpoint, Attachment]) -> None:
+        """Serve endpoints. All enter before any task runs, or a layout would lack routes in use."""
+        for endpoint, record in records.items():
+            self._enter(endpoint, record.netns, record)
+        for endpoint, record in records.items():
+            if self._dns is not None and endpoint.sandbox:
                 await self._dns.join(record.netns, record)
 
     async def join(self, endpoint: Endpoint, path: str, record: Attachment) -> None:
@@ -125,20 +124,24 @@ class Sandboxes:
         return is_new
 
     async def place(self, endpoint: Endpoint) -> None:
-        """Configure an interface now, if that is up to the node and its namespace exists.
+        """Configure an interface now if that is up to the node, or free its name for Docker.
+
+        Nothing happens while the namespace is missing.
 
         Raises:
             WeftError: the kernel refused.
         """
-        if endpoint.awaits_placement and endpoint.sandbox:
+        if (endpoint.awaits_placement or endpoint.is_ethwe) and endpoint.sandbox:
             await self._route(self._by_path[endpoint.sandbox])
 
     async def settle(self, endpoint: Endpoint, request: EndpointRequest) -> None:
         """Apply an endpoint's setup now, as far as its namespace exists; a failure is logged."""
-        if (sandbox := self._by_path.get(endpoint.sandbox)) is None or not endpoint.has_setup:
+        if (sandbox := self._by_path.get(endpoint.sandbox)) is None:
+            return
+        if not (endpoint.has_setup or any(each.needs_altname for each in sandbox.joined)):
             return
         with logged("cannot configure a container's interface before its start"):
-            if endpoint.setup.leads is None and not endpoint.is_settled:
+            if endpoint.has_setup and endpoint.setup.leads is None and not endpoint.is_settled:
                 endpoint.is_settled = True
                 self._forward_early(endpoint, sandbox)
                 if endpoint.setup.has_hop and self._is_connected and self.exists(sandbox.path):
@@ -147,6 +150,17 @@ class Sandboxes:
             await self._redirect(sandbox)
             if endpoint.setup.is_forwarded:
                 await self.host_routes.apply_rules()
+
+    async def release(self, endpoint: Endpoint) -> None:
+        """Handle Docker's Leave: stop serving an endpoint, and retire its interface."""
+        sandbox, is_placed = self._by_path.get(endpoint.sandbox), endpoint.setup.placed
+        self.leave(endpoint)
+        if sandbox is not None and (is_placed or endpoint.needs_altname):
+            async with sandbox.routing:
+                if (netns := self._open(sandbox.path)) is not None:
+                    with netns, logged("cannot take an interface out of a container"):
+                        call = partial(retire, is_placed=is_placed)
+                        await self._host.run(call, self._host.netlink, netns, endpoint.port)
 
     def leave(self, endpoint: Endpoint) -> None:
         """Stop serving an endpoint, and its namespace with the last one."""
@@ -205,6 +219,8 @@ class Sandboxes:
                     await self._pause(sandbox)
                 # such a Docker has reserved the ports by now, and may not call the driver again
                 self._forward_early(endpoint, sandbox)
+                if endpoint.setup.hop is not None:
+                    self._soon(partial(self._await_gateway, endpoint), sandbox)
             if endpoint.has_setup:
                 self._soon(self._redirect, sandbox)
             await self.place(endpoint)
@@ -221,16 +237,28 @@ class Sandboxes:
         await self._redirect(sandbox)
         await self._table.save()
 
+    async def _await_gateway(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
+        """Displace Docker's default route as soon as it appears, unless the start ends without."""
+        if (netns := self._open(sandbox.path)) is None:
+            return
+        with netns, anyio.move_on_after(_WAIT_S):
+            while not await self._host.run(has_gateway, netns):
+                if endpoint not in sandbox.joined or sandbox.joined[endpoint].netns:
+                    return
+                await self._pause(sandbox)
+        await self._route(sandbox)
+
     async def _pause(self, sandbox: _Sandbox) -> None:
-        is_urgent = any(each.has_setup for each in sandbox.joined)
+        is_urgent = any(each.has_setup or each.needs_altname for each in sandbox.joined)
         await anyio.sleep(_URGENT_POLL_S if is_urgent else _POLL_S)
 
     async def _rank_early(self, endpoint: Endpoint, request: EndpointRequest) -> None:
-        """Let an endpoint lead if its priority is the highest; the description decides the rest."""
+        """Let an endpoint lead if it is the container's first; the description decides the rest."""
         with anyio.move_on_after(_EARLY_S):
-            is_preferred = await self._engine.is_preferred(request.network, request.endpoint)
-            if is_preferred and endpoint.has_setup:
-                self._table.configure(endpoint, replace(endpoint.setup, leads=True, outranks=True))
+            priority = await self._engine.priority_if_first(request.network, request.endpoint)
+            setup = endpoint.setup
+            if priority is not None and (setup.hop or (setup.link_hop and priority > 0)):
+                self._table.configure(endpoint, replace(setup, leads=True))
 
     async def _reconcile(self, sandbox: _Sandbox) -> None:
         await self.host_routes.reconcile()
@@ -239,9 +267,14 @@ class Sandboxes:
         await self._table.save()
 
     async def _route(self, sandbox: _Sandbox) -> None:
-        """Give a namespace its interfaces and routes, and the host its forwarded ports."""
+        """Give a namespace its names, interfaces and routes, and the host its forwarded ports."""
         async with sandbox.routing:
             host, joined = self._host, self.joined(sandbox.path)
+            named = [each.port for each in joined if each.needs_altname]
+            if named and (netns := self._open(sandbox.path)):
+                rivals = [each.port for each in joined if each.is_ethwe]
+                with netns:
+                    await host.run(set_altnames, host.netlink, netns, named, rivals)
             layout = self._desired(joined)
             if (layout.veths or sandbox.routed.veths) and (netns := self._open(sandbox.path)):
                 unplaced = {each.port: each.options for each in joined if each.awaits_placement}

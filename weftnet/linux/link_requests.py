@@ -42,6 +42,7 @@ _FAMILIES: Final = {4: socket.AF_INET, 6: socket.AF_INET6}
 _LINK: Final = struct.Struct("=4xiII")
 _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_MTU, _IFLA_MASTER, _IFLA_LINKINFO = 1, 3, 4, 10, 18
 _IFLA_IFALIAS, _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_TARGET_NETNSID = 20, 28, 29, 46
+_IFLA_PROP_LIST, _IFLA_ALT_IFNAME, _NESTED = 52, 53, 0x8000
 _INFO_KIND, _INFO_DATA, _INFO_SLAVE_KIND, _INFO_SLAVE_DATA = 1, 2, 4, 5
 _VETH_INFO_PEER: Final = 1
 _NO_LL_LEARN: Final = 1
@@ -251,6 +252,11 @@ def set_up(index: int, name: str) -> Request:
     return Request(rt.NEWLINK, _link({}, index, up=True), name)
 
 
+def set_down(index: int, name: str) -> Request:
+    """Request the state "down" for a link, which deletes its routes."""
+    return Request(rt.NEWLINK, _link({}, index, up=False), name)
+
+
 def set_mtu(index: int, name: str, mtu: int) -> Request:
     """Request another MTU for a link."""
     return Request(rt.NEWLINK, _link({_IFLA_MTU: mtu}, index), name)
@@ -266,11 +272,16 @@ def set_alias(index: int, name: str, alias: str) -> Request:
     return Request(rt.NEWLINK, _link({_IFLA_IFALIAS: alias}, index), name)
 
 
+def set_altname(index: int, altname: str, *, add: bool) -> Request:
+    """Request the addition or the deletion of an alternative name, which Linux 5.5 has added."""
+    body = _link({_IFLA_PROP_LIST | _NESTED: attribute(_IFLA_ALT_IFNAME, altname)}, index)
+    return Request(rt.NEWLINKPROP if add else rt.DELLINKPROP, body, altname)
+
+
 def rename(index: int, name: str) -> list[Request]:
     """Request a new name for a link; it goes down meanwhile, since older kernels insist on that."""
-    down = Request(rt.NEWLINK, _link({}, index, up=False), name)
     named = Request(rt.NEWLINK, _link({_IFLA_IFNAME: name}, index), name)
-    return [down, named, set_up(index, name)]
+    return [set_down(index, name), named, set_up(index, name)]
 
 
 def move(index: int, name: str, netns_fd: int) -> Request:

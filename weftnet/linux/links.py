@@ -21,7 +21,7 @@ import msgspec
 
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import PortOption
-from weftnet.linux.netlink import HEADER, number_of, read_attributes, text_of
+from weftnet.linux.netlink import HEADER, each_attribute, number_of, read_attributes, text_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _HEAD: Final = struct.Struct("=4xH10xBxxxiI")
@@ -30,6 +30,7 @@ _ADDRESS, _IFNAME, _MTU, _LINK, _MASTER = 1, 3, 4, 5, 10
 _PROTINFO, _LINKINFO, _IFALIAS, _LINK_NETNSID = 12, 18, 20, 37
 _KIND, _DATA, _SLAVE_KIND, _SLAVE_DATA = 1, 2, 4, 5
 _XDP, _XDP_ATTACHED = 43, 2
+_PROP_LIST, _ALT_IFNAME = 52, 53
 _FORWARDING: Final = 3
 _UP, _LOWER_UP = 1, 0x10000
 _NETNSA_NSID: Final = 1
@@ -56,6 +57,7 @@ class Link(msgspec.Struct, frozen=True):
     hairpin: bool
     forwards: bool
     has_xdp: bool = False
+    altnames: tuple[str, ...] = ()
 
 
 class Device(Link, frozen=True, kw_only=True):
@@ -94,6 +96,7 @@ def read_link(message: bytes) -> Link:
     if text_of(info.get(_SLAVE_KIND, b"")) == "bridge":
         port = info.get(_SLAVE_DATA, b"")
     settings = read_attributes(port)
+    properties = each_attribute(found.get(_PROP_LIST, b""))
     nsid = found.get(_LINK_NETNSID)
     return Link(
         index=index,
@@ -109,6 +112,7 @@ def read_link(message: bytes) -> Link:
         hairpin=number_of(settings.get(PortOption.MODE)) != 0,
         forwards=number_of(settings.get(PortOption.STATE)) == _FORWARDING,
         has_xdp=number_of(read_attributes(found.get(_XDP, b"")).get(_XDP_ATTACHED)) != 0,
+        altnames=tuple(text_of(value) for kind, value in properties if kind == _ALT_IFNAME),
     )
 
 

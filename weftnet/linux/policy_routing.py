@@ -26,6 +26,8 @@ from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
 MAIN: Final = routes.MAIN
+#: The table "default", which IPv4 consults after the main table.
+DEFAULT_TABLE: Final = 253
 #: Not assigned in iproute2's rt_protos.
 PROTOCOL: Final = 119
 #: The protocol of routes that are added with ``ip route``, and by Docker.
@@ -55,6 +57,11 @@ class TableRoute(msgspec.Struct, frozen=True):
     metric: int = 0
     source: Address | None = None
     protocol: int = PROTOCOL
+
+    @property
+    def slot(self) -> tuple[Network, int, int]:
+        """What two routes have in common if the kernel ranks them alike."""
+        return self.destination, self.table, self.metric
 
     def request(self, *, add: bool) -> Request:
         """Request the addition or the deletion of the route."""
@@ -116,8 +123,8 @@ def table_routes(netlink: RouteSocket, family: Family, *, table: int = MAIN) -> 
     return [_table_route(each) for each in list_routes(netlink, family, table=table)]
 
 
-def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRoute]:
-    """Make the entries with the node's protocol the desired ones; return others' routes."""
+def list_entries(netlink: RouteSocket) -> tuple[list[Entry], list[TableRoute]]:
+    """Return the entries with the node's protocol, and all other routes."""
     ours: list[Entry] = []
     others = []
     for family in Family:
@@ -126,8 +133,7 @@ def reconcile(netlink: RouteSocket, desired: Collection[Entry]) -> list[TableRou
         found = table_routes(netlink, family, table=0)
         ours += [each for each in found if each.protocol == PROTOCOL]
         others += [each for each in found if each.protocol != PROTOCOL]
-    change(netlink, ours, desired)
-    return others
+    return ours, others
 
 
 def change(netlink: RouteSocket, present: Collection[Entry], desired: Iterable[Entry]) -> None:
@@ -136,12 +142,8 @@ def change(netlink: RouteSocket, present: Collection[Entry], desired: Iterable[E
     stale = [each for each in present if each not in wanted]
     missing = [each for each in wanted if each not in known]
     # IPv6 would merge an old and a new next hop into one multipath route, or refuse the new one
-    replaced = {(each.destination, each.table) for each in missing if isinstance(each, TableRoute)}
-    early = [
-        each
-        for each in stale
-        if isinstance(each, TableRoute) and (each.destination, each.table) in replaced
-    ]
+    replaced = {each.slot for each in missing if isinstance(each, TableRoute)}
+    early = [each for each in stale if isinstance(each, TableRoute) and each.slot in replaced]
     late = [each for each in stale if each not in early]
     for entries, add in ((early, False), (missing, True), (late, False)):
         for entry in entries:

@@ -38,6 +38,8 @@ GETRULE: Final = 34
 GETQDISC: Final = 38
 GETTFILTER: Final = 46
 GETNSID: Final = 90
+NEWLINKPROP: Final = 108
+DELLINKPROP: Final = 109
 #: The request for conntrack entries, in the protocol NETFILTER.
 GETFLOW: Final = 0x101
 _LISTS: Final = (GETLINK, GETADDR, GETROUTE, GETRULE, GETQDISC, GETTFILTER)
