@@ -9,6 +9,7 @@ import httpx
 
 from weftnet.base.names import PeerName
 from weftnet.docker.app import build_app
+from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import EngineError, Ipam, NetworkInfo, Subnet
 from weftnet.docker.networks import Networks
@@ -39,7 +40,9 @@ class Driver:
         self.engine = engine or Listing()
         self.service = NetworkService(PeerName(b"\2\0\0\0\0\1"), addresses)
         self.networks = Networks(state, addresses, self.service, self.engine, **options)
-        self.pools = Pools(addresses, lambda: [*addresses.held.items()], self.networks)
+        self.pools = Pools(
+            addresses, lambda: [*addresses.held.items()], self.networks, EndpointTable(state, list)
+        )
         self._app = build_app(self.pools, self.networks, Endpoints)
 
     async def call(self, name, body):

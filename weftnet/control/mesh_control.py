@@ -147,6 +147,7 @@ class MeshControl(Control):
                 containers, ipam, plan, self.names, store, self.networks, host, adopts=options.adopt
             )
             scopes.network_name = self._docker.network_name
+            scopes.is_unique = self._docker.is_unique
         self._connect(mesh.signals)
 
     def _make_names(self) -> tuple[Scopes, NameService | None]:

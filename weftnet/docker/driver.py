@@ -80,7 +80,7 @@ class DockerDriver:
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
         addresses = IpamAddresses(ipam, plan)
         self._networks = Networks(state, addresses, networks, self._engine, adopts=adopts)
-        self._pools = Pools(addresses, partial(owned_by, ipam, plan), self._networks)
+        self._pools = Pools(addresses, partial(owned_by, ipam, plan), self._networks, self._table)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()
@@ -131,6 +131,10 @@ class DockerDriver:
         if is_endpoint(record):
             return self._networks.get(record.network.partition(":")[2]).name
         return record.network
+
+    def is_unique(self, record: Attachment) -> bool:
+        """Return whether an attachment is of a container of Docker that is no replica."""
+        return self._table.is_unique(record)
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield why the driver does not run, or what is wrong with its networks and containers."""

@@ -17,6 +17,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from weftnet.containers.records import Attachment
 from weftnet.docker.messages import EndpointOptions, PortBinding
 from weftnet.docker.ports import Forward
 from weftnet.host.firewall.ports import Published
@@ -79,6 +80,7 @@ class Endpoint(msgspec.Struct, eq=False):
     - ``has_left``: Docker has called Leave, which a late description must not undo.
     - ``awaits_placement``: the node has yet to configure its interface.
     - ``is_settled``: Docker has called EndpointOperInfo since Join.
+    - ``is_unique``: Docker has described its container, which is no replica.
     - ``deleted``: exists from DeleteEndpoint on, and is set when the detach is over.
     """
 
@@ -92,6 +94,7 @@ class Endpoint(msgspec.Struct, eq=False):
     has_left: bool = False
     awaits_placement: bool = False
     is_settled: bool = False
+    is_unique: bool = False
     deleted: anyio.Event | None = None
 
     @property
@@ -126,6 +129,15 @@ class EndpointTable:
 
     def __iter__(self) -> Iterator[Endpoint]:
         return iter([*self._by_port.values()])
+
+    async def await_deletions(self) -> None:
+        """Wait for the detaches that have begun, whose addresses Docker takes for free."""
+        for done in [each.deleted for each in self if each.deleted is not None]:
+            await done.wait()
+
+    def is_unique(self, record: Attachment) -> bool:
+        """Return whether an attachment is the endpoint of a container that is no replica."""
+        return (found := self.get(record.host_ifname)) is not None and found.is_unique
 
     def get(self, port: str) -> Endpoint | None:
         """Return the record with this host end."""

@@ -32,7 +32,7 @@ from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description, Membership
 from weftnet.containers.service import ContainerService
-from weftnet.contract.networks import NamedNetwork
+from weftnet.contract.networks import NamedNetwork, is_replica
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
 from weftnet.docker.messages import (
     WAIT_S,
@@ -126,13 +126,14 @@ class Endpoints:
         endpoint, given = request.endpoint, request.interface or EndpointInterface()
         network, options = self._networks.get(request.network), options_of(request)
         number, addresses = self._addresses(given, network)
-        await self._await_deletions()
+        await self._table.await_deletions()
         ident = self._pools.ident_for(number)
         try:
             network = await self._networks.settings_for(request.network, number.network)
             if not network.inherited:
                 check_endpoint_options(request.options or {})
                 await self._networks.acquire(request.network)
+                self._check_unused(addresses)
             with anyio.move_on_after(WAIT_S):
                 await self._bridge_ready.wait()
             async with self._locks.hold(port_of(endpoint)):
@@ -187,6 +188,13 @@ class Endpoints:
         if ipv6 is None:
             raise ConfigError("the node has only IPv6, which is off in this container or network")
         return number, (ipv6,)
+
+    def _check_unused(self, addresses: tuple[Interface, ...]) -> None:
+        """Refuse fixed addresses of custom subnets that are in use, which the ring cannot know."""
+        self._networks.service.check_unused(addresses)
+        for address in (each for each in addresses if self._plan.number(each) is None):
+            for other in (each for each in self._registry.records if address in each.addresses):
+                raise ClaimConflictError(f"address {address} is in use by container {other.label}")
 
     async def _claim(self, ident: str, address: IPv4Interface, network: Network) -> None:
         try:
@@ -321,11 +329,6 @@ class Endpoints:
         if self.find(endpoint.port) is None:
             self._table.remove(endpoint)
 
-    async def _await_deletions(self) -> None:
-        """Wait for the detaches that have begun, whose addresses Docker takes for free."""
-        for done in [each.deleted for each in self._table if each.deleted is not None]:
-            await done.wait()
-
     async def remove(self, port: str) -> None:
         """Detach the endpoint with this host end."""
         async with self._locks.hold(port):
@@ -353,6 +356,8 @@ class Endpoints:
         if self.find(port) is None:
             return False
         await self._sandboxes.place(endpoint := self._table.add(port))
+        is_replicated = self._networks.get(member.network).replicas
+        endpoint.is_unique = not (is_replicated or is_replica(container.config.labels))
         async with self._locks.hold(port):
             record = self.find(port)
             if record is None or (seen := await self._host.run(self._container_end, port)) is None:

@@ -20,6 +20,7 @@ import msgspec
 
 from weftnet.base import ip
 from weftnet.base.errors import ConfigError, NoAddressError, WeftError
+from weftnet.base.signals import Signal
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -68,6 +69,8 @@ class Networks:
         adopts: bool = False,
     ) -> None:
         self.service = service
+        #: Docker is creating the network with this ID, which the node has to replace.
+        self.needs_replacement = Signal[[str]]()
         self._state = state
         self._addresses = addresses
         self._engine = engine
@@ -187,6 +190,8 @@ class Networks:
         async with self._writing:
             self._created_at[request.network] = anyio.current_time()
             await self._store(request.network, network)
+        if network.awaits_replacement:
+            self.needs_replacement.emit(request.network)
         return {}
 
     def replacement(self, found: NetworkInfo) -> NetworkSpec:

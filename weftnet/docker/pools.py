@@ -28,6 +28,7 @@ from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification
 from weftnet.containers.audit import Owned
+from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
 from weftnet.docker.networks import Networks
 from weftnet.docker.subnets import PLACEHOLDERS, is_custom, new_token, numbers_of, require_ipv6
@@ -81,11 +82,16 @@ class Pools:
     """The pools of a node. ``owned`` lists all idents of the allocator with their addresses."""
 
     def __init__(
-        self, addresses: Addresses, owned: Callable[[], Owned], networks: Networks
+        self,
+        addresses: Addresses,
+        owned: Callable[[], Owned],
+        networks: Networks,
+        table: EndpointTable,
     ) -> None:
         self.networks = networks
         self.addresses = addresses
         self._owned = owned
+        self._table = table
         #: The idents that no endpoint has yet, each with the end of its lease.
         self._leases: dict[str, float] = {}
         self._ident_at: dict[IPv4Address, str] = {}
@@ -200,6 +206,7 @@ class Pools:
         return [ident for ident, end in self._leases.items() if end <= now]
 
     async def _lease(self, within: Network) -> IPv4Address:
+        await self._table.await_deletions()  # a container that restarts needs its address
         ident, numbers = self.new_lease(), numbers_of(within, self.addresses)
         first, last = int(numbers[0]), int(numbers[-1])
         former = (IPv4Address(each) for each in self._former if first <= each <= last)

@@ -70,6 +70,7 @@ class Network(msgspec.Struct, frozen=True):
     - ``name``: "" until Docker's API has been asked.
     - ``subnet``, ``ip_range``: in their IPv4 form; "" leaves them to the nodes.
     - ``subnet6``: a custom IPv6 subnet.
+    - ``replicas``: its label says that other hosts may have containers of the same names.
     - ``tokens``: the gateways of the pools that are placeholders.
     - ``inherited``: an earlier release or Weave Net has created it, so nothing of it is refused.
     - ``dockers_ipam``: it has Docker's own IPAM.
@@ -90,6 +91,7 @@ class Network(msgspec.Struct, frozen=True):
     dockers_ipam: bool = False
     prefix: str = DEFAULT_IFNAME
     subnet6: str = ""
+    replicas: bool = False
 
     @property
     def fits_ipv6(self) -> bool:
@@ -209,7 +211,11 @@ def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Netw
 def described(network: Network, info: NetworkInfo, addresses: Addresses) -> Network:
     """Complete the settings of a network by Docker's description of it."""
     network = replace(
-        network, name=info.name, internal=info.internal, dockers_ipam=info.has_dockers_ipam
+        network,
+        name=info.name,
+        internal=info.internal,
+        dockers_ipam=info.has_dockers_ipam,
+        replicas=contract.is_replica(info.labels or {}),
     )
     for subnet, config in info.subnets().items():
         is_ours = not (network.inherited or network.dockers_ipam) and subnet.version == 4

@@ -53,6 +53,8 @@ _FRESH_S: Final = scaled(20.0)
 _RESET_S: Final = 300.0
 #: Longest chain of containers that share namespaces, for their order of start.
 _DEPTH_MAX: Final = 4
+#: Longest wait for Docker to list a new network, and the pause between two requests.
+_LISTED_S, _LISTED_POLL_S = 1.0, 0.001
 
 
 class EngineSync:
@@ -89,6 +91,9 @@ class EngineSync:
         self._changing = KeyedLocks()
         self._reset_until = -math.inf
         self._acquiring: set[str] = set()
+        self._networks.needs_replacement.connect(
+            lambda network: tasks.start_soon(_logged, self._replace_early, network)
+        )
 
     @property
     def is_connected(self) -> bool:
@@ -310,6 +315,17 @@ class EngineSync:
                 await self._networks.acquire(network)
         finally:
             self._acquiring.discard(network)
+
+    async def _replace_early(self, network: str) -> None:
+        """Replace a network as soon as Docker lists it.
+
+        Docker then still applies its iptables rules, before it reports the creation to us and to
+        Compose. After that, the replacement would race with Compose's next requests.
+        """
+        with anyio.move_on_after(_LISTED_S):
+            while await self._engine.network(network) is None:  # noqa: ASYNC110
+                await anyio.sleep(_LISTED_POLL_S)
+        await self._give_our_ipam(network)
 
     async def _give_our_ipam(self, network: str) -> None:
         """Replace a new network that has Docker's IPAM by the same with ours.

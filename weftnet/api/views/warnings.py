@@ -14,6 +14,7 @@ from weftnet.base.text import list_some
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.address import format_address
+from weftnet.ipam.node_addresses import with_addresses
 from weftnet.ipam.status import IpamStatus, IpamView
 from weftnet.ipam.wire import ENTRIES_MAX
 
@@ -38,7 +39,8 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
     found += _silent_links(view)
     if view.ipam is not None:
-        found += _ipam(view.ipam, view.remedies)
+        of_ipam = _ipam(view.ipam, view.remedies)
+        found += (replace(each, text=with_addresses(view.plan, each.text)) for each in of_ipam)
     for part in (view.host, view.containers, view.names, view.policy):
         if part is not None:
             found += (_with_nicks(each, view) for each in part.warnings)
