@@ -174,9 +174,7 @@ async def test_a_network_without_the_ipam_driver_gets_it(pair):
     assert all(each in IPv4Network("10.40.5.0/24") for each in addresses)
     await docker("network", "create", "-d", "weave", "--label=test", "b")
     await until(lambda: has_ours(docker, "b"), "the network is ours")
-    assert "/22 " in await docker(
-        "run", "--rm", "--net=b", IMAGE, "ip", "address", "show", "ethwe0"
-    )
+    assert "/22 " in await docker("run", "--rm", "--net=b", IMAGE, "ip", "address", "show", "eth0")
 
 
 async def test_mistakes_are_named(pair):
