@@ -56,11 +56,16 @@ def test_kustomization() -> None:
     assert all(name in MANIFEST for name in names)
 
 
-@pytest.mark.parametrize("directory", [DIRECTORY, ROOT / "deploy"], ids=["example", "override"])
-def test_compose_files_name_only_the_driver(directory: Path) -> None:
+def test_the_example_names_only_the_driver() -> None:
     """podman-compose passes an IPAM driver on, and podman refuses ours."""
-    networks = yaml.safe_load((directory / "compose/compose.yaml").read_text())["networks"]
+    networks = yaml.safe_load((DIRECTORY / "compose/compose.yaml").read_text())["networks"]
     assert {(each["driver"], each.get("ipam")) for each in networks.values()} == {("weave", None)}
+
+
+def test_the_override_needs_no_replacement_of_the_network() -> None:
+    """Compose connects running containers to a new network at once."""
+    override = yaml.safe_load((ROOT / "deploy/compose/compose.yaml").read_text())
+    assert override == {"networks": {"default": {"driver": "weave", "ipam": {"driver": "weave"}}}}
 
 
 @pytest.mark.parametrize(

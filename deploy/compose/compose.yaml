@@ -4,7 +4,8 @@
 #
 # Take a running project down first: containers that Compose moves lose their service names.
 # With COMPOSE_FILE, Compose reads compose.override.yaml only if it is listed too.
-# podman-compose takes the variable from the environment, not from .env.
+# podman-compose refuses the IPAM driver; give its projects `driver: weave` in their own files.
 networks:
   default:
     driver: weave
+    ipam: {driver: weave}  # spares the node the replacement of the network

@@ -255,7 +255,7 @@ def test_a_custom_subnet_has_one_slot_and_is_enforced_only_by_its_hosts():
     net = Net()
     first, second, third = start(net, 3, RING)
     made = custom(first, "dns", "172.20.0.0/24")
-    assert made.slot.window == made.subnet
+    assert (made.slot.window, made.gateway) == (made.subnet, made.subnet[1])
     assert made.slot.numbers.subnet_of(IPv4Network(RANGE))
     net.run(1)
     assert second.acquire("dns").slot == made.slot

@@ -323,9 +323,11 @@ class Attaching:
         # both of a pair may be asked for, the mapped address with a prefix length of its own
         fixed = (spec.address for spec in request.addresses if isinstance(spec, FixedAddress))
         chosen = {each.ip: each for each in fixed if each.version != address.version}
-        return tuple(
-            chosen.get(one.ip, one) for one in self._allocations.mapping.addresses(address)
-        )
+        mapping = self._allocations.mapping
+        # in a custom IPv6 subnet, a fixed address takes the place of the mapped one
+        custom = {each.network for each in chosen.values()} & {*mapping.plan.custom.ipv6.values()}
+        given = (chosen.get(one.ip, one) for one in mapping.addresses(address))
+        return tuple(one for one in given if one.network not in custom)
 
     def _desired(self, addresses: tuple[Interface, ...]) -> DesiredInterface:
         request = self._request

@@ -27,6 +27,7 @@ from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.containers.service import ContainerService
 from weftnet.contract.docker import DriverView
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.docker.default_pools import reserved_subnets
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
@@ -79,7 +80,14 @@ class DockerDriver:
         files = containers.attachments.host.files
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
         addresses = IpamAddresses(ipam, plan)
-        self._networks = Networks(state, addresses, networks, self._engine, adopts=adopts)
+        self._networks = Networks(
+            state,
+            addresses,
+            networks,
+            self._engine,
+            adopts=adopts,
+            reserved=partial(reserved_subnets, files),
+        )
         self._pools = Pools(addresses, partial(owned_by, ipam, plan), self._networks, self._table)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None

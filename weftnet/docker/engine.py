@@ -116,13 +116,12 @@ class DefaultPool(msgspec.Struct, frozen=True, rename="pascal"):
         return subnet[0] in base and subnet.prefixlen == max(self.size, base.prefixlen)
 
 
-class _Info(msgspec.Struct, rename="pascal"):
+class Info(msgspec.Struct, rename="pascal"):
+    """What a daemon says about itself."""
+
+    id: str = msgspec.field(default="", name="ID")
+    server_version: str = ""
     default_address_pools: list[DefaultPool] | None = None
-
-
-#: The defaults of ``default-address-pools``, which the API does not list.
-_BUILT_IN: Final = (DefaultPool("172.16.0.0/12", 16), DefaultPool("192.168.0.0/16", 20))
-_BUILT_IN6: Final = (DefaultPool("fd00::/8", 64),)
 
 
 class Engine:
@@ -137,10 +136,14 @@ class Engine:
         version = str((await self._get("/version", dict[str, Any]) or {}).get("ApiVersion"))
         return [int(part) for part in version.split(".") if part.isdecimal()] < _OPTIONAL_IPV4
 
-    async def default_pools(self) -> list[DefaultPool]:
-        """Return this daemon's ``default-address-pools``."""
-        pools = (await self._get("/info", _Info) or _Info()).default_address_pools or _BUILT_IN
-        return [*pools, *(() if any(":" in each.base for each in pools) else _BUILT_IN6)]
+    async def info(self) -> Info:
+        """Return this daemon's settings."""
+        return await self._get("/info", Info) or Info()
+
+    async def subnets(self) -> list[Network]:
+        """Return the subnets of the networks of all drivers that have Docker's own IPAM."""
+        listed = await self._get("/networks", list[NetworkInfo]) or ()
+        return [one for each in listed if each.has_dockers_ipam for one in each.subnets()]
 
     async def networks(self) -> list[NetworkInfo]:
         """Return the networks of the driver, with their endpoints."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Final
 
@@ -24,8 +24,9 @@ from weftnet.base.signals import Signal
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.docker.engine import DefaultPool, Engine, NetworkInfo, NetworkSpec, api_deadline
-from weftnet.docker.messages import DRIVERS, WAIT_S, NetworkRequest, Reply
+from weftnet.docker.default_pools import DefaultPools
+from weftnet.docker.engine import Engine, NetworkInfo, NetworkSpec, api_deadline
+from weftnet.docker.messages import DRIVERS, WAIT_S, NetworkRequest, Reply, parsed
 from weftnet.docker.settings import (
     DOCKERS_SPACE,
     Network,
@@ -54,7 +55,8 @@ class Networks:
     """The networks of the driver. One that is unknown, as Weave Net's are, has the defaults.
 
     A network that is older than the state file may have been isolated, and so counts as new. The
-    exceptions are those with Weave Net's driver on a node that ``adopts``.
+    exceptions are those with Weave Net's driver on a node that ``adopts``. For ``reserved``, see
+    :class:`DefaultPools`.
 
     Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """
@@ -67,6 +69,7 @@ class Networks:
         engine: Engine,
         *,
         adopts: bool = False,
+        reserved: Callable[[], Iterable[ip.Network]] = tuple,
     ) -> None:
         self.service = service
         #: Docker is creating the network with this ID, which the node has to replace.
@@ -75,6 +78,7 @@ class Networks:
         self._addresses = addresses
         self._engine = engine
         self._adopts = adopts
+        self._default_pools = DefaultPools(engine, reserved)
         if state.is_new:
             state.set_setting(_UNLISTED, "1")
         self._is_unlisted = state.setting(_UNLISTED) is not None
@@ -169,11 +173,12 @@ class Networks:
 
     async def create(self, request: NetworkRequest) -> Reply:
         """Check and store the settings of a new network."""
-        defaults: list[DefaultPool] = []
-        if any(each.address_space == DOCKERS_SPACE for each in request.pools):
+        chosen: set[ip.Network] = set()
+        if dockers := [each.pool for each in request.pools if each.address_space == DOCKERS_SPACE]:
             with api_deadline():
-                defaults = await self._engine.default_pools()
-        network, problems = read_request(request, self._addresses, defaults)
+                subnets = [parsed(ip_network, each, "--subnet") for each in dockers]
+                chosen = await self._default_pools.chosen(subnets)
+        network, problems = read_request(request, self._addresses, chosen)
         if self._replacing.isdisjoint(given := {network.subnet, network.subnet6} - {""}):
             with noted(problems):
                 self._check_subnet(network)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_interface, ip_network
 from typing import Final
 
@@ -19,7 +19,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.contract import networks as contract
-from weftnet.docker.engine import DefaultPool, NetworkInfo
+from weftnet.docker.engine import NetworkInfo
 from weftnet.docker.messages import DRIVERS, NetworkRequest, PoolData, parsed
 from weftnet.docker.subnets import (
     SPACES,
@@ -126,11 +126,11 @@ class Network(msgspec.Struct, frozen=True):
 
 
 def read_request(
-    request: NetworkRequest, addresses: Addresses, defaults: Iterable[DefaultPool] = ()
+    request: NetworkRequest, addresses: Addresses, chosen: Container[ip.Network] = ()
 ) -> tuple[Network, list[str]]:
     """Return the settings of a new network, and a message for each that cannot be honoured.
 
-    A pool of Docker's own IPAM is left out if Docker may have chosen it from ``defaults``.
+    The subnets that Docker has ``chosen`` are left out, unless they are of the range.
     """
     problems: list[str] = []
     outer = request.options or {}
@@ -148,7 +148,7 @@ def read_request(
         if pool.aux_addresses:
             problems.append("--aux-address is not supported; leave addresses out with --ip-range")
         with noted(problems):
-            network = _with_pool(network, pool, addresses, defaults)
+            network = _with_pool(network, pool, addresses, chosen)
     with noted(problems):
         network = replace(network, multicast=_multicast(options))
     with noted(problems):
@@ -256,13 +256,12 @@ def check_endpoint_options(options: Mapping[str, object]) -> None:
 
 
 def _with_pool(
-    network: Network, pool: PoolData, addresses: Addresses, defaults: Iterable[DefaultPool]
+    network: Network, pool: PoolData, addresses: Addresses, chosen: Container[ip.Network]
 ) -> Network:
     subnet = parsed(ip_network, pool.pool, "--subnet")
     if subnet.version == 6:
         require_ipv6(addresses)
-    is_dockers = pool.address_space == DOCKERS_SPACE and any(one.has(subnet) for one in defaults)
-    if is_dockers and not is_served(subnet, addresses):
+    if subnet in chosen and not is_served(subnet, addresses):
         return network
     if subnet.version == 6 and is_custom(subnet, addresses):
         _check_subnet6(subnet, pool, addresses)

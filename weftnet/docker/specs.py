@@ -33,8 +33,8 @@ def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
 def with_our_ipam(found: NetworkInfo, known: Network, addresses: Addresses) -> NetworkSpec:
     """Return a network that has Docker's IPAM as it would be with ours.
 
-    Docker does not say whether it has chosen a subnet. It has not if ``known`` has the subnet,
-    which is then of none of its pools. With its own choice, it shows the first address as gateway.
+    The user has given the subnets that ``known`` has, and those that Docker shows without the
+    gateway that it makes up: the first address.
     """
     config = {}
     for subnet, each in found.subnets().items():

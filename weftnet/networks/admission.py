@@ -151,6 +151,8 @@ def _new(request: NetworkRequest, catalogue: Catalogue, choose: Choose) -> Setti
         raise ConfigError(f"{catalogue.overlap(network, first)}; give another subnet, or none")
     if is_inside:
         return network
+    if not network.gateway and network.subnet.prefix_len < _PREFIX_LEN_MAX:
+        network = replace(network, gateway=network.subnet.addr + 1)  # files rely on a bridge's
     start = cidr_of(request.ip_range).addr if request.ip_range else network.subnet.addr
     for length in space.slot_lens(network.subnet):
         if (slot := choose(str(network.subnet), length, taken, is_slot=True)) is not None:

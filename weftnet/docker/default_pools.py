@@ -1,0 +1,91 @@
+"""The question whether Docker's own IPAM has chosen a subnet, or the user has given it.
+
+Docker says so neither to a driver nor in its API. But it chooses only from its default pools, and
+from version 27 on the first subnet that is free.
+
+Source of truth: moby, daemon/libnetwork/ipams/defaultipam and netutils.InferReservedNetworks.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from ipaddress import IPv6Network, ip_network
+from typing import Final
+
+from anyio.to_thread import run_sync
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.ip import Network
+from weftnet.base.resolv_conf import parse_resolver
+from weftnet.docker.engine import DefaultPool, Engine, Info
+from weftnet.host.files import HostFiles
+from weftnet.host.overlap import host_routes
+
+#: The defaults of ``default-address-pools``, which the API does not list.
+_BUILT_IN: Final = (
+    *(DefaultPool(f"172.{each}.0.0/16", 16) for each in range(17, 32)),
+    DefaultPool("192.168.0.0/16", 20),
+)
+_FIRST_FREE_FROM: Final = 27
+_RESOLVERS: Final = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
+_FILE_LEN_MAX: Final = 64 * 1024
+_RECENT_MAX: Final = 64
+
+
+class DefaultPools:
+    """The default pools of a Docker. ``reserved`` lists what it avoids on its host, and blocks."""
+
+    def __init__(self, engine: Engine, reserved: Callable[[], Iterable[Network]]) -> None:
+        self._engine = engine
+        self._reserved = reserved
+        #: Docker's last choices, which were taken until the node replaced their networks.
+        self._recent: deque[Network] = deque(maxlen=_RECENT_MAX)
+
+    async def chosen(self, subnets: Iterable[Network]) -> set[Network]:
+        """Return those of a new network's subnets that Docker may have chosen. Raises WeftError."""
+        info = await self._engine.info()
+        pools = pools_of(info)
+        found = {each for each in subnets if any(pool.has(each) for pool in pools)}
+        major = info.server_version.partition(".")[0]
+        if major.isdecimal() and int(major) >= _FIRST_FREE_FROM:
+            taken = [*await self._engine.subnets(), *await run_sync(self._reserved), *self._recent]
+            found = {one for one in found if one.version == 6 or is_first_free(one, pools, taken)}
+        self._recent.extend(each for each in found if each not in self._recent)
+        return found
+
+
+def pools_of(info: Info) -> list[DefaultPool]:
+    """List a daemon's pools. Without one for IPv6, it derives a unique local prefix from its ID."""
+    pools = list(info.default_address_pools or _BUILT_IN)
+    if not any(":" in each.base for each in pools):
+        global_id = hashlib.sha256(info.id.encode()).digest()[3:8]
+        pools.append(DefaultPool(str(IPv6Network((b"\xfd" + global_id + bytes(10), 48))), 64))
+    return pools
+
+
+def is_first_free(
+    subnet: Network, pools: Iterable[DefaultPool], taken: Collection[Network]
+) -> bool:
+    """Return whether all subnets of the pools that come before an IPv4 subnet are taken."""
+    others = [each for each in taken if each.version == 4]
+    bases = ((ip_network(pool.base, strict=False), pool.size) for pool in pools)
+    for base, size in (each for each in bases if each[0].version == 4):
+        for each in base.subnets(new_prefix=max(size, base.prefixlen)):
+            if int(each[0]) >= int(subnet[0]):
+                break
+            if not any(map(each.overlaps, others)):
+                return False
+    return True
+
+
+def reserved_subnets(files: HostFiles) -> list[Network]:
+    """List the host's routes and resolvers. Blocks, and raises NetlinkError."""
+    found = [each.network for each in host_routes()]
+    for path in _RESOLVERS:
+        with suppress(OSError, ConfigError, ValueError):
+            text = (files.read(path, _FILE_LEN_MAX) or b"").decode(errors="replace")
+            found += map(ip_network, parse_resolver(text).get("nameservers", ()))
+    return found
