@@ -181,8 +181,9 @@ async def test_mistakes_are_named(pair):
     docker, _ = pair
     ours = ("--ipam-driver=weave", "--subnet=10.40.6.0/24")
     mistakes = {
-        ("--ipam-driver=weave", "--subnet=192.168.77.0/24"): "choose a subnet of 10.32.0.0/12",
-        ("--subnet=192.168.77.0/24",): "choose a subnet of 10.32.0.0/12",
+        ("--ipam-driver=weave", "--subnet=11.0.77.0/24"): "choose a subnet of 10.32.0.0/12",
+        ("--subnet=11.0.77.0/24",): "choose a subnet of 10.32.0.0/12",
+        ("--ipam-driver=weave", "--subnet=172.17.3.0/24"): "172.17.0.0/16 by docker0",
         (*ours, "--ipv6", "--subnet=fd00:1::/64"): "without --ipv6",
         (*ours, "--aux-address=nas=10.40.6.9"): "--ip-range",
         (*ours, "-o", "works.weave.multicast=maybe"): "neither true nor false",
