@@ -159,6 +159,8 @@ def create(
         raise invalid("--ipam-driver: the node allocates the addresses", "leave it out")
     # podman fills in a missing gateway after this call, so the user's choice is kept separately
     shape.ipam_options = {"driver": DRIVER}
+    if is_replica(shape.labels or {}):  # netavark passes no labels to later calls
+        shape.ipam_options["replicas"] = "true"
     mapped = (one for one in shape.subnets or () if not _custom6(one, mapping))
     if chosen := {_number_of(one.gateway, "--gateway", mapping) for one in mapped if one.gateway}:
         if len(chosen) > 1:
@@ -329,7 +331,7 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
         automatic=marks.get("subnet") == "automatic",
         isolate=_ISOLATE.get(options.get("isolate", "").lower()),
         subnet6=subnet6,
-        replicas=is_replica(shape.labels or {}),
+        replicas=marks.get("replicas") == "true",
     )
 
 

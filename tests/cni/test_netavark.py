@@ -246,6 +246,12 @@ def test_only_our_own_copy_is_removed(tmp_path: Path) -> None:
     assert plugin.exists()
 
 
+@pytest.mark.parametrize(("value", "expected"), [("true", True), ("false", False)])
+def test_the_label_of_replicas_survives_netavark(value: str, expected: bool) -> None:
+    stored = created(NETWORK | {"labels": {"weftnet.replica": value}}) | {"labels": None}
+    assert parse_setup(SETUP | {"network": stored}, SINGLE).network.replicas == expected
+
+
 def test_custom_subnets_and_the_name_of_a_bridge_pass() -> None:
     subnets = [{"subnet": "172.22.1.0/24"}, {"subnet": "fd4d::/64", "gateway": "fd4d::1"}]
     given = {"network_interface": "br0", "options": {"com.docker.network.bridge.name": "br0"}}

@@ -174,6 +174,7 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
         await networks.release("home", "podman")
         await addresses.free("a", automatic.ip)
         assert [ident for ident, _ in ipam.owned()] == ["open"]
+        assert not addresses.plan.custom.slots
 
 
 async def test_a_custom_subnet_in_which_an_open_container_has_an_address_is_refused(state):

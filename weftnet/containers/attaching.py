@@ -324,10 +324,9 @@ class Attaching:
         fixed = (spec.address for spec in request.addresses if isinstance(spec, FixedAddress))
         chosen = {each.ip: each for each in fixed if each.version != address.version}
         mapping = self._allocations.mapping
-        # in a custom IPv6 subnet, a fixed address takes the place of the mapped one
-        custom = {each.network for each in chosen.values()} & {*mapping.plan.custom.ipv6.values()}
-        given = (chosen.get(one.ip, one) for one in mapping.addresses(address))
-        return tuple(one for one in given if one.network not in custom)
+        if chosen and address.network in (mapping.plan.custom.pair_of(address.ip) or ()):
+            return (address,)  # a custom IPv6 subnet has fixed addresses of its own
+        return tuple(chosen.get(one.ip, one) for one in mapping.addresses(address))
 
     def _desired(self, addresses: tuple[Interface, ...]) -> DesiredInterface:
         request = self._request

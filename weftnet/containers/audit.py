@@ -155,7 +155,11 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         if ident in allocations.other_ipams.idents:
             continue  # a container of another CNI plugin has these addresses
         record = by_ident.get(ident)
-        used = set() if record is None else numbers_of(record.addresses)
+        addresses = () if record is None else record.addresses
+        used = {
+            *numbers_of(addresses),
+            *(allocations.mapping.plan.number(one.ip) for one in addresses),
+        }
         unused = (each for each in cidrs if each.ip not in used)
         texts = [str(address) for each in unused for address in allocations.mapping.addresses(each)]
         if not texts:

@@ -66,12 +66,15 @@ class Node(NamedTuple):
 
 
 def set_custom_subnets(
-    plan: AddressPlan, own: Iterable[Settings], others: Iterable[Settings] = (), *kept: Slot
+    plan: AddressPlan,
+    own: Iterable[Settings],
+    others: Iterable[Settings] = (),
+    former: Iterable[Slot] = (),
 ) -> None:
     """Give the plan the custom subnets of this host's networks, and the IPv6 subnets of others."""
     own = list(own)
     ipv6 = {IPv4Network(one.subnet): six for one in (*others, *own) if (six := one.ipv6)}
-    slots = (*kept, *filter(None, (one.as_slot() for one in own)))
+    slots = (*former, *filter(None, (one.as_slot() for one in own)))
     plan.custom.replace(slots, {} if plan.prefix is None else ipv6)
 
 
@@ -102,6 +105,7 @@ class NetworkService:
         self._tokens: dict[int, int] = {}
         #: The address for each allocated number of a slot.
         self._in_slots: dict[int, int] = {}
+        self._former_slots: list[Slot] = []
         #: The custom subnets that only other hosts have.
         self.absent_subnets: set[Network] = set()
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
@@ -259,7 +263,7 @@ class NetworkService:
         return self._core.endpoints
 
     def check_unused(self, addresses: Iterable[Interface]) -> None:
-        """Raise ClaimConflictError if another host has an address that the ring cannot guard."""
+        """Raise ClaimConflictError if a reachable host has an address that the ring lacks."""
         plan = self._addresses.plan
         for address in filter(self.network_of, addresses):
             number = plan.number(address.ip)
@@ -268,7 +272,7 @@ class NetworkService:
                 continue
             for peer, endpoints in self._core.endpoints.items():
                 for one in endpoints if peer != self.name else ():
-                    if address in one.addresses:
+                    if address in one.addresses and self._mesh.routes.frame_hop(peer):
                         host = known.nick if (known := self._mesh.peers.get(peer)) else peer
                         raise ClaimConflictError(
                             f"address {address} is in use by container {one.label} on {host}"
@@ -331,19 +335,22 @@ class NetworkService:
     # --- inside ----------------------------------------------------------------------------------
 
     def _networks_changed(self) -> None:
-        core, plan = self._core, self._addresses.plan
-        # the last addresses of a network are released a moment after it
-        kept = [
-            one
-            for one in plan.custom.slots
-            if self._node is not None
-            and self._node.ipam.allocator.uses(cidr_of(one.numbers).range)
-            and all(one.subnet != IPv4Network(each.subnet) for each in core.own if each.slot)
-        ]
-        others = (one for one in core.networks if one not in core.catalogue.lost_to)
-        set_custom_subnets(plan, core.own, others, *kept)
+        self._set_custom_subnets()
         self.absent_subnets = self._find_absent()
         self._addresses.set_networks(self.networks())
+
+    def _set_custom_subnets(self) -> None:
+        core, plan = self._core, self._addresses.plan
+        own = {IPv4Network(each.subnet) for each in core.own if each.slot}
+        # the last addresses of a network are released a moment after it
+        self._former_slots = [
+            one
+            for one in plan.custom.slots
+            if one.subnet not in own
+            and any(map(cidr_of(one.numbers).range.contains, self._in_slots))
+        ]
+        others = (one for one in core.networks if one not in core.catalogue.lost_to)
+        set_custom_subnets(plan, core.own, others, self._former_slots)
 
     def _find_absent(self) -> set[Network]:
         core, found = self._core, set[Network]()
@@ -366,6 +373,8 @@ class NetworkService:
             replaced = (one.addr for one in change.allocations if one.addr in self._in_slots)
             gone = [self._in_slots.pop(one, one) for one in (*change.addrs_gone, *replaced)]
             self._core.allocated(gone, list(map(shown, change.allocations)))
+            if self._former_slots:
+                self._set_custom_subnets()
             is_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
             if is_moved or change.tokens_gone or change.reset:
                 ring = ipam.allocator.durable_ring

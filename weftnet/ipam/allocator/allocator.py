@@ -521,13 +521,6 @@ class Allocator:
         """The ring's entries as of the last commit."""
         return self._context.state.shown.entries
 
-    def uses(self, where: Range) -> bool:
-        """Return whether any address of a range is allocated on this host."""
-        state = self._context.state
-        return state.space.first_used([where]) is not None or any(
-            map(where.contains, state.unconfirmed)
-        )
-
     def owns(self, addr: int) -> bool:
         """Return whether this node owns an address in the ring, allocated or free."""
         return self._context.state.is_mine(addr)
