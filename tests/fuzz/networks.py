@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from ipaddress import IPv6Network
 
 from tests.sim.mesh.net import Net, name_of
 from tests.sim.mesh.networks import Node, endpoint
@@ -38,4 +39,11 @@ def seeds() -> dict[str, bytes]:
     node.core.set_endpoints([endpoint(1)])
     records = {f"kind_{each.kind}": each.encode() for each in node.core.table.of(node.name)}
     pull = Message(buckets=node.core.table.buckets.sums(), start=1)
-    return {**records, "broadcast": Message((*records.values(),)).encode(), "pull": pull.encode()}
+    other = Node(Net(), 2)
+    other.acquire("home", "172.20.0.0/16", subnet6=IPv6Network("fd00:1::/64"), allows_custom=True)
+    custom = {"custom": other.core.table.of(other.name)[0].encode()}
+    return custom | {
+        **records,
+        "broadcast": Message((*records.values(),)).encode(),
+        "pull": pull.encode(),
+    }

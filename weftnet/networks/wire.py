@@ -81,8 +81,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cach
             _check_subnet(self.numbers)
             if not self.subnet.range.covers(self.window.range):
                 raise ValueError("the window is not in the subnet")
-        if self.subnet6:
-            IPv6Network(self.subnet6)
+        if self.subnet6 and ("%" in self.subnet6 or str(IPv6Network(self.subnet6)) != self.subnet6):
+            raise ValueError("not an IPv6 subnet")
 
     @property
     def numbers(self) -> Cidr:

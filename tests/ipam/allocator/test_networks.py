@@ -197,6 +197,48 @@ def test_a_fixed_address_fails_over_and_its_owner_does_not_take_it_back() -> Non
     assert two.core.owns(parse_address("10.33.1.2"))
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_a_networks_life_with_lost_hosts_uses_no_address_twice_and_leaves_no_share(
+    seed: int,
+) -> None:
+    cluster, rng = primed(3), random.Random(seed)
+    cluster.announces_outside = True
+    before = [share(each, "10.33.0.0/22") for each in cluster.hosts]
+    held: dict[Host, dict[str, str]] = {}
+
+    def leave(host: Host) -> None:
+        for ident in held.pop(host, ()):
+            host.ask("delete", ident)
+        set_hosts(cluster, *held)
+
+    for step in range(40):
+        host = rng.choice(cluster.hosts)
+        match rng.randrange(8):
+            case 0:
+                cluster.lose(*rng.sample([1, 2, 3], rng.randrange(3)))
+                cluster.gossip()
+            case 1:
+                leave(host)
+            case 2 if held.get(host):
+                host.ask("delete", held[host].popitem()[0])
+            case _:
+                if host not in held:
+                    held[host] = {}
+                    set_hosts(cluster, *held)
+                    host.core.take_share(Cidr.parse(SHOP), cluster.now)
+                held[host][f"c{step}"] = host.allocate(f"c{step}", SHOP)
+        found = [IPv4Interface(each) for own in held.values() for each in own.values()]
+        assert len(set(found)) == len(found)
+        cluster.pass_time(rng.choice((0.1, 6)))
+    cluster.lose()
+    cluster.gossip()
+    cluster.pass_time(11)
+    for host in cluster.hosts:
+        assert all(host.core.owns(one.addr) for _, own in host.core.owned() for one in own)
+        leave(host)
+    assert [share(each, "10.33.0.0/22") for each in cluster.hosts] == before
+
+
 def test_only_isolated_networks_borrow() -> None:
     cluster = primed(2)
     cluster.lose(1)
@@ -206,7 +248,7 @@ def test_only_isolated_networks_borrow() -> None:
 def test_a_share_goes_to_the_remaining_hosts_and_at_last_to_its_first_owner() -> None:
     cluster = primed(3)
     home, two, three = cluster.hosts
-    before = [share(each, "10.33.0.0/16") for each in cluster.hosts]
+    before = [share(each, "10.33.0.0/22") for each in cluster.hosts]
     sizes = []
     for _ in range(3):
         create([two, three])
@@ -216,7 +258,7 @@ def test_a_share_goes_to_the_remaining_hosts_and_at_last_to_its_first_owner() ->
         three.ask("delete", "a")
         assert share(two) == 256
         set_hosts(cluster)
-        assert [share(each, "10.33.0.0/16") for each in cluster.hosts] == before
+        assert [share(each, "10.33.0.0/22") for each in cluster.hosts] == before
         sizes.append(len(home.core.durable_ring))
     assert len(set(sizes)) == 1
 
