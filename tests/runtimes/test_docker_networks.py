@@ -6,7 +6,10 @@ Ref: docs/guides/docker.md#more-networks, docs/protocol/docker.md#networks.
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Awaitable
+from contextlib import ExitStack
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
@@ -14,13 +17,16 @@ import anyio
 import pytest
 
 from tests.netns.support import http_get
-from tests.releases import WITHOUT_RENEWAL, built
+from tests.releases import RELEASES, WITHOUT_RENEWAL, built
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
 from tests.runtimes.docker_driver import SERVER, address_of, fetch, until_network
 from tests.systemd.docker import COMPOSE
+from tests.waiting import TIMEOUT_S as WAIT_S
 from tests.waiting import until
+from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
+from weftnet.linux.netns import Netns
 
 pytestmark = [
     *NEEDS_DOCKER,
@@ -96,6 +102,17 @@ async def until_status(docker: Docker, *texts: str) -> None:
         return any(all(text in line for text in texts) for line in lines)
 
     await until(has_line, f"a line of the status has {texts}")
+
+
+async def until_warning(host: Host, code: str, *texts: str) -> None:
+    """Wait for a warning that has all ``texts``; without them, until the code has no warning."""
+
+    async def holds() -> bool:
+        warnings = (await host.report())["WarningDetails"] or ()
+        found = [each["Text"] for each in warnings if each["Code"] == code]
+        return any(all(text in one for text in texts) for one in found) == bool(texts)
+
+    await until(holds, f"{host.name} has {code} with {texts}" if texts else f"{code} ends")
 
 
 async def until_share(docker: Docker, name: str) -> None:
@@ -243,3 +260,95 @@ async def _roll_back(first: Docker, second: Docker, old: Path) -> None:
     refused = await first.run("run", "--rm", "--net=blog_default", IMAGE, "true", check=False)
     assert "is not a pool of this driver" in refused.stderr
     await compose(first, "down")
+
+
+async def test_rolling_upgrade_under_running_projects() -> None:
+    old = await built(RELEASES["0.4.0"])
+    async with Lab(3, containers=0) as lab:
+        first, second = await start_dockers(*lab.hosts[:2])
+        outside = lab.hosts[2]
+        await together(launch(first, second, old), launch(second, first, old))
+        await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
+        await until_projects_work(first, second)
+        with ExitStack() as held:
+            connections = await _connect(held, first, second, outside)
+            for docker, other in ((first, second), (second, first)):
+                await docker.host.stop_weft()
+                await launch(docker, other)
+                await until_projects_work(first, second)
+                for ends in (*connections, *await _connect(held, first, second, outside)):
+                    _exchange(*ends)
+                if docker is first:
+                    await first(*OURS, "--subnet=172.16.9.0/24", "custom")
+                    await until_warning(first.host, "subnet-old-nodes", "custom", "(h2)")
+                    await until_status(first, "[subnet-old-nodes]")
+        await until_warning(first.host, "subnet-old-nodes")
+        await _restart_on_old_networks(first, second, outside)
+        await _one_name_on_both_hosts(first, second)
+
+
+async def _connect(
+    held: ExitStack, first: Docker, second: Docker, outside: Host
+) -> list[tuple[socket.socket, socket.socket]]:
+    """Return both ends of TCP connections: across hosts, and from each host to the outside."""
+
+    async def enter(docker: Docker, name: str) -> Netns:
+        (described,) = json.loads(await docker("inspect", name))
+        return held.enter_context(Netns.open(docker.netns_path(described)))
+
+    found = []
+    for project in PROJECTS:
+        web, db = await enter(first, f"{project}-web-1"), await enter(second, f"{project}-db-1")
+        address = await address_of(second, f"{project}-db-1", f"{project}_default")
+        to_outside = (outside.call, outside.address)
+        for client, (call, host) in ((web, (db.run, address)), (web, to_outside), (db, to_outside)):
+            with call(partial(socket.create_server, (host, 0))) as server:
+                server.settimeout(WAIT_S)
+                near = client.run(partial(socket.create_connection, server.getsockname(), WAIT_S))
+                found.append((held.enter_context(near), held.enter_context(server.accept()[0])))
+    return found
+
+
+def _exchange(one: socket.socket, other: socket.socket) -> None:
+    for sender, receiver in ((one, other), (other, one)):
+        sender.sendall(b"x")
+        receiver.settimeout(WAIT_S)
+        assert receiver.recv(1) == b"x"
+
+
+async def _restart_on_old_networks(first: Docker, second: Docker, outside: Host) -> None:
+    async def check_interfaces() -> None:
+        for name in PROJECTS:
+            # /sys has no alternative names; eth0 is on docker_gwbridge, for the published port
+            shown = await first("exec", f"{name}-web-1", "ls", "/sys/class/net")
+            assert shown.split() == ["eth0", "ethwe0", "lo"]
+            shown = await second("exec", f"{name}-db-1", "ls", "/sys/class/net")
+            assert shown.split() == ["ethwe0", "lo"]
+
+    await check_interfaces()
+    await together(compose(first, "restart"), compose(second, "restart"))
+    await until_projects_work(first, second)
+    await check_interfaces()
+    with ExitStack() as held:
+        for ends in await _connect(held, first, second, outside):
+            _exchange(*ends)
+
+
+async def _one_name_on_both_hosts(first: Docker, second: Docker) -> None:
+    async def run(docker: Docker, *options: str) -> None:
+        await docker("rm", "-f", "cache", check=False)
+        await docker("run", "-d", "--net=custom", "--name=cache", *options, *SERVER)
+
+    await second(*OURS, "--subnet=172.16.9.0/24", "custom")
+    await together(run(first), run(second))
+    for docker in (first, second):
+        await until_warning(docker.host, "container-name-twice", '"cache"', "h1", "h2")
+    await together(*(run(each, "--label=weftnet.replica=true") for each in (first, second)))
+
+    async def lists_both(host: Host) -> bool:
+        endpoints = json.loads(await http_get(host, "/networks/custom"))["Endpoints"]
+        return [each["Label"] for each in endpoints] == ["cache", "cache"]
+
+    for docker in (first, second):
+        await until(partial(lists_both, docker.host), "the node lists both replicas")
+        await until_warning(docker.host, "container-name-twice")
