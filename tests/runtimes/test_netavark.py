@@ -8,6 +8,7 @@ import shutil
 import socket
 import tempfile
 from collections.abc import AsyncIterator
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 from select import select
@@ -18,6 +19,7 @@ import pytest
 from tests.cached_stream import CLIENT, SERVER, cached_packets
 from tests.docs.pages import Page, Step
 from tests.netns.containers.names import FOREIGN, UPSTREAM, start_upstream
+from tests.netns.support import http_get
 from tests.runtimes.host import Node, wait_for_cleanup
 from tests.runtimes.netavark import CONDA, IMAGE, NEEDS_PODMAN_5, Podman5, quadlet_commands
 from tests.tree import ROOT
@@ -217,6 +219,26 @@ async def test_networks_by_name(pair: Pair) -> None:
     await until(lambda: second.shell(create, check=False).returncode == 0)
 
 
+async def test_one_name_on_two_hosts(pair: Pair) -> None:
+    for podman in pair:
+        podman("network create -d weave single")
+        podman("network create -d weave --label weftnet.replica=true many")
+        podman.start("db", "--network single")
+        podman.start("worker", "--network many")
+
+    async def warns_only_of(podman: Podman5, running: list[str], *names: str) -> bool:
+        endpoints = json.loads(await http_get(podman.host, "/endpoints"))["Endpoints"]
+        warnings = (await podman.host.report())["WarningDetails"] or ()
+        twice = tuple(one["Subject"] for one in warnings if one["Code"] == "container-name-twice")
+        return sorted(one["Label"] for one in endpoints) == running and twice == names
+
+    for podman in pair:
+        await until(partial(warns_only_of, podman, ["db", "db", "worker", "worker"], "db"))
+    pair[1]("rm -f db")
+    for podman in pair:
+        await until(partial(warns_only_of, podman, ["db", "worker", "worker"]))
+
+
 async def test_udp_flow_that_began_before_the_container(pair: Pair) -> None:
     first, second = pair
     first("network create -d weave weave")
@@ -306,8 +328,9 @@ async def test_compose(pair: Pair) -> None:
 async def test_refusals(pair: Pair) -> None:
     first, _ = pair
     assert "no IPv6: leave out --ipv6" in first.refusal("network create -d weave --ipv6 six")
-    outside = first.refusal("network create -d weave --subnet 192.168.7.0/24 outside")
+    outside = first.refusal("network create -d weave --subnet 11.0.7.0/24 outside")
     assert "outside the allocation range 10.32.0.0/12" in outside
+    assert "or a private subnet" in outside
     first("network create -d weave weave")
     assert "no IPv6" in first.refusal(f"run --rm --network weave --ip6 fd00::5 {IMAGE} true")
 
