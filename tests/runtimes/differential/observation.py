@@ -1,4 +1,4 @@
-"""Who reaches whom, and what each name resolves to, in terms that do not depend on addresses.
+"""Connections, names and each container's layout, in terms that do not depend on addresses.
 
 The probes are sockets in the containers' namespaces, all in flight at once, so that those without a
 response cost one timeout together.
@@ -7,10 +7,12 @@ response cost one timeout together.
 from __future__ import annotations
 
 import contextlib
+import json
 import socket
-import time
+import subprocess
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import anyio
 import dns.message
@@ -30,12 +32,12 @@ def host_address(host, version):
 
 @dataclass
 class Running:
-    """A container: the runtime's description, its resolv.conf, and its host."""
+    """A container: the runtime's description, and its host, whose files are below ``root``."""
 
     service: Service
     described: dict
     netns: str
-    resolv_conf: str
+    root: str
     host: Host
 
     @property
@@ -49,9 +51,14 @@ class Running:
         found = self.described["NetworkSettings"]["Networks"]
         return {network: each[key] for network, each in found.items()}
 
+    def lines(self, key):
+        """Return the words of each line of the file that the description has under ``key``."""
+        text = Path(self.root + self.described[key]).read_text()
+        return [line.split() for line in text.splitlines()]
+
     def setting(self, key):
         """Return the words of the first line of resolv.conf with this key."""
-        lines = (line.split() for line in self.resolv_conf.splitlines())
+        lines = self.lines("ResolvConfPath")
         return next((words[1:] for words in lines if words[:1] == [key]), [])
 
     def call(self, function):
@@ -59,8 +66,48 @@ class Running:
         with Netns.open(self.netns) as netns:
             return netns.run(function)
 
+    def ip(self, *words):
+        """Return the JSON of an ``ip`` command in the container."""
+        return json.loads(self.call(partial(subprocess.check_output, ["ip", "-j", *words])))
 
-def connections(containers, lan, version):
+
+@dataclass
+class Layout:
+    """What a container sees of its networks in one family.
+
+    ``interfaces`` has the name on each network. ``defaults`` has the network of each default route
+    in the main table, and ``own`` that of each address that /etc/hosts has for the host name.
+    """
+
+    interfaces: dict[str, str]
+    defaults: list[str]
+    own: set[str]
+
+
+def layout(container, version, *, unmap):
+    """Return a container's layout; with ``unmap``, ``::ffff:A.B.C.D`` counts as IPv4."""
+    networks = {address: name for name, address in container.addresses(version).items()}
+    devices = {
+        link["ifname"]: networks[each["local"]]
+        for link in container.ip("address")
+        for each in link["addr_info"]
+        if each["local"] in networks
+    }
+    routes = container.ip(f"-{version}", "route", "show", "default")
+    hops = [hop["dev"] for route in routes for hop in route.get("nexthops", [route])]
+    own = [
+        words[0].removeprefix("::ffff:" if unmap else "")
+        for words in container.lines("HostsPath")
+        if container.described["Config"]["Hostname"] in words[1:]
+    ]
+    return Layout(
+        {network: device for device, network in devices.items()},
+        [devices.get(each, each) for each in hops],
+        {networks.get(each, each) for each in own if (":" in each) == (version == 6)},
+    )
+
+
+async def connections(containers, lan, version, lan_port):
     """Return a sentence for each TCP connection that succeeds. ``lan`` is a host without a node."""
     direct = {
         f"{one.name} on {network}": (address, 80)
@@ -75,15 +122,20 @@ def connections(containers, lan, version):
     family = socket.AF_INET if version == 4 else socket.AF_INET6
     with contextlib.ExitStack() as held:
         places = {one.name: one for one in containers} | {_LAN: lan}
-        listen = partial(socket.create_server, ("", 80), family=family, backlog=512)
-        servers = {name: held.enter_context(one.call(listen)) for name, one in places.items()}
+        listen = partial(socket.create_server, family=family, backlog=512)
+        servers = {
+            name: held.enter_context(
+                one.call(partial(listen, ("", lan_port if one is lan else 80)))
+            )
+            for name, one in places.items()
+        }
         clients = lan.call(partial(_connect, held, family, _LAN, published))
         for one in containers:
             # whether an internal bridge has a route to its host's ports depends on the version
-            targets = direct | {_LAN: (host_address(lan, version), 80)}
+            targets = direct | {_LAN: (host_address(lan, version), lan_port)}
             targets |= {} if one.service.is_internal else published
             clients |= one.call(partial(_connect, held, family, one.name, targets))
-        time.sleep(_WAIT_S)
+        await anyio.sleep(_WAIT_S)
         sources = {}
         for text, client in clients.items():
             with contextlib.suppress(OSError):

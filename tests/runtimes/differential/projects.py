@@ -10,6 +10,8 @@ from dataclasses import dataclass
 SHARED = "edge"
 SERVICES = ("web", "app", "db")
 ALIASES = ("db", "cache", "api.example.test")
+#: Private, and in no default pool of Docker or podman.
+_CUSTOM = "172.16."
 
 
 @dataclass(frozen=True)
@@ -26,6 +28,16 @@ class Network:
         """The subnet, or ""."""
         return self.prefix and f"{self.prefix}.0/24"
 
+    @property
+    def is_custom(self):
+        """Whether the subnet is outside the address range."""
+        return self.prefix.startswith(_CUSTOM)
+
+    @property
+    def subnet6(self):
+        """The custom IPv6 subnet for a dual stack, or ""."""
+        return f"fd42:{self.prefix.rpartition('.')[2]}::/64" if self.is_custom else ""
+
 
 @dataclass(frozen=True)
 class Link:
@@ -34,6 +46,12 @@ class Link:
     network: Network
     aliases: tuple[str, ...]
     address: str
+
+    @property
+    def address6(self):
+        """The fixed address in the custom IPv6 subnet, or ""."""
+        last = self.address.rpartition(".")[2]
+        return last and self.network.subnet6.replace("/64", last)
 
 
 @dataclass(frozen=True)
@@ -51,6 +69,11 @@ class Service:
     def containers(self):
         """The names that Compose gives to the replicas."""
         return [f"{self.project}-{self.name}-{index + 1}" for index in range(self.scale)]
+
+    @property
+    def is_single(self):
+        """Whether it has one container, with an address that is not fixed."""
+        return self.scale == 1 and not all(link.address for link in self.links)
 
     @property
     def is_internal(self):
@@ -71,7 +94,9 @@ def _services(chance):
     for project in ("prod", "test"):
         networks = [Network(SHARED)]
         for name in chance.sample(("front", "back", "jobs"), chance.choice((2, 2, 3))):
-            prefix = chance.choice(("", f"10.{next(octets)}.{chance.randrange(1, 255)}"))
+            octet = next(octets)
+            given = (f"10.{octet}.{chance.randrange(1, 255)}", f"{_CUSTOM}{octet}")
+            prefix = chance.choice(("", *given))
             gateway = prefix and chance.choice(("", f"{prefix}.1"))
             networks.append(Network(f"{project}_{name}", chance.random() < 0.4, prefix, gateway))
         for name, last in zip(SERVICES, chance.sample((10, 20, 100, 200, 254), 3), strict=True):
@@ -99,7 +124,9 @@ def _has_all_features(services):
         and any(one.scale > 1 for one in services)
         and any(one.port and len(one.links) > 1 for one in services)
         and any(one.is_internal for one in services)
-        and any(link.address for link in links)
+        and any(link.address and not link.network.is_custom for link in links)
+        and any(link.address6 and link.network in set(first) & set(second) for link in links)
+        and {one.host for one in services if one.is_single} == {0, 1}
         and any(link.aliases for link in links)
     )
 
@@ -114,6 +141,7 @@ def compose_file(services, driver, image, ipv6):
     networks = {}
     for one in networks_of(services):
         config = [_present(subnet=one.subnet, gateway=one.gateway)] if one.subnet else []
+        config += [{"subnet": one.subnet6}] if ipv6 and one.subnet6 else []
         ipam = _present(driver="default" if driver == "bridge" else driver, config=config)
         own = {"driver": driver, "ipam": ipam, "internal": one.internal, "enable_ipv6": ipv6}
         networks[_key(one)] = {"external": True} if one.name == SHARED else own
@@ -121,10 +149,16 @@ def compose_file(services, driver, image, ipv6):
         one.name: _present(
             image=image,
             command=["sleep", "3600"],
+            restart="always",
+            stop_signal="SIGKILL",
             scale=one.scale,
             ports=one.port and [f"{one.port}:80"],
             networks={
-                _key(link.network): _present(aliases=link.aliases, ipv4_address=link.address)
+                _key(link.network): _present(
+                    aliases=link.aliases,
+                    ipv4_address=link.address,
+                    ipv6_address=ipv6 and link.address6,
+                )
                 for link in one.links
             },
         )

@@ -1,50 +1,61 @@
-"""Our networks on two hosts against the runtime's bridges on one: docs/guides/networks.md.
+"""A project's life on two hosts against the runtime's bridges on one: docs/guides/networks.md.
 
-``WEFT_SEEDS=1,2,3`` runs other projects than the usual ones. Odd seeds are dual stack.
+``WEFT_SEEDS=1,2,3`` runs the whole life of other projects. Odd seeds are dual stack.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
-import anyio
 import pytest
 
 from tests.runtimes import docker, netavark
-from tests.runtimes.differential.observation import Running, connections, host_address, resolutions
-from tests.runtimes.differential.projects import SHARED, compose_file, generate, networks_of
+from tests.runtimes.differential.comparison import Comparison, PodmanComparison, gather
+from tests.runtimes.differential.observation import connections, host_address
+from tests.runtimes.differential.projects import generate
+from tests.runtimes.differential.sites import Compose, Podman, Site
 from tests.runtimes.docker_driver import until_network
 from tests.runtimes.host import Node, wait_for_cleanup
+from tests.waiting import until
 from weftnet.lab.lab import Lab
 
 pytestmark = [*docker.NEEDS_DOCKER, *netavark.NEEDS_PODMAN_5, pytest.mark.anyio]
 
-SEEDS = [int(each) for each in os.environ.get("WEFT_SEEDS", "1").split(",")]
-_ROUNDS_MAX = 6
+SEEDS = [int(each) for each in os.environ.get("WEFT_SEEDS", "2,3").split(",")]
+#: A short life has no dead host, and probes connections and names only once after the start.
+LIVES = [
+    pytest.param(1, False, id="short"),
+    *(pytest.param(seed, True, id=f"whole-{seed}", marks=pytest.mark.daily) for seed in SEEDS),
+]
+_DRIVERS = ("weave", "weave", "bridge")
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-async def test_docker(seed):
+@pytest.mark.parametrize(("seed", "whole"), LIVES)
+async def test_docker(seed, whole):
     async with Lab(4, containers=0) as lab:
         dockers = await docker.start_dockers(*lab.hosts[:3])
-        version = await dockers[0]("version", "--format={{.Server.Version}}")
+        shown = await dockers[0]("version", "--format={{.Server.Version}}")
+        version = tuple(map(int, shown.split(".")[:2]))
         # an older Docker gives its bridges neither IPv6 subnets nor IPv6 rules
-        ipv6 = seed % 2 == 1 and int(version.partition(".")[0]) >= 27
+        ipv6 = seed % 2 == 1 and version >= (27, 0)
         await _start_nodes(lab, ipv6)
         for each in dockers[:2]:
             await until_network(each)
-        services = generate(seed)
-        ours, theirs = await _start(dockers, _compose_up, services, ipv6)
-        await _compare(ours, theirs, lab.hosts[3], ipv6, set())
+        *sites, reference = (Compose(*each, ipv6) for each in zip(dockers, _DRIVERS, strict=True))
+        both = Comparison(sites, reference, lab.hosts[3], unmap=(28, 0) <= version < (29, 1))
+        await _live(both, generate(seed), whole)
+        if whole:
+            await _restart_dockerd(both)
+            await _lose_a_host(both, lab)
 
 
 @pytest.mark.xdist_group("netavark")  # all of root's podmans share one aardvark-dns
-@pytest.mark.parametrize("seed", SEEDS)
-async def test_podman(seed):
-    ipv6, services = seed % 2 == 1, generate(seed)
+@pytest.mark.parametrize(("seed", "whole"), LIVES)
+async def test_podman(seed, whole):
+    ipv6 = seed % 2 == 1
     with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(4, containers=0) as lab:
             await _start_nodes(lab, ipv6)
@@ -52,127 +63,117 @@ async def test_podman(seed):
                 netavark.Podman5(Node(host, Path(directory, host.name)), with_driver=index < 2)
                 for index, host in enumerate(lab.hosts[:3])
             ]
+            *sites, reference = (Podman(*one, ipv6) for one in zip(podmans, _DRIVERS, strict=True))
+            both = PodmanComparison(sites, reference, lab.hosts[3])
             try:
-                ours, theirs = await _start(podmans, _podman_up, services, ipv6)
-                await _compare(ours, theirs, lab.hosts[3], ipv6, _open_ports(services))
+                await _live(both, generate(seed), whole)
+                if whole:
+                    await _lose_a_host(both, lab)
             finally:
                 for each in podmans:
                     each.clear()
                     wait_for_cleanup(each.node)
 
 
-def _open_ports(services):
-    """Return connections to published ports, which ``isolate=strict`` blocks between bridges."""
-    return {
-        f"{name} to port {server.port}: {server.containers[0]} accepts"
-        for client in services
-        for name in client.containers
-        for server in services
-        if server.port and not client.is_internal
-    }
+async def _start_node(host, other, ipv6):
+    options = ["--ipalloc-range6=fd00:32::/56"] if ipv6 else []
+    await host.start_weft(*options, peers=[other.address])
 
 
 async def _start_nodes(lab, ipv6):
     one, two = lab.hosts[:2]
-    options = ["--ipalloc-range6=fd00:32::/56"] if ipv6 else []
     for host in lab.hosts if ipv6 else ():
         await host.run("sysctl", f"net.ipv6.conf.{host.uplink}.disable_ipv6=0")
         address = f"{host_address(host, 6)}/64"
         await host.run("ip", "address", "add", address, "dev", host.uplink, "nodad")
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(lambda: one.start_weft(*options, peers=[two.address]))
-        tasks.start_soon(lambda: two.start_weft(*options, peers=[one.address]))
+    await gather(_start_node(one, two, ipv6), _start_node(two, one, ipv6))
     await one.wait_established(1)
 
 
-async def _start(runtimes, start, services, ipv6):
-    """Start the services on the first two hosts and on the third, at once."""
-    ours, theirs = [], []
-
-    async def run(index, driver, into):
-        chosen = [one for one in services if index in (one.host, 2)]
-        into.extend(await start(runtimes[index], chosen, driver, ipv6))
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(run, 0, "weave", ours)
-        tasks.start_soon(run, 1, "weave", ours)
-        tasks.start_soon(run, 2, "bridge", theirs)
-    return ours, theirs
-
-
-async def _compare(ours, theirs, lan, ipv6, also_expected):
-    services = dict.fromkeys(one.service for one in theirs)
-    for one in ours:
-        fixed = {link.network.name: link.address for link in one.service.links if link.address}
-        assert fixed.items() <= one.addresses(4).items()
-    for version in (4, 6) if ipv6 else (4,):
-        lines = await _differences(ours, theirs, lan, version, also_expected)
-        assert not lines, "\n".join((f"IPv{version}", *lines, *map(str, services)))
+async def _live(both, services, whole):
+    await both.apply(services, Site.up)
+    await both.check("the start", probe=True)
+    singles = sorted((one for one in services if one.is_single), key=lambda one: -len(one.links))
+    for index, step in enumerate(("restart", "crash", "recreate")):
+        service = singles[index % len(singles)]
+        sites = (both.sites[service.host], both.reference)
+        await gather(*(getattr(site, step)(service) for site in sites))
+        await both.check(f"{step} of {service.containers[0]}", probe=whole)
+    scaled = next(one for one in services if one.scale > 1)
+    for scale in (3, 1):
+        await both.apply([replace(scaled, scale=scale)], Site.up)
+        await both.check(f"scale {scale}", probe=whole)
+    first = list(both.sites[0].services.values())
+    await both.apply([one for one in first if one.project == first[-1].project], Site.down)
+    await both.check("down on one host", probe=True)
 
 
-async def _differences(ours, theirs, lan, version, also_expected):
-    # A busy machine misses responses, so rounds add up. A wrong result never goes away.
-    found, reached, names = set(), set(), set()
-    for index in range(_ROUNDS_MAX):
-        reached |= connections(theirs, lan, version)
-        names |= await resolutions(theirs, version)
-        found |= connections(ours, lan, version) | await resolutions(ours, version)
-        differing = found ^ (reached | names | also_expected)
-        if index and not differing:
-            break
-    assert min(len(reached), len(names)) > 2 * len(theirs), "the reference does not work"
-    return [f"only {'weave' if one in found else 'bridge'}: {one}" for one in sorted(differing)]
+async def _restart_dockerd(both):
+    site = both.sites[1]
+    await gather(site.restart_daemon(), both.reference.restart_daemon())
+    # containers that start at once race for their addresses, on a bridge too
+    await both.check("a restart of dockerd", probe=True, renumbered=site.services.values())
 
 
-async def _compose_up(engine, services, driver, ipv6):
-    ipam = [] if driver == "bridge" else [f"--ipam-driver={driver}"]
-    await engine("network", "create", "-d", driver, *ipam, f"--ipv6={ipv6}", SHARED)
-    for project in dict.fromkeys(one.project for one in services):
-        chosen = [one for one in services if one.project == project]
-        text = compose_file(chosen, driver, docker.IMAGE, ipv6)
-        await engine.host.run(
-            *(str(netavark.CONDA / "bin/docker-compose"), "-p", project, "-f", "-", "up", "-d"),
-            stdin=json.dumps(text).encode(),
-            env=engine.environment,
-            timeout_s=docker.TIMEOUT_S,
-        )
-    found = []
-    for service in services:
-        for one in json.loads(await engine("container", "inspect", *service.containers)):
-            netns = engine.netns_path(one)
-            resolv_conf = (await engine.host.run("cat", one["ResolvConfPath"])).stdout
-            found.append(Running(service, one, netns, resolv_conf, engine.host))
-    return found
+async def _lose_a_host(both, lab):
+    alive, dead = both.sites
+    moved = list(dead.services.values())
+    lab.partition(alive.host, dead.host)
+    await dead.host.kill_weft()
+    await dead.power_off()
+    await alive.up(moved)
+    both.sites = [alive]
+
+    async def has_forgotten():
+        names = (await alive.host.report())["DNS"]
+        entries = (names["Entries"] or []) + names.get("Entries6", [])
+        return all(one["Tombstone"] or one["Origin"] != dead.host.peer_name for one in entries)
+
+    await until(has_forgotten, "the names of the dead host expire", timeout_s=180)
+    await both.check("a host's death", probe=True, renumbered=moved)
+
+    lab.heal()
+    await _start_node(dead.host, alive.host, dead.ipv6)
+    await dead.boot()
+    returned = []
+
+    async def have_returned():
+        returned[:] = await dead.running()
+        return {one.name for one in returned} >= movable
+
+    # a fixed address stays with the host that has it
+    movable = {
+        name
+        for one in moved
+        if not any(link.address for link in one.links)
+        for name in one.containers
+    }
+    await until(have_returned, f"{movable} run again")
+    await both.check("a host's return", probe=False)
+    containers = [*both.ours, *map(_renamed, returned)]
+    for version in both.versions:
+        addresses = [each for one in containers for each in one.addresses(version).values()]
+        assert len(set(addresses)) == len(addresses), sorted(addresses)
+        await _until_neighbours_connect(containers, both.lan, version)
 
 
-async def _podman_up(podman, services, driver, ipv6):
-    return await anyio.to_thread.run_sync(list, _podman_containers(podman, services, driver, ipv6))
+def _renamed(container):
+    return replace(container, described=container.described | {"Name": f"former {container.name}"})
 
 
-def _podman_containers(podman, services, driver, ipv6):
-    for network in networks_of(services):
-        options = [
-            driver == "bridge" and "-o isolate=strict",  # by default its host routes between them
-            driver == "bridge" and f"--interface-name={network.name}",
-            ipv6 and "--ipv6",
-            network.internal and "--internal",
-            network.subnet and f"--subnet={network.subnet}",
-            network.gateway and f"--gateway={network.gateway}",
-        ]
-        podman(f"network create -d {driver} {' '.join(filter(None, options))} {network.name}")
-        if driver == "bridge" and network.internal:
-            # netavark relies on the bridge's sysctl `forwarding`, which stops no IPv6 packet
-            rule = f"iifname {network.name} oifname != {network.name} drop"
-            chain = f"chain forward {{ type filter hook forward priority 0; {rule}; }}"
-            podman.node.run("nft", f"table inet {network.name} {{ {chain}; }}")
-    for service in services:
-        options = [f"-p {service.port}:80"] if service.port else []
-        for link in service.links:
-            settings = [f"alias={each}" for each in dict.fromkeys((service.name, *link.aliases))]
-            settings += [f"ip={link.address}"] if link.address else []
-            options.append(f"--network {link.network.name}:{','.join(settings)}")
-        for name in service.containers:
-            podman.start(name, " ".join(options))
-            (one,) = json.loads(podman(f"container inspect {name}"))
-            netns, resolv_conf = one["NetworkSettings"]["SandboxKey"], Path(one["ResolvConfPath"])
-            yield Running(service, one, netns, resolv_conf.read_text(), podman.host)
+async def _until_neighbours_connect(containers, lan, version):
+    missing = {
+        f"{client.name} to {server.name} on {network}: {server.name} accepts, sees the client"
+        for client in containers
+        for server in containers
+        for network in client.addresses(version).keys() & server.addresses(version).keys()
+    }
+
+    async def all_connect():
+        missing.difference_update(await connections(containers, lan, version, 80))
+        return not missing
+
+    try:
+        await until(all_connect, "both parts reach each other")
+    finally:
+        assert not missing
