@@ -6,6 +6,7 @@ Source of truth: docs/protocol/addresses.md#named-networks.
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 from weftnet.ipam.address import Range
@@ -133,10 +134,12 @@ class Shares:
     def return_unused(self) -> None:
         """Give away what this node owns of its former networks, once it uses no address there."""
         context, state = self._context, self._context.state
-        for subnet in self._left if not context.stopped else ():
+        for subnet in list(self._left) if not context.stopped else ():
             if not state.space.free_in(subnet) or state.space.first_used([subnet]) is not None:
                 continue
-            if (heir := self._heir(subnet)) is not None and context.peers.stays(heir):
+            if (heir := self._heir(subnet)) == state.peer:
+                del self._left[subnet]
+            elif heir is not None and context.peers.stays(heir):
                 runs = list(state.space.spare_runs(subnet, context.subnets.others_in(subnet)))
                 for run in runs:
                     state.grant(run, heir)
@@ -148,11 +151,15 @@ class Shares:
         context, ring = self._context, self._context.state.ring
         if (network := context.subnets.around(subnet)) is not None:
             hosts = sorted(map(int, network.hosts))
-            return None if ring.peer in hosts else next(filter(context.peers.stays, hosts), None)
-        large = [(entry, piece) for entry, piece in ring.all_pieces() if piece.size > subnet.size]
-        before = [entry.peer for entry, piece in large if piece.start <= subnet.start][-1:]
-        after = [entry.peer for entry, piece in large if piece.end >= subnet.end][:1]
-        return None if ring.peer in before + after else next(iter(before + after), None)
+            return (
+                ring.peer if ring.peer in hosts else next(filter(context.peers.stays, hosts), None)
+            )
+        inside = ring.touching(subnet)
+        around = []
+        for side in (reversed(range(inside.start + 1)), range(inside.stop - 1, len(ring.entries))):
+            large = (one for one in side if max(p.size for p in ring.pieces(one)) > subnet.size)
+            around += [ring.entries[one].peer for one in islice(large, 1)]
+        return ring.peer if ring.peer in around or not around else around[0]
 
     def is_expected(self, where: Range, now: float) -> bool:
         """Return whether a share may arrive soon: from a peer, or with the first ring."""
