@@ -213,6 +213,8 @@ def test_a_host_without_a_custom_subnet_keeps_it_for_its_lan(hosts):
     from_lan = partial(ipv4, "192.168.77.5", address("weave3"))
     tap = hosts.tap("host1", "weave")
     assert hosts.receivers(tap, mac("weave3"), from_lan, mac("host1")) >= {"weave3"}
+    forged = partial(ipv4, "192.168.77.5", address("lone1"))
+    assert "lone1" not in hosts.receivers(tap, mac("lone1"), forged, mac("host1"))
     broadcast = partial(ipv4, address("lone1"), "255.255.255.255")
     assert hosts.receivers("lone1", BROADCAST, broadcast) == {"lone2"}
 

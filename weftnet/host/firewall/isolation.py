@@ -125,7 +125,9 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
     chains["sent"] = _sent(isolation, kinds)
     chains["for-host"] = _for_host(kinds)
     chains["received"] = _delivered("received", kinds)
-    chains["from-host"] = chain(_solicited_by_host(isolation), _delivered("from-host", kinds))
+    chains["from-host"] = chain(
+        _to_other_hosts(isolation), _solicited_by_host(isolation), _delivered("from-host", kinds)
+    )
     if isolation.absent:
         chains["to-other-hosts"] = _absent(kinds, "from", "to")
     steps: dict[str, Callable[[_Field, _Field], _Rules]] = {
@@ -226,9 +228,14 @@ def _prerouting(rules: HostRules, isolation: Isolation) -> _Rules:
     yield from _on_bridge(rules, _IN, _goto("new-sender"))
 
 
-def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
+def _to_other_hosts(isolation: Isolation) -> _Rules:
+    """Yield the check of frames that leave this host, whether it bridges or routes them."""
     if isolation.absent:
         yield "custom subnets of other hosts", [_TO_ROUTER, _jump("to-other-hosts")]
+
+
+def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
+    yield from _to_other_hosts(isolation)
     for plain, key, name in _remembered(isolation, sets.RECEIVED):
         checked = [match(_IN, PORTS), *plain]
         yield f"no need for {name}", [_TO_ROUTER, *checked, RETURN]
