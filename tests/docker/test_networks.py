@@ -146,6 +146,12 @@ async def test_an_option_passes_only_if_the_driver_does_what_it_says(driver, key
     assert passes is None or await driver.create("a", pool, options={key: passes}) == ""
 
 
+async def test_an_auxiliary_address_does_not_hide_the_other_errors(driver):
+    pool = await driver.request_pool("11.0.0.0/24")
+    body = {"PoolID": pool["PoolID"], "Address": "11.0.0.9"}
+    assert await driver.call("IpamDriver.RequestAddress", body) == {"Address": "11.0.0.9/24"}
+
+
 async def test_the_name_of_a_bridge_is_ignored(driver):
     pool = await driver.request_pool()
     assert await driver.create("a", pool, options={f"{BRIDGE}name": "br-mailcow"}) == ""

@@ -346,5 +346,8 @@ def test_one_container_name_on_two_hosts_is_one_warning_unless_both_are_replicas
     found = warnings(both, [replace(each, **other) for each in both])
     assert len(found) == count
     assert all('"wiki-db-1" runs on host1, host2' in each and "scale: 0" in each for each in found)
+    second.host.mesh.overlay_silent(next(iter(second.host.added)), silent=True)
+    assert not warnings(both, both)  # the first host has just failed
+    second.host.mesh.overlay_silent(next(iter(second.host.added)), silent=False)
     replicas = [replace(each, unique=False) for each in both]
     assert not warnings(replicas, replicas)

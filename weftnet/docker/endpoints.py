@@ -201,7 +201,7 @@ class Endpoints:
             await self._pools.addresses.claim(ident, address, timeout_s=WAIT_S)
         except ClaimConflictError as err:
             options = "--ip6 or --ip" if Family.IPV6 in self._plan.families else "--ip"
-            remedy = f"give another {options}"
+            remedy = f"give another {options}, or remove that container"
             if network.dockers_ipam:
                 remedy += ", or create the network with --ipam-driver weave"
             raise ClaimConflictError(f"{err}; {remedy}") from err
@@ -333,6 +333,8 @@ class Endpoints:
         """Detach the endpoint with this host end."""
         async with self._locks.hold(port):
             if (record := self.find(port)) is not None:
+                for number in filter(None, (self._plan.number(one.ip) for one in record.addresses)):
+                    self._pools.remember(number)  # an earlier run of the node may have leased it
                 await self._attachments.detach(*record.key, everything=True)
 
     def has_next_hop(self, container: str) -> bool:

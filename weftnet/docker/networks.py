@@ -139,6 +139,10 @@ class Networks:
         """List the names of the networks."""
         return sorted(each.name for each in self._known.values() if each.name)
 
+    def has(self, subnet: ip.Network) -> bool:
+        """Return whether any network has been given this subnet."""
+        return any(str(subnet) in (each.subnet, each.subnet6) for each in self._known.values())
+
     def is_gateway(self, number: IPv4Address) -> bool:
         """Return whether any network has been given this gateway."""
         given = (each for each in self._known.values() if each.gateways or each.gateways6)

@@ -144,6 +144,12 @@ class Pools:
                 raise ConfigError("--gateway needs a --subnet")
             return {"Address": f"{given}/{self._subnets(request.pool_id)[0].prefixlen}"}
         subnet, within = await self._acquire(request.pool_id)
+        if (
+            given is not None
+            and is_custom(subnet, self.addresses)
+            and not self.networks.has(subnet)
+        ):
+            return {"Address": f"{given}/{subnet.prefixlen}"}  # --aux-address: see CreateNetwork
         plan, numbers = self.addresses.plan, numbers_of(subnet, self.addresses)
         if given is not None and given not in subnet:
             raise ConfigError(f"{given} is outside the network's subnet; choose one of {subnet}")
@@ -183,9 +189,6 @@ class Pools:
         """Lease the addresses again that had no endpoint when the node stopped."""
         end = anyio.current_time() + LEASE_S
         self._leases |= {ident: end for ident, _ in self._ours() if not is_attached(ident)}
-        for _, held in self._ours():
-            for each in held:
-                self._remember(each.ip)
 
     async def end_lease(self, ident: str, *, is_attached: bool) -> None:
         """End a lease, and release its address unless an endpoint has it.
@@ -199,6 +202,13 @@ class Pools:
                 log.info("Docker has not used an address, it is free", extra=kv(ident=ident))
         self._leases.pop(ident, None)
         self._ident_at = {at: one for at, one in self._ident_at.items() if one != ident}
+
+    def remember(self, number: IPv4Address) -> None:
+        """Prefer an address of an endpoint for later leases."""
+        self._former.pop(int(number), None)
+        self._former[int(number)] = None
+        if len(self._former) > _FORMER_MAX:
+            del self._former[next(iter(self._former))]
 
     def expired(self) -> list[str]:
         """Return the idents whose lease is over."""
@@ -219,14 +229,8 @@ class Pools:
             finally:
                 await self.end_lease(ident, is_attached=False)
         self._ident_at[number] = ident
-        self._remember(number)
+        self.remember(number)
         return number
-
-    def _remember(self, number: IPv4Address) -> None:
-        self._former.pop(int(number), None)
-        self._former[int(number)] = None
-        if len(self._former) > _FORMER_MAX:
-            del self._former[next(iter(self._former))]
 
     async def _acquire(self, pool_id: str) -> tuple[Network, Network]:
         """Acquire a pool's network; return its subnet, and the part to allocate from."""

@@ -17,7 +17,7 @@ from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import AllocationError
 from weftnet.base.names import PeerName
 from weftnet.contract.networks import Endpoint, NamedNetwork
-from weftnet.ipam.address import Cidr
+from weftnet.ipam.address import ADDRESS_MAX, Cidr
 from weftnet.ipam.addresses import host_pool
 from weftnet.ipam.mapping import from_ring, numbers_of, to_ring
 from weftnet.ipam.service import IpamService
@@ -182,10 +182,10 @@ def container_at(
     peer: PeerName,
     addr: int,
 ) -> str:
-    """Return the name of a peer's container that has a number, or ""."""
-    addresses = {IPv4Address(one) for one in (addr, from_ring(plan, Cidr(addr, 32)).addr)}
+    """Return the name of a peer's container that has a number or an IPv6 address, or ""."""
+    wanted = {addr} if addr > ADDRESS_MAX else {addr, from_ring(plan, Cidr(addr, 32)).addr}
     for each in endpoints().get(peer, ()):
-        if not addresses.isdisjoint(numbers_of(each.addresses)):
+        if not wanted.isdisjoint(map(int, (*each.addresses, *numbers_of(each.addresses)))):
             return each.label or each.container[:12]
     return ""
 

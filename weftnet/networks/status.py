@@ -83,7 +83,8 @@ def duplicate_names(
     """Yield a warning for each container name that several hosts have on one network."""
     hosts: dict[tuple[str, str], dict[PeerName, bool]] = {}
     for peer, own in endpoints.items():
-        for one in own:
+        # a host that has just failed keeps its endpoints for a minute
+        for one in own if peer == mesh.options.name or mesh.routes.frame_hop(peer) else ():
             hosts.setdefault((one.label, one.network), {})[peer] = one.unique
     found: dict[str, tuple[str, Iterable[PeerName]]] = {}
     for (label, network), peers in hosts.items():

@@ -309,15 +309,14 @@ class OutsideLists:
 
     def _describe(self, addr: int, peer: int) -> str:
         if self._ipv6 and addr in self._ipv6:
-            what = f"{IPv6Address(addr)} of {self._ipv6[addr]}"
+            address, holder = str(IPv6Address(addr)), self._ipv6[addr]
         else:
             held = self._state.allocations.at(addr)
-            holder = held.ident if held else "?"
-            if ":" in holder:  # an ident such as docker:ID, which no runtime shows
-                holder = self.container_at(PeerName.from_int(self._state.peer), addr) or holder
-            what = f"{format_address(addr)} of {holder}"
+            address, holder = format_address(addr), held.ident if held else "?"
+        if ":" in holder:  # an ident such as docker:ID, which no runtime shows
+            holder = self.container_at(PeerName.from_int(self._state.peer), addr) or holder
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
-        return f"{what} is in use at {who}, too; detach one of the two"
+        return f"{address} of {holder} is in use at {who}, too; detach one of the two"
 
     def conflicts(self, refused: Iterable[tuple[int, int]] = ()) -> list[str]:
         """Return a line for each address in use both here and elsewhere.
