@@ -54,7 +54,8 @@ from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.members.service import MemberService
 from weftnet.networks.closed import ClosedAddresses
-from weftnet.networks.service import NetworkService, Node, set_custom_subnets
+from weftnet.networks.custom import fill_plan
+from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import cidr_of
 from weftnet.options import shared
@@ -100,7 +101,7 @@ class MeshControl(Control):
             # the allocator needs the slots for the addresses in use
             used = (plan.number(one.network) for each in found.alive for one in each.addresses)
             stored.recover({cidr_of(each) for each in used if each})
-            set_custom_subnets(plan, (each.claim.settings for each in stored.holdings()))
+            fill_plan(plan, (each.claim.settings for each in stored.holdings()))
         ipam = self.ipam = make_ipam(
             allocation, plan, node, store, found.addresses_in_use, on_bridge
         )
@@ -206,7 +207,7 @@ class MeshControl(Control):
                 # a subnet that is open on this host stays so, even if other hosts isolate it
                 own = {each.subnet for each in networks.own()}
                 others = [each for each in networks.networks() if each.subnet not in own]
-                absent = networks.absent_subnets
+                absent = networks.custom.absent
                 self.host.set_networks(networks.enforced(), others, closed.addresses, absent)
 
             networks.changed.connect(list_networks)

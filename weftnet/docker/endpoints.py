@@ -191,7 +191,7 @@ class Endpoints:
 
     def _check_unused(self, addresses: tuple[Interface, ...]) -> None:
         """Refuse fixed addresses of custom subnets that are in use, which the ring cannot know."""
-        self._networks.service.check_unused(addresses)
+        self._networks.service.custom.check_unused(addresses)
         for address in (each for each in addresses if self._plan.number(each) is None):
             for other in (each for each in self._registry.records if address in each.addresses):
                 raise ClaimConflictError(f"address {address} is in use by container {other.label}")

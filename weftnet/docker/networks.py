@@ -189,7 +189,7 @@ class Networks:
             for subnet in map(ip_network, sorted(given)):
                 with noted(problems):
                     if is_custom(subnet, self._addresses):
-                        await self.service.check_routes(subnet)
+                        await self.service.custom.check_routes(subnet)
         self._replacing -= given
         if len(problems) > 1:
             listed = " ".join(f"({n}) {text}." for n, text in enumerate(problems, 1))

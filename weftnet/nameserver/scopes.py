@@ -104,7 +104,7 @@ class Scopes:
 
     def _is_absent(self, address: Address) -> bool:
         """Return whether an address is of a custom subnet that may mean a bridge on this host."""
-        subnets = () if self.networks is None else self.networks.absent_subnets
+        subnets = () if self.networks is None else self.networks.custom.absent
         return any(address in each for each in subnets)
 
     def _has_isolated(self) -> bool:

@@ -6,28 +6,22 @@ import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from ipaddress import IPv4Address, IPv4Network
 from typing import Final, NamedTuple
 
 import anyio
 import anyio.to_thread
 
-from weftnet.base.address_plan import AddressPlan
-from weftnet.base.custom_subnets import Slot
-from weftnet.base.errors import AllocationError, ClaimConflictError, ConfigError
-from weftnet.base.ip import Interface, Network
+from weftnet.base.errors import AllocationError, ConfigError
+from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
 from weftnet.contract.warnings import NodeWarning
-from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.addresses import Addresses
-from weftnet.ipam.allocator.outside import FORM
-from weftnet.ipam.mapping import from_ring
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation, Change
 from weftnet.mesh.core import MeshCore
@@ -35,6 +29,7 @@ from weftnet.mesh.interface import Mesh
 from weftnet.mesh.options import MeshOptions
 from weftnet.networks import status
 from weftnet.networks.core import Changes, NetworkCore, Stored
+from weftnet.networks.custom import CheckRoutes, CustomNetworks
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import Space, cidr_of
 from weftnet.networks.wire import UNFILTERED, Settings, is_name
@@ -54,28 +49,12 @@ _PAUSE_MAX_S: Final = 0.25
 
 
 class Node(NamedTuple):
-    """The services through which networks are shared and stored.
-
-    ``check_routes`` raises ConfigError if the host reaches a part of a subnet by another route.
-    """
+    """The services through which networks are shared and stored."""
 
     mesh: Mesh
     ipam: IpamService
     store: NetworkStore
-    check_routes: Callable[[Network], Awaitable[None]] | None = None
-
-
-def set_custom_subnets(
-    plan: AddressPlan,
-    own: Iterable[Settings],
-    others: Iterable[Settings] = (),
-    former: Iterable[Slot] = (),
-) -> None:
-    """Give the plan the custom subnets of this host's networks, and the IPv6 subnets of others."""
-    own = list(own)
-    ipv6 = {IPv4Network(one.subnet): six for one in (*others, *own) if (six := one.ipv6)}
-    slots = (*former, *filter(None, (one.as_slot() for one in own)))
-    plan.custom.replace(slots, {} if plan.prefix is None else ipv6)
+    check_routes: CheckRoutes | None = None
 
 
 class NetworkService:
@@ -103,11 +82,6 @@ class NetworkService:
         self._has_mesh_started = False
         #: The owner of each token of the ring.
         self._tokens: dict[int, int] = {}
-        #: The address for each allocated number of a slot.
-        self._in_slots: dict[int, int] = {}
-        self._former_slots: list[Slot] = []
-        #: The custom subnets that only other hosts have.
-        self.absent_subnets: set[Network] = set()
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
         core = self._core = NetworkCore(self._mesh, space, stored, time.time, self._work.set)
         for each in stored.holdings:
@@ -119,7 +93,9 @@ class NetworkService:
         self.changed = core.changed
         #: The endpoints of the peer with this name have changed.
         self.endpoints_changed = core.endpoints_changed
-        self.changed.connect(self._networks_changed)
+        self.custom = CustomNetworks(addresses.plan, core, self._mesh, node and node.check_routes)
+        self.changed.connect(self.custom.update)
+        self.changed.connect(lambda: addresses.set_networks(self.networks()))
         if node is not None:
             self._follow(node.ipam)
         core.refresh()
@@ -148,11 +124,6 @@ class NetworkService:
                 await self._change(lambda: core.release(name, user))
                 network = await self._acquire(request, user)
             return core.networks[network]
-
-    async def check_routes(self, subnet: Network) -> None:
-        """Raise ConfigError if this host has another route to a part of a custom subnet."""
-        if self._node is not None and self._node.check_routes is not None:
-            await self._node.check_routes(subnet)
 
     async def release(self, name: str, user: str) -> None:
         """Note that a user no longer has a network; an unknown one is no error.
@@ -262,22 +233,6 @@ class NetworkService:
         """Return the endpoints of all hosts, by peer name."""
         return self._core.endpoints
 
-    def check_unused(self, addresses: Iterable[Interface]) -> None:
-        """Raise ClaimConflictError if a reachable host has an address that the ring lacks."""
-        plan = self._addresses.plan
-        for address in filter(self.network_of, addresses):
-            number = plan.number(address.ip)
-            slot = None if number is None else plan.custom.slot_of(number)
-            if number is not None and (slot is None or number in slot.window):
-                continue
-            for peer, endpoints in self._core.endpoints.items():
-                for one in endpoints if peer != self.name else ():
-                    if address in one.addresses and self._mesh.routes.frame_hop(peer):
-                        host = known.nick if (known := self._mesh.peers.get(peer)) else peer
-                        raise ClaimConflictError(
-                            f"address {address} is in use by container {one.label} on {host}"
-                        )
-
     # --- for control -----------------------------------------------------------------------------
 
     def set_interface(self, key: object, addresses: Iterable[Interface]) -> None:
@@ -334,47 +289,9 @@ class NetworkService:
 
     # --- inside ----------------------------------------------------------------------------------
 
-    def _networks_changed(self) -> None:
-        self._set_custom_subnets()
-        self.absent_subnets = self._find_absent()
-        self._addresses.set_networks(self.networks())
-
-    def _set_custom_subnets(self) -> None:
-        core, plan = self._core, self._addresses.plan
-        own = {IPv4Network(each.subnet) for each in core.own if each.slot}
-        # the last addresses of a network are released a moment after it
-        self._former_slots = [
-            one
-            for one in plan.custom.slots
-            if one.subnet not in own
-            and any(map(cidr_of(one.numbers).range.contains, self._in_slots))
-        ]
-        others = (one for one in core.networks if one not in core.catalogue.lost_to)
-        set_custom_subnets(plan, core.own, others, self._former_slots)
-
-    def _find_absent(self) -> set[Network]:
-        core, found = self._core, set[Network]()
-        ours = [span for one in core.own for span in one.ranges()]
-        for one in core.networks.keys() - core.own.keys():
-            for each in one.custom_subnets():
-                where = Range(int(each.network_address), int(each.broadcast_address) + 1)
-                if not any(map(where.overlaps, ours)):
-                    found.add(each)
-        return found
-
     def _follow(self, ipam: IpamService) -> None:
-        def shown(one: Allocation) -> Allocation:
-            found = from_ring(self._addresses.plan, Cidr(one.addr, one.prefix_len))
-            if found.addr != one.addr:
-                self._in_slots[one.addr] = found.addr
-            return Allocation(*found, one.ident, one.is_container)
-
         def committed(change: Change) -> None:
-            replaced = (one.addr for one in change.allocations if one.addr in self._in_slots)
-            gone = [self._in_slots.pop(one, one) for one in (*change.addrs_gone, *replaced)]
-            self._core.allocated(gone, list(map(shown, change.allocations)))
-            if self._former_slots:
-                self._set_custom_subnets()
+            self._core.allocated(*self.custom.in_addresses(change))
             is_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
             if is_moved or change.tokens_gone or change.reset:
                 ring = ipam.allocator.durable_ring
@@ -414,8 +331,8 @@ class NetworkService:
         network, changes = self._core.acquire(request, user)
         if not changes:
             return network
-        if network not in self._core.own:
-            await self._check_custom_subnets(network)
+        if network not in self._core.own and self._node is not None:
+            await self.custom.check_network(network, self._node.ipam.allocator.outside)
         async with self._writing:
             # another name may have got the subnet meanwhile
             network, changes = self._core.acquire(request, user)
@@ -424,26 +341,6 @@ class NetworkService:
         if is_new and network.isolated:
             await self._addresses.take_share(self._core.networks[network].subnet, request.ip_range)
         return network
-
-    async def _check_custom_subnets(self, network: Settings) -> None:
-        """Check that nothing else has the addresses of a network that this host is to get."""
-        if (node := self._node) is None:
-            return
-        subnet, prefix = IPv4Network(network.subnet), self._addresses.plan.prefix
-        if network.ipv6 is not None and prefix is not None and network.ipv6.overlaps(prefix):
-            raise ConfigError(
-                f"the subnet {network.ipv6} overlaps the nodes' prefix {prefix}; give another one"
-            )
-        for each in network.custom_subnets():
-            await self.check_routes(each)
-        if network.slot and network not in self._core.catalogue.claims:
-            lists = node.ipam.allocator.outside.lists()
-            used = (addr for (_, form), addrs in lists.items() if form == FORM for addr in addrs)
-            if addr := next(filter(network.subnet.range.contains, used), None):
-                raise ConfigError(
-                    f'a container or host on the network "{DEFAULT_NETWORK}" has the address '
-                    f"{IPv4Address(addr)} of {subnet}; detach it, or give another subnet"
-                )
 
     async def _change(self, decide: Callable[[], Changes]) -> None:
         async with self._writing:

@@ -9,13 +9,14 @@ Source of truth: docs/protocol/addresses.md#borrowed-addresses.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain
 from typing import Final
 
-from weftnet.ipam.address import Range
+from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.context import Context
-from weftnet.ipam.allocator.subnets import is_popular, unlikely_fixed
+from weftnet.ipam.allocator.subnets import is_popular, subnet_of, unlikely_fixed
+from weftnet.ipam.rangeset import RangeSet
 
 #: Of a larger piece only the end is searched.
 _RUN_MAX: Final = 4096
@@ -24,6 +25,23 @@ _BLOCK_MIN: Final = 8
 
 
 def borrowable(
+    context: Context, pool: Cidr, skipped: RangeSet, is_lost: Callable[[int], bool]
+) -> list[int]:
+    """List the addresses that this node may borrow, the safest first; only networks have any."""
+    state, network = context.state, context.subnets.around(pool.range)
+    if network is None or context.hold_down.has_duplicate_name:
+        return []
+    lenders = set(filter(is_lost, context.free_of_peers(pool.range)))
+    return [
+        addr
+        for addr in _of_lenders(context, pool.range, subnet_of(network).range, lenders)
+        if pool.host_range.contains(addr)
+        and not (addr in skipped or addr in state.unconfirmed or addr in state.fixed.ranges)
+        and not context.outside.users(addr)
+    ]
+
+
+def _of_lenders(
     context: Context, pool: Range, subnet: Range, lenders: Collection[int]
 ) -> Iterator[int]:
     """Yield the addresses of ``pool`` that ``lenders`` own and should not use, the safest first."""

@@ -198,17 +198,7 @@ class Requests:
     def _borrow(self, one: AddressRequest, subnet: Cidr, skipped: RangeSet) -> bool:
         """Grant an address of a lost peer, if the subnet is that of an isolated network."""
         context, state = self._context, self._context.state
-        if (network := context.subnets.around(subnet.range)) is None:
-            return False
-        lenders = set(filter(self._donations.is_lost, context.free_of_peers(subnet.range)))
-        free = [
-            addr
-            for addr in borrowable(context, subnet.range, subnet_of(network).range, lenders)
-            if subnet.host_range.contains(addr)
-            and not (addr in skipped or addr in state.unconfirmed or addr in state.fixed.ranges)
-            and not context.outside.users(addr)
-        ]
-        if not free or context.hold_down.has_duplicate_name:
+        if not (free := borrowable(context, subnet, skipped, self._donations.is_lost)):
             return False
         again = {*self._previous.inside(one.ident, subnet.range)} or {*one.preferred}
         addr = next(filter(again.__contains__, free), free[0])

@@ -1,0 +1,132 @@
+"""The custom subnets of a node's networks: their table, and the checks that the ring cannot make.
+
+Source of truth: docs/protocol/networks.md#custom-subnets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from ipaddress import IPv4Address, IPv4Network
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.custom_subnets import Slot
+from weftnet.base.errors import ClaimConflictError, ConfigError
+from weftnet.base.ip import Interface, Network
+from weftnet.contract.networks import DEFAULT_NETWORK
+from weftnet.ipam.address import Cidr, Range
+from weftnet.ipam.allocator.outside import FORM, OutsideLists
+from weftnet.ipam.mapping import from_ring
+from weftnet.ipam.store import Allocation, Change
+from weftnet.mesh.interface import Mesh
+from weftnet.networks.core import NetworkCore
+from weftnet.networks.subnets import cidr_of
+from weftnet.networks.wire import Settings
+
+#: Raises ConfigError if the host reaches a part of a subnet by another route.
+CheckRoutes = Callable[[Network], Awaitable[None]]
+
+
+def fill_plan(
+    plan: AddressPlan,
+    own: Iterable[Settings],
+    others: Iterable[Settings] = (),
+    former: Iterable[Slot] = (),
+) -> None:
+    """Give a plan the custom subnets of this host's networks, and the IPv6 subnets of others."""
+    own = list(own)
+    ipv6 = {IPv4Network(one.subnet): six for one in (*others, *own) if (six := one.ipv6)}
+    slots = (*former, *filter(None, (one.as_slot() for one in own)))
+    plan.custom.replace(slots, {} if plan.prefix is None else ipv6)
+
+
+class CustomNetworks:
+    """The owner of the custom subnets in ``plan``. Call :meth:`update` when the networks change."""
+
+    def __init__(
+        self, plan: AddressPlan, core: NetworkCore, mesh: Mesh, check_routes: CheckRoutes | None
+    ) -> None:
+        #: The custom subnets that only other hosts have.
+        self.absent: set[Network] = set()
+        self._plan = plan
+        self._core = core
+        self._mesh = mesh
+        self._check_routes = check_routes
+        #: The address for each allocated number of a slot.
+        self._in_slots: dict[int, int] = {}
+        #: The slots of removed networks, whose last addresses are released a moment later.
+        self._former: list[Slot] = []
+
+    def update(self) -> None:
+        """Follow the networks of all hosts."""
+        core = self._core
+        own = {IPv4Network(each.subnet) for each in core.own if each.slot}
+        self._former = [
+            one
+            for one in self._plan.custom.slots
+            if one.subnet not in own
+            and any(map(cidr_of(one.numbers).range.contains, self._in_slots))
+        ]
+        others = [one for one in core.networks if one not in core.own]
+        winners = (one for one in others if one not in core.catalogue.lost_to)
+        fill_plan(self._plan, core.own, winners, self._former)
+        ours = [span for one in core.own for span in one.ranges()]
+        self.absent = {
+            each
+            for one in others
+            for each in one.custom_subnets()
+            if not any(map(Range(int(each[0]), int(each[-1]) + 1).overlaps, ours))
+        }
+
+    def in_addresses(self, change: Change) -> tuple[list[int], list[Allocation]]:
+        """Follow the allocator; return what it has released and allocated, without slots."""
+        replaced = (one.addr for one in change.allocations if one.addr in self._in_slots)
+        gone = [self._in_slots.pop(one, one) for one in (*change.addrs_gone, *replaced)]
+        allocations = []
+        for one in change.allocations:
+            found = from_ring(self._plan, Cidr(one.addr, one.prefix_len))
+            if found.addr != one.addr:
+                self._in_slots[one.addr] = found.addr
+            allocations.append(Allocation(*found, one.ident, one.is_container))
+        if self._former:
+            self.update()
+        return gone, allocations
+
+    async def check_routes(self, subnet: Network) -> None:
+        """Raise ConfigError if this host has another route to a part of a subnet."""
+        if self._check_routes is not None:
+            await self._check_routes(subnet)
+
+    async def check_network(self, network: Settings, outside: OutsideLists) -> None:
+        """Raise ConfigError if anything has the addresses of a network that this host is to get."""
+        prefix = self._plan.prefix
+        if network.ipv6 is not None and prefix is not None and network.ipv6.overlaps(prefix):
+            raise ConfigError(
+                f"the subnet {network.ipv6} overlaps the nodes' prefix {prefix}; give another one"
+            )
+        for each in network.custom_subnets():
+            await self.check_routes(each)
+        if network.slot and network not in self._core.catalogue.claims:
+            lists = outside.lists().items()
+            used = (addr for (_, form), addrs in lists if form == FORM for addr in addrs)
+            if addr := next(filter(network.subnet.range.contains, used), None):
+                raise ConfigError(
+                    f'a container or host on the network "{DEFAULT_NETWORK}" has the address '
+                    f"{IPv4Address(addr)} of {network.subnet}; detach it, or give another subnet"
+                )
+
+    def check_unused(self, addresses: Iterable[Interface]) -> None:
+        """Raise ClaimConflictError if a reachable host has a fixed address without a number."""
+        for address in filter(self._lacks_number, addresses):
+            for peer, endpoints in self._core.endpoints.items():
+                for one in endpoints if peer != self._core.name else ():
+                    if address in one.addresses and self._mesh.routes.frame_hop(peer):
+                        host = known.nick if (known := self._mesh.peers.get(peer)) else peer
+                        raise ClaimConflictError(
+                            f"address {address} is in use by container {one.label} on {host}"
+                        )
+
+    def _lacks_number(self, address: Interface) -> bool:
+        custom = self._plan.custom
+        if (number := self._plan.number(address.ip)) is None:
+            return custom.pair_of(address.ip) is not None
+        return (slot := custom.slot_of(number)) is not None and number not in slot.window
