@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -32,6 +33,7 @@ NEEDS_MACHINES = [
 
 _GROUPS = ("/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd", "/sys/fs/cgroup")
 _SWITCH = "switch0"
+_REPLACED = re.compile(r"daemon: network \S+ not found|the node is replacing it")
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: Mounts that end with the shell, and then the program that becomes the shell's process.
 _BOOT = """
@@ -156,7 +158,17 @@ class Machine:
         return self.ask("systemctl", "is-system-running").stdout.strip()
 
     def ask(self, *words: str, timeout_s: float = 300) -> subprocess.CompletedProcess[str]:
-        """Run a command on the host, whatever its exit code."""
+        """Run a command on the host, whatever its exit code.
+
+        Compose is run again if it has met the replacement of a network, as the tutorial says.
+        """
+        done = self._ask(words, timeout_s)
+        is_compose = "docker compose" in " ".join(words)
+        if done.returncode and is_compose and _REPLACED.search(done.stdout + done.stderr):
+            return self._ask(words, timeout_s)
+        return done
+
+    def _ask(self, words: tuple[str, ...], timeout_s: float) -> subprocess.CompletedProcess[str]:
         # With the mount option nsdelegate, a host cannot move processes from outside its own group.
         join = cgroups.joining(f"{self._group}/payload/init.scope")
         return subprocess.run(
