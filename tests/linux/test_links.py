@@ -26,6 +26,7 @@ link set port9 master br9 alias "h\N{LATIN SMALL LETTER A WITH DIAERESIS}l lo" u
 link set far9 up
 link set port9 type bridge_slave hairpin on
 link add vx9 type vxlan id 4 dstport 4789
+link property add dev far9 altname ethwe9
 tuntap add tap9 mode tap
 """
 
@@ -38,7 +39,7 @@ def read_whole(raw: bytes) -> Any:
 
 def _by_pyroute2(message: Any) -> tuple[object, ...]:
     info = message.get_attr("IFLA_LINKINFO")
-    port = None
+    properties, port = message.get_attr("IFLA_PROP_LIST"), None
     if info is not None and info.get_attr("IFLA_INFO_SLAVE_KIND") == "bridge":
         port = info.get_attr("IFLA_INFO_SLAVE_DATA")
     return (
@@ -55,6 +56,7 @@ def _by_pyroute2(message: Any) -> tuple[object, ...]:
         port is not None and bool(port.get_attr("IFLA_BRPORT_MODE")),
         port is not None and port.get_attr("IFLA_BRPORT_STATE") == 3,
         message.get_nested("IFLA_XDP", "IFLA_XDP_ATTACHED") is not None,
+        () if properties is None else tuple(properties.get_attrs("IFLA_ALT_IFNAME")),
     )
 
 
@@ -70,6 +72,7 @@ def test_links_are_read_as_pyroute2_reads_them() -> None:
     port = found["port9"]
     assert (port.kind, port.bridge, port.hairpin) == ("veth", found["br9"].index, True)
     assert port.peer_index == found["far9"].index
+    assert found["far9"].altnames == ("ethwe9",)
     assert port.alias == "h\N{LATIN SMALL LETTER A WITH DIAERESIS}l lo"
 
 
