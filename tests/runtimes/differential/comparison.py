@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import subprocess
 from functools import partial
 
 import anyio
@@ -135,6 +136,9 @@ class Comparison:
     async def _probe_differences(self, version):
         # A busy machine misses responses, so rounds add up. A wrong result never goes away.
         found, reached, names = set(), set(), set()
+        # A bridge takes another MAC address when it loses a port, and does not announce that.
+        for one in (*self.theirs, self.reference.host):
+            one.call(partial(subprocess.run, ["ip", "neighbour", "flush", "all"], check=True))
         for index in range(_ROUNDS_MAX):
             results = await gather(
                 connections(self.theirs, self.lan, version, 80),
