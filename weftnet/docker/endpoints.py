@@ -245,7 +245,7 @@ class Endpoints:
             endpoint.awaits_placement = setup.placed
             await self._sandboxes.join(endpoint, path, record)
             await self._sandboxes.place(endpoint)
-        except BaseException:
+        except BaseException:  # also a cancellation: no half-joined endpoint may stay
             self._sandboxes.leave(endpoint)
             raise
         return reply
