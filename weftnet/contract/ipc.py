@@ -512,6 +512,12 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     silent: bool = False
     silences: int = 0
     flaps: int = 0
+    #: The share of recent echoes without a response, from 0 to 1, on the overlay that ``overlay``
+    #: names. It is that of round trips, like ping's. None: too few echoes, or an old router.
+    loss: float | None = None
+    #: The link has lost a large share for ten seconds, and frames take another route if there is a
+    #: better one. ``degraded`` then says so. Lossy VXLAN beside a sleeve is in ``not_fast`` alone.
+    lossy: bool = False
     #: The age of the key that seals datagrams, None if unencrypted, and whether the peer renews
     #: keys.
     key_age_s: float | None = None
