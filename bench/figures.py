@@ -27,11 +27,11 @@ from bench.policy.export import ExportResult
 from bench.policy.run import PolicyResult
 from bench.policy.size import SizeResult
 from bench.startup.run import StartupResult
-from bench.system.ciphers import CipherResult
+from bench.system.ciphers import PIPELINE, CipherResult
 from bench.system.families import FamilyResult
 from bench.system.keys import KeysResult
 from bench.system.networks import NetworksResult
-from bench.system.run import SystemResult
+from bench.system.run import UDP_LARGE_PAYLOADS, SystemResult
 from bench.targets import Goal
 from bench.underlays.run import UnderlayResult
 
@@ -89,6 +89,12 @@ def _ratio(figures: Figures, key: str, ours: list[float], theirs: list[float]) -
     figures.put(key, statistics.median(ours) / statistics.median(theirs), singles)
 
 
+def _worst(figures: Figures, key: str, among: list[str]) -> None:
+    """Add the lowest of some figures under another key."""
+    if worst := min(among, key=figures.values.__getitem__, default=""):
+        figures.put(key, figures.values[worst], list(figures.spread[worst]))
+
+
 def _add_flow_cache(figures: Figures, result: SystemResult) -> None:
     """Add what the flow cache gains between hosts and on one, and what it costs other traffic."""
     for key, measured, other in (
@@ -105,12 +111,22 @@ def _add_flow_cache(figures: Figures, result: SystemResult) -> None:
             _ratio(figures, key, measured["weft"], measured[other])
 
 
+def _add_large_udp(figures: Figures, result: SystemResult) -> None:
+    """Add the ratio to kernel VXLAN for each size of large datagrams, and the worse of them."""
+    keys = []
+    for size in UDP_LARGE_PAYLOADS:
+        keys.append(f"udp{size}_pps_over_vxlan")
+        _ratio(figures, keys[-1], result.udp_pps["weft"][size], result.udp_pps["vxlan"][size])
+    _worst(figures, "udp_large_over_vxlan", keys)
+
+
 def add_system(figures: Figures, result: SystemResult) -> None:
     """Add the figures of whole nodes, and the medians that they come from."""
     small = {variant: by_size[SMALL_PAYLOAD] for variant, by_size in result.udp_pps.items()}
     _ratio(figures, "tcp1_over_vxlan", result.tcp1_gbps["weft"], result.tcp1_gbps["vxlan"])
     _ratio(figures, "tcp4_over_vxlan", result.tcp4_gbps["weft"], result.tcp4_gbps["vxlan"])
     _ratio(figures, "udp64_pps_over_vxlan", small["weft"], small["vxlan"])
+    _add_large_udp(figures, result)
     tcp1, cut = result.tcp1_gbps, result.tcp1_cut_gbps
     _ratio(figures, "sleeve_tcp1_over_vxlan", tcp1["sleeve"], tcp1["vxlan"])
     _ratio(figures, "pipeline_tcp1_over_vxlan", tcp1["pipeline"], tcp1["vxlan"])
@@ -184,11 +200,14 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
     idle, loaded = result.under_load.idle_us, result.under_load.loaded_us
     compared = {"tcp1": tcp, "rr": rr, "crr": crr, "redis": redis, "loaded_rtt": loaded}
     _ratio(figures, "gcm_loaded_rtt_over_idle", loaded["gcm"], idle["gcm"])
+    tcp16 = result.tcp16_gbps
+    _ratio(figures, "workers_tcp16_over_pipeline", tcp16["gcm"], tcp16[PIPELINE])
     for rival in result.rivals:
         for name, measured in compared.items():
             _ratio(figures, f"gcm_{name}_over_{rival}", measured["gcm"], measured[rival])
     for name, measured in (
         ("tcp1_gbps", tcp),
+        ("tcp16_gbps", tcp16),
         ("udp64_pps", udp),
         ("rr_per_s", rr),
         ("crr_per_s", crr),
@@ -498,8 +517,7 @@ def _add_workers(figures: Figures, found: list[Benchmark]) -> None:
         )
         keys.append(f"workers2_over_1_{way}")
         _ratio(figures, keys[-1], *by_workers)
-    if worse := min(keys, key=figures.values.__getitem__, default=""):
-        figures.put("workers2_over_1", figures.values[worse], list(figures.spread[worse]))
+    _worst(figures, "workers2_over_1", keys)
 
 
 def add_stages(figures: Figures, measured: BenchmarkFile) -> None:

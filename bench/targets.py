@@ -48,7 +48,7 @@ GOALS = (
     ),
     Goal("pipeline_tcp1_over_vxlan", "TCP, 1 stream, --loops none ÷ kernel VXLAN"),
     Goal("rr_over_vxlan", "requests/s ÷ kernel VXLAN", reach=1.25, aim=1.45),
-    Goal("crr_over_vxlan", "new connections/s ÷ kernel VXLAN", reach=0.9, aim=1.0),
+    Goal("crr_over_vxlan", "new connections/s ÷ kernel VXLAN", reach=0.85, aim=1.0),
     Goal("redis_over_vxlan", "Redis, requests/s ÷ kernel VXLAN"),
     Goal("tcp1_over_uncached", "TCP, 1 stream ÷ with --no-flow-cache"),
     Goal("rr_over_uncached", "requests/s ÷ with --no-flow-cache"),
@@ -58,7 +58,7 @@ GOALS = (
         reach=0.9,
     ),
     Goal("local_crr_200_networks_over_none", "the same between containers of one host"),
-    Goal("crr_over_uncached", "new connections/s ÷ with --no-flow-cache"),
+    Goal("crr_over_uncached", "new connections/s ÷ with --no-flow-cache", reach=0.97),
     Goal(
         "service_rr_over_uncached",
         "requests/s to a ClusterIP Service ÷ with --no-flow-cache",
@@ -75,6 +75,9 @@ GOALS = (
     Goal("local_rr_over_bridge", "on one host: requests/s ÷ a plain bridge"),
     Goal("local_redis_over_bridge", "on one host: Redis, requests/s ÷ a plain bridge"),
     Goal("udp64_pps_over_vxlan", "UDP, 64 bytes, received packets/s ÷ kernel VXLAN", reach=2.3),
+    Goal("udp512_pps_over_vxlan", "UDP, 512 bytes, received packets/s ÷ kernel VXLAN"),
+    Goal("udp1382_pps_over_vxlan", "UDP, 1,382 bytes, received packets/s ÷ kernel VXLAN"),
+    Goal("udp_large_over_vxlan", "UDP, the worse of 512 and 1,382 bytes ÷ kernel VXLAN", reach=1.0),
     Goal(
         "rtt_over_vxlan_us",
         "ping round trip − kernel VXLAN's",
@@ -346,9 +349,9 @@ GOALS = (
         aim=0.85,
     ),
     Goal(
-        "gcm_tcp1_over_wireguard_go", "TCP, 1 stream, AES-256-GCM ÷ wireguard-go", reach=2.2, aim=3
+        "gcm_tcp1_over_wireguard_go", "TCP, 1 stream, AES-256-GCM ÷ wireguard-go", reach=2.4, aim=3
     ),
-    Goal("gcm_rr_over_wireguard_go", "requests/s, AES-256-GCM ÷ wireguard-go", reach=1.8, aim=3),
+    Goal("gcm_rr_over_wireguard_go", "requests/s, AES-256-GCM ÷ wireguard-go", reach=1.9, aim=3),
     Goal(
         "gcm_loaded_rtt_over_idle",
         "round trip next to 16 TCP streams ÷ idle, AES-256-GCM",
@@ -364,6 +367,12 @@ GOALS = (
         at_least=False,
     ),
     Goal("gcm_tcp1_over_nebula", "TCP, 1 stream, AES-256-GCM ÷ Nebula"),
+    Goal("gcm_rr_over_nebula", "requests/s, AES-256-GCM ÷ Nebula", reach=1.05),
+    Goal(
+        "workers_tcp16_over_pipeline",
+        "TCP, 16 streams, AES-256-GCM: workers ÷ anyio pipeline",
+        reach=1.1,
+    ),
     Goal("gcm_redis_over_wireguard_go", "Redis, requests/s, AES-256-GCM ÷ wireguard-go"),
     Goal("gcm_redis_over_nebula", "Redis, requests/s, AES-256-GCM ÷ Nebula"),
     Goal("keys_tcp1_over_password", "TCP, 1 stream, with host keys ÷ with a password", reach=0.95),

@@ -40,10 +40,11 @@ _TCP1: Final = "TCP, 1 stream, Gbit/s"
 _RR: Final = "Requests/s"
 _CRR: Final = "New connections/s"
 _REDIS: Final = "Redis, requests/s"
-_UDP: Final = f"UDP, {UDP_PAYLOAD_BYTES} bytes, packets/s"
+_UDP_OF: Final = "UDP, {:,} bytes, packets/s"
+_UDP: Final = _UDP_OF.format(UDP_PAYLOAD_BYTES)
 _UDP_REASON: Final = (
-    "Weftnet's UDP figure comes from its router, not from the kernel's fast path: the router packs"
-    " a flood of small datagrams\ninto few large ones, while kernel VXLAN sends each one alone."
+    "Weftnet's UDP figures come from its router, not from the kernel's fast path: the router packs"
+    " a flood of datagrams\ninto few large ones, while kernel VXLAN sends each one alone."
 )
 #: The parts with too many figures for one table: regions, and a pattern for the keys of each.
 #: The first match counts. All other figures stand in the region that has the part's name.
@@ -71,14 +72,17 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def _clear_series(found: Selection) -> list[Series]:
     system = found.system
-    small = {variant: by_size[UDP_PAYLOAD_BYTES] for variant, by_size in system.udp_pps.items()}
+    udp = (
+        Series(_UDP_OF.format(size), {name: rates[size] for name, rates in system.udp_pps.items()})
+        for size in system.udp_pps["weft"]
+    )
     return [
         Series(_TCP1, system.tcp1_gbps, 1),
         Series(_RR, system.rr_per_s),
         Series(_CRR, system.crr_per_s),
         Series(_REDIS, system.redis_per_s),
         Series("TCP, 4 streams, Gbit/s", system.tcp4_gbps, 1),
-        Series(_UDP, small),
+        *udp,
     ]
 
 

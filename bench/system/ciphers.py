@@ -1,7 +1,8 @@
 """Encrypted paths in one lab: Weftnet with each cipher and unencrypted, wireguard-go, and Nebula.
 
 Each variant has its own two hosts, and only one of them has traffic at a time. All have the same
-container MTU. Every round measures each variant once, in an order that rotates.
+container MTU. Every round measures each variant once, in an order that rotates. Two more hosts
+encrypt in the anyio pipeline, which is compared with the workers at 16 streams.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from bench.rivals import offloads, programs
 from bench.rivals.overlays import RIVALS, Rival
 from bench.system import load
 from bench.system.load import LoadedRtt, LoadError, Pair
-from bench.system.paths import CONTAINER_MTU
+from bench.system.paths import CONTAINER_MTU, MESHES
 from bench.system.redis import Redis
 from bench.system.run import Settings
 from weftnet.lab import preflight
@@ -25,6 +26,7 @@ from weftnet.lab.lab import Lab
 
 #: Weftnet's variants, and the cipher that each offers; None: without a password.
 VARIANTS = {"plain": None, "secretbox": "secretbox", "gcm": "aes-256-gcm"}
+PIPELINE = "gcm_pipeline"
 _PASSWORD = "a benchmark's password"
 
 
@@ -47,14 +49,17 @@ class CipherResult(msgspec.Struct):
     ciphers: dict[str, str]
     rivals: dict[str, RivalFacts]
     under_load: LoadedRtt
+    tcp16_gbps: dict[str, list[float]]
 
 
-async def _start_weft(variant: str, hosts: Sequence[Host], result: CipherResult) -> Pair:
-    cipher = VARIANTS[variant]
+async def _start_weft(
+    variant: str, cipher: str | None, hosts: Sequence[Host], result: CipherResult, *options: str
+) -> Pair:
     first, second = hosts
     for host, peers in ((first, []), (second, [first.address])):
         await host.start_weft(
             "--no-fastdp",  # compare frames that the router alone forwards
+            *options,
             mtu=CONTAINER_MTU,
             peers=peers,
             password=_PASSWORD if cipher else None,
@@ -87,14 +92,21 @@ async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) 
     """
     udp_tool, rr_tool = (load.build_tool(name, build_dir) for name in ("udp_blast", "tcp_rr"))
     redis = Redis(build_dir)
-    result = CipherResult({}, {}, {}, {}, {}, {}, {}, LoadedRtt())
-    async with Lab(nodes=2 * (len(VARIANTS) + len(rivals))) as lab:
+    result = CipherResult({}, {}, {}, {}, {}, {}, {}, LoadedRtt(), {})
+    async with Lab(nodes=2 * (len(VARIANTS) + 1 + len(rivals))) as lab:
         ends = zip(lab.hosts[::2], lab.hosts[1::2], strict=True)
-        pairs = [await _start_weft(variant, next(ends), result) for variant in VARIANTS]
+        ours = {
+            name: await _start_weft(name, cipher, next(ends), result)
+            for name, cipher in VARIANTS.items()
+        }
+        pipeline = await _start_weft(
+            PIPELINE, VARIANTS["gcm"], next(ends), result, *MESHES["pipeline"]
+        )
+        pairs = list(ours.values())
         for rival in rivals:
             pairs.append(await rival.connect(lab, next(ends), CONTAINER_MTU))
             result.rivals[rival.variant] = await _describe(rival, pairs[-1])
-        for pair in pairs:
+        for pair in (*pairs, pipeline):
             await load.warm_up(pair, settings.turn_mb)
         for number in range(settings.rounds):
             print(f"  ciphers, round {number + 1} of {settings.rounds}", flush=True)
@@ -103,6 +115,13 @@ async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) 
                 turn, streams=1, seconds=settings.tcp_s, turn_mb=settings.turn_mb
             )
             load.add_round(result.tcp1_gbps, gbps)
+            gbps = await load.tcp_in_turns(
+                load.rotated([ours["gcm"], pipeline], number),
+                streams=load.LOADED_STREAMS,
+                seconds=settings.tcp_s,
+                turn_mb=settings.turn_mb,
+            )
+            load.add_round(result.tcp16_gbps, gbps)
             requests = await load.requests_in_turns(turn, rr_tool, turns=settings.request_turns)
             load.add_round(result.rr_per_s, requests["rr"])
             load.add_round(result.crr_per_s, requests["crr"])

@@ -31,8 +31,8 @@ SETTLE_S = 3.0
 RULES_SETTLE_S = 1.5
 LONE_INTERVAL_S = 0.01
 LOSS = 0.01
-#: Further payloads for the plot, next to 64 bytes. The largest fills the container's MTU.
-UDP_PLOT_PAYLOADS = (512, CONTAINER_MTU - 28)
+#: Further payloads, next to 64 bytes. The largest fills the container's MTU.
+UDP_LARGE_PAYLOADS = (512, CONTAINER_MTU - 28)
 #: Offloads switched off to imitate a network card that cannot cut VXLAN super-frames itself.
 CUT_FEATURES = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
 
@@ -51,7 +51,7 @@ class Settings:
     close_request_turns: int = 10
     redis_requests: int = 20_000
     udp_s: float = 0.5
-    udp_plot_s: float = 0.3
+    udp_large_s: float = 0.3
     pings: int = 100
     ping_interval_s: float = 0.005
     idle_s: float = 12.0
@@ -139,7 +139,7 @@ class SystemBench:
             host_rr_per_s={},
             local=LocalResult(),
             udp_pps={
-                name: {size: [] for size in (load.UDP_PAYLOAD_BYTES, *UDP_PLOT_PAYLOADS)}
+                name: {size: [] for size in (load.UDP_PAYLOAD_BYTES, *UDP_LARGE_PAYLOADS)}
                 for name in VARIANTS
             },
             udp64_sent_pps=_empty(),
@@ -162,7 +162,7 @@ class SystemBench:
         for number in range(self.settings.rounds):
             print(f"  round {number + 1} of {self.settings.rounds}", flush=True)
             for pair in self._in_turn(number, VARIANTS):
-                await self._measure(pair, for_plot=number == 0)
+                await self._measure(pair)
             await self._tcp(self._in_turn(number, VARIANTS), 1, self.result.tcp1_gbps)
             await self._tcp(self._in_turn(number, VARIANTS), 4, self.result.tcp4_gbps)
             await self._requests(self._in_turn(number, VARIANTS))
@@ -300,7 +300,7 @@ class SystemBench:
     def _in_turn(self, number: int, variants: tuple[str, ...]) -> list[Pair]:
         return load.rotated([self.pairs[name] for name in variants], number)
 
-    async def _measure(self, pair: Pair, *, for_plot: bool) -> None:
+    async def _measure(self, pair: Pair) -> None:
         name, settings, result = pair.variant, self.settings, self.result
         result.rtt_us[name].append(
             await load.rtt_us(pair, count=settings.pings, interval_s=settings.ping_interval_s)
@@ -311,9 +311,7 @@ class SystemBench:
             result.router_cores_per_gbps.append((self._router_cpu_ns() - before) / 1e9 / gbps)
         for payload, rates in result.udp_pps[name].items():
             small = payload == load.UDP_PAYLOAD_BYTES
-            if not small and not for_plot:
-                continue
-            seconds = settings.udp_s if small else settings.udp_plot_s
+            seconds = settings.udp_s if small else settings.udp_large_s
             rate = await load.udp_pps(pair, self.udp_tool, payload=payload, seconds=seconds)
             rates.append(rate.received_pps)
             if small:

@@ -20,6 +20,9 @@ def by_variant(raw: list[float], vxlan: list[float], weft: list[float]) -> dict[
 
 
 def system_result() -> SystemResult:
+    small = by_variant([1e5] * 3, [1e5] * 3, [2e5, 3e5, 2.6e5]) | {"pipeline": [1e5] * 3}
+    medium = by_variant([8e4] * 3, [5e4] * 3, [9e4] * 3)
+    large = by_variant([7e4] * 3, [4e4] * 3, [5e4, 6e4, 7e4])
     return SystemResult(
         tcp1_gbps=by_variant([20, 22, 21], [20, 10, 30], [8, 9, 7]),
         tcp4_gbps=by_variant([20, 20, 20], [20, 20, 20], [6, 6, 6]),
@@ -34,12 +37,8 @@ def system_result() -> SystemResult:
             redis_per_s={"bridge": [80e3] * 3, "weft": [88e3] * 3, "uncached": [79e3] * 3},
         ),
         udp_pps={
-            "raw": {64: [1e5, 1e5, 1e5], 512: [1.0]},
-            "vxlan": {64: [1e5, 1e5, 1e5], 512: [1.0]},
-            "weft": {64: [2e5, 3e5, 2.6e5], 512: [1.0]},
-            "uncached": {64: [2e5, 2e5, 2e5], 512: [1.0]},
-            "pipeline": {64: [1e5, 1e5, 1e5], 512: [1.0]},
-            "sleeve": {64: [2e5, 3e5, 2.6e5], 512: [1.0]},
+            variant: {64: rates, 512: medium[variant], 1382: large[variant]}
+            for variant, rates in small.items()
         },
         udp64_sent_pps=by_variant([1], [1], [1]),
         rtt_us=by_variant([30, 40, 35], [50, 50, 50], [130, 240, 135]),
@@ -74,6 +73,7 @@ def cipher_result() -> CipherResult:
             rounds([900] * 3, [1500] * 3, [1000, 2000, 1500], [30e3] * 3, [9e3] * 3),
             rounds([9] * 3, [5] * 3, [8] * 3, [4] * 3, [2] * 3),
         ),
+        tcp16_gbps={"gcm": [6, 7, 5], "gcm_pipeline": [5] * 3},
         ciphers={},
         rivals={
             "wireguard_go": RivalFacts("v0.1.2", "go1.2.3", Offloads(6e4, 5e4, 5e4, 4e4, 1500)),

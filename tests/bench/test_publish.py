@@ -89,7 +89,7 @@ def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
 
 def test_the_readme_explains_udp_and_names_ipv6_if_it_was_measured(tree: Tree) -> None:
     tree.publish()
-    assert all("packs a flood of small datagrams" in tree.files()[each] for each in (README, PAGE))
+    assert all("packs a flood of datagrams" in tree.files()[each] for each in (README, PAGE))
     assert "IPv6" not in tree.files()[README]
     others = ("clear", "gcm", "gcm-tcp6", "underlay6", "underlay6-tcp6")
     ours = {"clear-tcp6": [6.0]} | {name: [10.0] for name in others}
@@ -118,7 +118,11 @@ def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
         "`python -m bench system` on 2001-02-03",
         "Z80, 2 cores, Linux 6.1",
         "Weftnet 9.8.7 (commit abc123)",
-        "| Weftnet, anyio pipeline | 4.0 | 10,000 | 3,000 | 30,000 | 3.0 | 100,000 |",
+        "| Weftnet, anyio pipeline | 4.0 | 10,000 | 3,000 | 30,000 | 3.0 | 100,000 | 45,000 |",
+        "| 1.50 | 1.25 to 1.75 | `udp1382_pps_over_vxlan` |",
+        "| 1.50 | 1.25 to 1.75 | `udp_large_over_vxlan` |",
+        "| 0.80 | 0.75 to 0.90 | `gcm_rr_over_nebula` |",
+        "| 1.20 | 1.00 to 1.40 | `workers_tcp16_over_pipeline` |",
         "| Weftnet, no flow cache | 6.4 | 16,000 |",
         "| plain bridge | 20.0 | 40,000 | 80,000 |",
         "| From a container to a ClusterIP Service | 15,000 | 10,000 |",

@@ -24,7 +24,7 @@ SHORT = Settings(
     close_request_turns=1,
     redis_requests=1000,
     udp_s=0.3,
-    udp_plot_s=0.1,
+    udp_large_s=0.1,
     pings=20,
     ping_interval_s=0.002,
     idle_s=0.5,
@@ -74,7 +74,13 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 @pytest.mark.daily
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:
     result = await ciphers.measure(tmp_path, SHORT, rivals=())
-    assert result.ciphers == {"plain": "none", "secretbox": "secretbox", "gcm": "aes-256-gcm"}
+    assert result.ciphers == {
+        "plain": "none",
+        "secretbox": "secretbox",
+        "gcm": "aes-256-gcm",
+        "gcm_pipeline": "aes-256-gcm",
+    }
+    assert all(result.tcp16_gbps[variant][0] > 0 for variant in ("gcm", ciphers.PIPELINE))
     requests = (result.rr_per_s, result.crr_per_s, result.redis_per_s)
     for measured in (result.tcp1_gbps, result.udp64_pps, *requests):
         assert all(measured[variant][0] > 0 for variant in ciphers.VARIANTS)
