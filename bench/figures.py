@@ -34,6 +34,7 @@ from bench.system.networks import NetworksResult
 from bench.system.run import UDP_LARGE_PAYLOADS, SystemResult
 from bench.targets import Goal
 from bench.underlays.run import UnderlayResult
+from bench.wan.run import WanResult
 
 SMALL_PAYLOAD = 64
 
@@ -188,6 +189,16 @@ def add_underlays(figures: Figures, result: UnderlayResult) -> None:
         for path, lost in found.steady_lost.items():
             suffix = "" if path == "weft" else f"_{path}"
             figures.put(f"{prefix}udp_50m_lost{suffix}", statistics.median(lost), lost)
+
+
+def add_wan(figures: Figures, result: WanResult) -> None:
+    """Add the figures of WAN lines; the keys of other overlays end in their names."""
+    for key, by_variant in result.rounds.items():
+        for variant, values in by_variant.items():
+            suffix = "" if variant == "weft" else f"_{variant}"
+            figures.put(key + suffix, statistics.median(values), values)
+    bursts = [result.rounds[f"wan_{line}_arrived"]["weft"] for line in ("uplink", "stream")]
+    figures.put("wan_bursts_arrived", min(map(statistics.median, bursts)), list(map(min, *bursts)))
 
 
 def add_ciphers(figures: Figures, result: CipherResult) -> None:

@@ -49,6 +49,7 @@ from bench.figures import (
     add_startup,
     add_system,
     add_underlays,
+    add_wan,
 )
 from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
@@ -78,6 +79,8 @@ from bench.system.run import SystemResult
 from bench.system.run import run as run_system
 from bench.underlays.run import UnderlayResult
 from bench.underlays.run import run as run_underlays
+from bench.wan.run import WanResult
+from bench.wan.run import run as run_wan
 from weftnet.base.errors import WeftError
 
 T = TypeVar("T")
@@ -312,6 +315,13 @@ PARTS: Final = {
             UnderlayResult,
             run_underlays,
             add_underlays,
+        ),
+        Part(
+            "wan",
+            "slow, long, lossy and changing lines, next to kernel VXLAN and wireguard-go",
+            WanResult,
+            lambda: run_wan(BUILD),
+            add_wan,
         ),
         Part(
             "system",

@@ -683,6 +683,28 @@ GOALS = (
         unit="s",
     ),
     Goal(
+        "wan_bursts_arrived",
+        "share of bursts that arrives, at a slow uplink or over TCP, the worse",
+        reach=0.99,
+        digits=3,
+    ),
+    Goal(
+        "route_change_ms",
+        "longest gap after a new default route",
+        reach=3000,
+        at_least=False,
+        digits=0,
+        unit="ms",
+    ),
+    Goal(
+        "idle_pair_bytes_per_s",
+        "traffic of an idle pair of nodes, both directions",
+        reach=200,
+        at_least=False,
+        digits=0,
+        unit="bytes/s",
+    ),
+    Goal(
         "cluster_5000_rss_mb",
         "peak memory of control among 5,000 Nodes and 150,000 pods",
         reach=250,

@@ -59,6 +59,29 @@ _SUBJECTS: Final = {
     "stages": {"workers": r"^workers"},
     "mesh": {"mesh-idle": r"^idle_|^control_cpu", "mesh-memory": r"_mb"},
 }
+_WAN_VARIANTS: Final = {"": "Weftnet", "_vxlan": "Kernel VXLAN", "_wireguard_go": "wireguard-go"}
+#: The rows of the table of WAN lines by key: the line, the figure, and its format.
+_WAN_ROWS: Final = {
+    "wan_uplink_arrived": (
+        "the host's own uplink has 20 Mbit/s",
+        "arrived of 15 × 60 kB twice a second",
+        ".1%",
+    ),
+    "wan_reassembly_arrived": (
+        "that uplink, idle again",
+        "arrived of fragmented datagrams",
+        ".1%",
+    ),
+    "wan_stream_arrived": (
+        "100 Mbit/s and 50 ms; Weftnet over TCP",
+        "arrived of 200 × 1,200 bytes once a second",
+        ".1%",
+    ),
+    "route_change_ms": ("a new default route", "longest gap, ms; 20 is no loss", ",.0f"),
+    "wan_lossy_arrived": ("60 % loss, beside a third host", "arrived after 20 s", ".1%"),
+    "wan_mtu_kept": ("an overloaded policer", "a container's path MTU, after ÷ before", ".2f"),
+    "idle_pair_bytes_per_s": ("no traffic", "bytes a second, both directions", ",.0f"),
+}
 #: The first series of a table are also in its chart.
 _PANELS: Final = 4
 
@@ -167,6 +190,18 @@ def _loaded(found: Selection) -> str:
     return _table([*head, "These streams, Gbit/s"], rows)
 
 
+def _wan_lines(figures: Figures) -> str:
+    rows = (
+        [
+            line,
+            figure,
+            *(f"{figures.values[key + each]:{form}}".replace("%", " %") for each in _WAN_VARIANTS),
+        ]
+        for key, (line, figure, form) in _WAN_ROWS.items()
+    )
+    return _table(["Line", "Figure", *_WAN_VARIANTS.values()], rows)
+
+
 def _machine(record: Run) -> str:
     return f"{record.cpu}, {record.cores} cores, Linux {record.kernel}"
 
@@ -177,7 +212,7 @@ def _busy_warning(*records: Run) -> str:
     return ""
 
 
-def _part_regions(
+def part_regions(
     part: str, figures: Figures, record: Run, caveats: Mapping[str, str]
 ) -> dict[str, str]:
     """Return a part's tables by region. The record of its run follows the last table."""
@@ -192,6 +227,8 @@ def _part_regions(
             rows[next(matching, part)].append([label, goal.text(value), spread, f"`{goal.key}`"])
     head = ["Figure", "Measured", "Single rounds", "Key"]
     regions = {region: _table(head, each) for region, each in rows.items()}
+    if part == "wan":
+        regions["wan-lines"] = _wan_lines(figures)
     commit = record.commit.replace("+", " with uncommitted changes")
     regions[part] += (
         f"\n\n`python -m bench {part}` on {record.began:%Y-%m-%d}: {_machine(record)},"
@@ -233,7 +270,7 @@ def page_regions(found: Selection) -> dict[str, str]:
         "settings": _settings(found),
     }
     for part, record in found.runs.items():
-        regions |= _part_regions(part, found.figures[part], record, _caveats(found))
+        regions |= part_regions(part, found.figures[part], record, _caveats(found))
     return regions
 
 

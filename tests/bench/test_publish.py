@@ -18,9 +18,10 @@ from bench.environment import ROOT, Run
 from bench.parts import PARTS
 from bench.policy.export import ExportResult
 from bench.policy.size import SizeResult
-from bench.publish.files import PAGE, README, publish
+from bench.publish.files import PAGE, README, publish, publish_part
 from bench.publish.selection import PublishError
 from bench.system.families import FamilyResult
+from bench.wan.run import WanResult
 from tests.bench.samples import cipher_result, system_result
 
 RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
@@ -192,6 +193,25 @@ def test_a_part_without_a_result_keeps_what_was_published(tree: Tree) -> None:
     PARTS["cluster"].forget(tree.results)
     tree.publish()
     assert tree.files() == before
+
+
+def test_one_part_is_published_without_the_others(tree: Tree) -> None:
+    PARTS["system"].forget(tree.results)
+    with pytest.raises(PublishError, match="no result of wan; run `python -m bench wan`"):
+        publish_part("wan", tree.results, tree.root)
+    with pytest.raises(PublishError, match="published together"):
+        publish_part("ciphers", tree.results, tree.root)
+    shares = ("uplink", "reassembly", "stream", "lossy")
+    keys = (*(f"wan_{each}_arrived" for each in shares), "wan_mtu_kept", "idle_pair_bytes_per_s")
+    rounds = {key: {"weft": [0.995], "vxlan": [1.0], "wireguard_go": [0.4]} for key in keys}
+    rounds["route_change_ms"] = {"weft": [1500.0], "vxlan": [20.0], "wireguard_go": [21.0]}
+    tree.keep("wan", WanResult(rounds))
+    before = tree.region("encrypted"), tree.files()[README]
+    publish_part("wan", tree.results, tree.root)
+    assert "twice a second | 99.5 % | 100.0 % | 40.0 % |" in tree.region("wan-lines")
+    assert "| 1,500 | 20 | 21 |" in tree.region("wan-lines")
+    assert "| 0.995 | 0.995 to 0.995 | `wan_bursts_arrived` |" in tree.region("wan")
+    assert (tree.region("encrypted"), tree.files()[README]) == before
 
 
 def test_each_figure_stands_once_under_its_subject(tree: Tree) -> None:

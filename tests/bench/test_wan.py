@@ -1,0 +1,60 @@
+"""The benchmark of WAN lines, as short as it gets. Kernel VXLAN shows that each line is real."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from bench.figures import Figures, add_wan
+from bench.system.load import build_tool
+from bench.wan import run
+from bench.wan.lines import Settings
+from bench.wan.run import WanResult
+from weftnet.router.connections.forwarder import FRAG_TEST_S
+
+
+def test_the_worse_line_counts_for_bursts() -> None:
+    uplink = {"weft": [1.0, 0.9, 0.7], "vxlan": [0.5, 0.5, 0.5]}
+    stream = {"weft": [0.8, 1.0, 0.6], "vxlan": [1.0, 1.0, 1.0]}
+    figures = Figures()
+    add_wan(figures, WanResult({"wan_uplink_arrived": uplink, "wan_stream_arrived": stream}))
+    assert figures.values["wan_bursts_arrived"] == 0.8
+    assert figures.spread["wan_bursts_arrived"] == (0.6, 0.9)
+    assert figures.values["wan_uplink_arrived_vxlan"] == 0.5
+
+
+def test_the_idle_line_is_watched_for_a_whole_period_of_the_fragmentation_test() -> None:
+    assert Settings(Path()).idle_s >= FRAG_TEST_S
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(400)
+@pytest.mark.anyio
+@pytest.mark.daily
+async def test_every_line_is_measured(tmp_path: Path) -> None:
+    short = Settings(
+        build_tool("delay_line", tmp_path),
+        rounds=1,
+        bursts_s=1,
+        route_s=2,
+        settle_s=0.1,
+        lossy_s=3,
+        policed_s=1,
+        idle_s=12,
+    )
+    figures = Figures()
+    add_wan(figures, await run.measure(short, ("weft", "vxlan")))
+    found = figures.values
+    for key in (
+        "wan_uplink_arrived",
+        "wan_reassembly_arrived",
+        "wan_stream_arrived",
+        "wan_mtu_kept",
+    ):
+        assert found[f"{key}_vxlan"] == 1
+        assert found[key] > 0
+    assert 0.15 < found["wan_lossy_arrived_vxlan"] < 0.65
+    assert found["route_change_ms"] > 0
+    assert found["route_change_ms_vxlan"] < 1500
+    assert found["idle_pair_bytes_per_s"] > 0
