@@ -149,6 +149,62 @@ def node(
     return NodeView(**(values | changes))
 
 
+def every_kind_of_peer() -> NodeView:
+    """Return a node with connections, targets and paths in every state."""
+    names = {
+        number: PeerName.from_int(0xCE << 40 | number << 32 | number) for number in range(2, 12)
+    }
+    nicks = {number: f"host{number}" for number in names} | {5: "\x1b[2Jhost5\u202e"}
+
+    def at(number: int) -> dict[str, Any]:
+        return {"peer": names[number], "nick": nicks[number], "address": f"10.95.0.{number}:6783"}
+
+    def link(number: int, **changes: Any) -> ForwarderReport:
+        peer, nick, addr = at(number).values()
+        return forwarder(peer=peer.octets, nick=nick, addr=addr, **changes)
+
+    sealed: dict[str, Any] = {"cipher": "aes-256-gcm", "mtu": 1414, "key_age_s": 70.25}
+    by_router = "it is encrypted with aes-256-gcm, which is faster in the router"
+    connections = (
+        live(**at(2), sealed=True, key_age_s=40.0, renews_keys=True, host_key=b"\xab" * 32),
+        live(**at(3) | {"address": "10.95.0.3:44843"}, sealed=False, outbound=False),
+        live(**at(4), sealed=True, key_age_s=90.0),
+        live(**at(5), state="pending"),
+        live(**at(6)),
+        live(**at(7)),
+        target("connecting"),
+        target("retrying", "connection refused"),
+        target("failed", "no route to host", 12.0),
+        target("failed", "connected to ourself"),
+        target("waiting", retry_in_s=0.1),
+    )
+    forwarders = (
+        link(2, **sealed, rtt_us=421, pmtu_bytes=1500, not_fast=by_router, not_cached="not fast"),
+        link(3, overlay="fastdp", rtt_us=38, not_cached="", heard_ago_s=1.5, kernel_tx_frames=4),
+        link(4, cipher="secretbox", rtt_us=7400, echoes=False, segments_refused="EIO"),
+        link(5, state="pending", mtu=0, not_fast="the sleeve is not established"),
+        link(6, overlay="tcp", rtt_us=53_000, stack_frag=True),
+        link(7, degraded='PMTU below "1438"\n', not_fast="the peer receives no VXLAN heartbeats"),
+    )
+    others = (PeerView(names[number], nicks[number], number, 1, 0) for number in range(3, 12))
+    view = node(member(connections=connections, peers=(*pair(), *others)), forwarders=forwarders)
+    assert view.report is not None
+    hops = {number: number for number in (2, 3, 4, 6, 7)} | dict.fromkeys((5, 8, 9, 10), 2)
+    snapshot = replace(
+        view.snapshot,
+        connections=tuple(Connection(each.peer, "", 6783, mtu=1400) for each in forwarders),
+        unicast=tuple(
+            UnicastRoute(names[to].octets, names[via].octets) for to, via in hops.items()
+        ),
+        paths=True,
+    )
+    path = link(8, **sealed, nat=True, rtt_us=12_300, pmtu_bytes=1500, not_fast=by_router)
+    relayed = {names[9].octets: "both ends are behind a NAT"}
+    return replace(
+        view, snapshot=snapshot, report=replace(view.report, paths=(path,), relayed=relayed)
+    )
+
+
 RANGE = Cidr.parse("10.32.0.0/16")
 FRESH = IpamStatus(
     state=State.IDLE,
