@@ -77,7 +77,7 @@ _WAN_ROWS: Final = {
         "arrived of 200 × 1,200 bytes once a second",
         ".1%",
     ),
-    "route_change_ms": ("a new default route", "longest gap, ms; 20 is no loss", ",.0f"),
+    "route_change_ms": ("a new default route", "longest gap between datagrams, ms", ",.0f"),
     "wan_lossy_arrived": ("60 % loss, beside a third host", "arrived after 20 s", ".1%"),
     "wan_mtu_kept": ("an overloaded policer", "a container's path MTU, after ÷ before", ".2f"),
     "idle_pair_bytes_per_s": ("no traffic", "bytes a second, both directions", ",.0f"),

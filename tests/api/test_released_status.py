@@ -50,8 +50,10 @@ TEMPLATES = (
     ),
     "{{.Router.Peers}}",
     "{{range .Router.Peers}}{{len .}} {{len .Connections}} {{json .Connections}}\n{{end}}",
-    "{{range .Router.Peers}}{{range .Connections}}{{range .}}{{.}},{{end}}{{else}}-{{end}}\n"
-    "{{end}}",
+    (
+        "{{range .Router.Peers}}{{range .Connections}}{{range .}}{{.}},{{end}}{{else}}-{{end}}\n"
+        "{{end}}"
+    ),
     "{{range .Router.Connections}}{{if .}}{{json .Attrs}}{{end}}{{if .Name}}!{{end}}{{end}}",
     "{{range .Router.Connections}}{{.address}}{{end}}",
     "{{range .Router.Peers}}{{range .Connections}}{{.Name.Other}}{{end}}{{end}}",
