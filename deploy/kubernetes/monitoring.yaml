@@ -518,7 +518,7 @@ spec:
         severity: warning
       annotations:
         summary: "{{ $labels.instance }} has {{ $value }} degraded connections"
-        description: The field degraded= of 'weft status connections' names each fault.
+        description: On the node, 'weft status connections' names each fault.
   
     - alert: WeftnetAttachFailing
       expr: increase(weft_attach_failures_total{job="weave-net", operation="attach"}[10m]) > 0

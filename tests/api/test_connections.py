@@ -5,18 +5,21 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from tests.api.views import THEM, forwarder, member, node, pair
-from weftnet.api.node_view import FloodsView, PeerView
+from weftnet.api.node_view import FloodsView
 from weftnet.api.views import connections, metrics, status
 from weftnet.api.views.overview import overview
+from weftnet.api.views.printable import json_text
+from weftnet.api.views.warnings import warnings
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import UnicastRoute
+from weftnet.contract.status import PeerRecord
 
 DIRECT, RELAYED, IDLE, LOST = (PeerName.parse(f"ce:0{n}:00:00:00:0{n}") for n in range(3, 7))
 
 
 def network(*, is_thin=False, has_paths=True):
     others = (DIRECT, RELAYED, IDLE, LOST)
-    peers = (*pair(), *(PeerView(name, f"host{n}") for n, name in enumerate(others, 3)))
+    peers = (*pair(), *(PeerRecord(str(name), f"host{n}") for n, name in enumerate(others, 3)))
     view = node(member(peers=peers, is_thin=is_thin))
     routes = tuple(UnicastRoute(each.octets, THEM.octets) for each in (THEM, *others[:3]))
     path = forwarder(peer=DIRECT.octets, nick="host3", addr="203.0.113.3:6783", nat=True)
@@ -43,9 +46,9 @@ def test_status_has_a_line_for_each_peer():
 
 
 def test_a_node_without_paths_says_so():
-    record = connections.path_records(network(has_paths=False))[3]
-    assert (record["Route"], record["Via"]) == ("relayed", str(THEM))
-    assert record["Reason"] == "direct paths are turned off on this node"
+    record = connections.peer_paths(network(has_paths=False))[3]
+    assert (record.route, record.via) == ("relayed", str(THEM))
+    assert record.reason == "direct paths are turned off on this node"
 
 
 def test_metrics_of_a_thin_mesh_only_count_idle_peers():
@@ -61,6 +64,23 @@ def test_the_web_ui_names_the_relay():
     assert (hosts[str(DIRECT)].state, hosts[str(IDLE)].state) == ("direct path", "idle")
     assert ("Direct path", "through a NAT") in hosts[str(DIRECT)].path
     assert hosts[str(RELAYED)].path[0] == ("Relayed by", "host2")
+
+
+def test_loss_is_shown_everywhere():
+    view = node(forwarders=(forwarder(loss=0.6, lossy=True, degraded="lossy"),))
+    assert status.connections(view).endswith(' mtu=1438 loss=60% degraded="lossy"\n')
+    assert '"Loss":0.6' in json_text(connections.own_connections(view))
+    sample = f'weft_peer_loss_ratio{{nickname="host2",peer="{THEM}"}} 0.6\n'
+    assert sample in metrics.exposition(view).decode()
+    assert ("Packet loss", "60 %") in overview(view, None, {}).hosts[1].path
+    (warning,) = warnings(view)
+    assert (warning.code, warning.text.endswith("(host2) (60%)")) == ("link-lossy", True)
+
+
+def test_a_stray_loss_changes_no_line_that_scripts_read():
+    view = node(forwarders=(forwarder(loss=0.02),))
+    assert (status.connections(view), warnings(view)) == (status.connections(node()), [])
+    assert b"weft_peer_loss_ratio{" not in metrics.exposition(node()), "unknown is not zero"
 
 
 def test_status_says_what_is_still_flooded():

@@ -14,6 +14,7 @@ from weftnet.api.node_view import NodeView
 from weftnet.api.views import report, status
 from weftnet.api.views.metrics import exposition
 from weftnet.api.views.overview import overview
+from weftnet.api.views.printable import json_bytes
 from weftnet.base.console import literal_console
 from weftnet.cli.render import print_report
 from weftnet.contract.ipc import FlowCacheReport, RouterReport
@@ -27,9 +28,13 @@ def caching(not_cached: str = "", **fields: Any) -> NodeView:
     return replace(view, report=replace(view.report, flow_cache=FlowCacheReport(**fields)))
 
 
+def decoded(view: NodeView) -> Any:
+    return msgspec.json.decode(json_bytes(report.build(view)))
+
+
 def tables(view: NodeView) -> str:
     out = io.StringIO()
-    print_report(report.build(view), literal_console(out, pipe_width=200))
+    print_report(decoded(view), literal_console(out, pipe_width=200))
     return out.getvalue()
 
 
@@ -51,7 +56,7 @@ def test_all_say_the_same(fields: dict[str, Any], text: str) -> None:
     view = caching(**fields)
     assert f"\n      FlowCache: {text}\n" in status.summary(view)
     assert ("Flow cache", text) in overview(view, None, {}).hosts[0].path
-    assert [each.detail for each in examine(report.build(view))] == [text]
+    assert [each.detail for each in examine(decoded(view))] == [text]
     assert f"flow cache {text.partition(';')[0]}\n" in tables(view)
 
 
@@ -76,8 +81,8 @@ def test_each_neighbour(reason: str, attribute: str, shown: str) -> None:
     view = caching(reason)
     assert status.connections(view).endswith(f" mtu=1438 {attribute}\n")
     assert ("Flow cache", shown) in overview(view, None, {}).hosts[1].path
-    whole = report.build(view)
-    for record in (*whole["Forwarders"], *report.connections(view)):
+    whole = decoded(view)
+    for record in (*whole["Forwarders"], *whole["Router"]["Connections"]):
         assert (record["Cached"], record["NotCached"]) == (not reason, reason or None)
     assert examine(whole)[0].detail.endswith("peers left out: no route") == bool(reason)
 
@@ -100,6 +105,6 @@ def test_an_older_router_says_nothing_of_it() -> None:
     view = replace(node(), report=msgspec.convert(sent, RouterReport))
     texts = status.summary(view), status.connections(view), exposition(view).decode(), tables(view)
     assert "cache" not in "".join(texts).lower()
-    whole = report.build(view)
+    whole = decoded(view)
     assert (whole["FlowCache"], whole["Forwarders"][0]["Cached"]) == (None, None)
     assert examine(whole) == []

@@ -52,7 +52,9 @@ def _unordered(line: str) -> tuple[list[str], float]:
 
 
 def test_sealed_connections() -> None:
-    view = node(member(connections=(live(sealed=True), live(sealed=True), live(sealed=False))))
+    view = node(
+        member(connections=(live(encrypted=True), live(encrypted=True), live(trusted=True)))
+    )
     key = {"state": "established", "type": "sleeve"}
     assert _of(view, "weave_connections") == {
         tuple(sorted((key | {"encryption": "yes"}).items())): 2,

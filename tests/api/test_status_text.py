@@ -11,13 +11,15 @@ import pytest
 from tests.api.networks import ENDPOINTS, NETWORKS
 from tests.api.views import THEM, US, forwarder, live, member, node, pair, sample, target
 from tests.control.router_link.fake_router import READY
-from weftnet.api.node_view import ConnectionView, KnownNetworks, LinkView, PeerView
+from weftnet.api.node_view import KnownNetworks
 from weftnet.api.views import report, status
+from weftnet.api.views.connections import own_connections
 from weftnet.api.views.printable import json_bytes, json_text, printable
 from weftnet.api.views.template import Template
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.contract.ipc import PathMtuChanged
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
 
@@ -50,13 +52,13 @@ def test_summary_of_the_vectors() -> None:
 )
 def test_a_peer_whose_bridge_takes_less(fast: bool, mtu: int, warned: int) -> None:
     ready = msgspec.structs.replace(READY, mtu=mtu)
-    text = status.summary(node(member(connections=(live(fast=fast),)), ready=ready))
+    text = status.summary(node(member(weave_fast={THEM: "host2"} if fast else {}), ready=ready))
     assert text.count("Warning: ce:02:00:00:00:02(host2): with Weave's fast datapath") == warned
     assert text.count("add the option --mtu 1376") == warned
 
 
 def test_summary_in_full() -> None:
-    peers = (*pair(established=False), PeerView(STRANGER, "x", 1, 2, 2, ()))
+    peers = (*pair(established=False), PeerRecord(str(STRANGER), "x", 1, 2, 2, ()))
     view = node(
         member(
             protocol=(2, 2),
@@ -96,10 +98,17 @@ def test_summary_in_full() -> None:
 
 
 def test_peers_in_both_states() -> None:
-    links = (LinkView(THEM, "h2", "b:1", True, True), LinkView(US, "h1", "c:1", False, False))
-    summary = status.summary(node(member(peers=(PeerView(STRANGER, "x", connections=links),))))
+    links = (
+        LinkRecord(str(THEM), "h2", "b:1", True, True),
+        LinkRecord(str(US), "h1", "c:1", False, False),
+    )
+    summary = status.summary(
+        node(member(peers=(PeerRecord(str(STRANGER), "x", connections=links),)))
+    )
     assert "          Peers: 1 (with 1 established, 1 pending connections)\n" in summary
-    alone = status.summary(node(member(peers=(PeerView(US, "h1"),), connections=(), targets=())))
+    alone = status.summary(
+        node(member(peers=(PeerRecord(str(US), "h1"),), connections=(), targets=()))
+    )
     assert "          Peers: 1\n" in alone
     assert "    Connections: 0\n" in alone
 
@@ -121,7 +130,7 @@ _HEAD = "-> 10.95.0.2:6783        established "
         ),
         (live(), {}, f"{_HEAD}sleeve ce:02:00:00:00:02(host2) mtu=1438"),
         (
-            live(sealed=True),
+            live(encrypted=True),
             {"cipher": "aes-256-gcm", "rtt_us": 421, "mtu": 1414},
             (
                 f"{_HEAD}encrypted   sleeve {_PEER} encrypted=true mtu=1414"
@@ -129,7 +138,7 @@ _HEAD = "-> 10.95.0.2:6783        established "
             ),
         ),
         (
-            live(sealed=False, outbound=False, address="10.95.0.2:44843"),
+            live(trusted=True, outbound=False, address="10.95.0.2:44843"),
             {"rtt_us": 38, "degraded": 'PMTU below "1438"\n'},
             f"<- 10.95.0.2:44843       established unencrypted sleeve {_PEER} mtu=1438 {_DEGRADED}",
         ),
@@ -161,13 +170,13 @@ _HEAD = "-> 10.95.0.2:6783        established "
         ),
     ],
 )
-def test_connection_lines(connection: ConnectionView, changes: dict[str, Any], line: str) -> None:
+def test_connection_lines(connection: ConnectionRecord, changes: dict[str, Any], line: str) -> None:
     view = node(member(connections=(connection,)), forwarders=(forwarder(**changes),))
     assert status.connections(view) == f"{line}\n"
-    (record,) = report.connections(view)
+    (record,) = json.loads(json_text(own_connections(view)))
     assert list(record)[:5] == ["Address", "Outbound", "State", "Info", "Attrs"]
     assert record["State"] == connection.state
-    assert (record["Name"] is None) == (connection.peer is None) == (record["Attrs"] is None)
+    assert (record["Name"] is None) == (connection.name is None) == (record["Attrs"] is None)
     assert printable(record["Info"]) in line or not record["Info"]
 
 
@@ -201,14 +210,14 @@ def test_report_of_the_vectors() -> None:
 
 def test_lists_without_elements_are_null_in_the_report() -> None:
     """As in the vectors: ``sessions.json``, hosts that nobody gave a target."""
-    alone = PeerView(US, "host1")
+    alone = PeerRecord(str(US), "host1")
     view = node(member(targets=(), connections=(), peers=(alone,)))
     router = json.loads(json_text(report.build(view)))["Router"]
     assert (router["Targets"], router["Connections"]) == (None, None)
     assert router["Peers"][0]["Connections"] is None
     assert router["TrustedSubnets"] == []
     assert report.targets(view) == []
-    assert report.connections(view) == []
+    assert json.loads(json_text(own_connections(view))) == []
     template = "{{.Router.Targets}} {{len .Router.Targets}} {{json .Router.Targets}}"
     more = "{{range .Router.Connections}}x{{else}} none{{end}}{{if .Router.Targets}}x{{end}}"
     assert Template(template + more).render(report.build(view)) == "[] 0 null none"
@@ -218,12 +227,12 @@ def test_records_say_what_the_text_says() -> None:
     view = node(
         member(
             encryption=True,
-            connections=(live(sealed=True), target("failed", "refused", 12.0)),
+            connections=(live(encrypted=True), target("failed", "refused", 12.0)),
             warnings=(NodeWarning(WarningCode.UDP_BLOCKED, "beware"),),
         ),
         forwarders=(forwarder(cipher="secretbox", rtt_us=1500, pmtu_bytes=1500, degraded="x"),),
     )
-    secure, failed = report.connections(view)
+    secure, failed = json.loads(json_text(own_connections(view)))
     assert secure["Attrs"] == {"encrypted": True, "mtu": 1438, "name": "sleeve"}
     assert (secure["Cipher"], secure["RTTMilliseconds"]) == ("secretbox", 1.5)
     assert (secure["PathMTU"], secure["Degraded"], secure["Encrypted"]) == (1500, "x", True)

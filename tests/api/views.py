@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from tests.control.router_link.fake_router import READY
 from tests.control.router_link.fake_router import report as fake_report
-from weftnet.api.node_view import ConnectionView, LinkView, Membership, NodeView, PeerView
+from weftnet.api.node_view import Membership, NodeView
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import (
     BroadcastRoute,
@@ -22,6 +22,7 @@ from weftnet.contract.ipc import (
     Snapshot,
     UnicastRoute,
 )
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PaxosStatus, PeerShare, State
 
@@ -68,7 +69,7 @@ def forwarder(**changes: Any) -> ForwarderReport:
     return ForwarderReport(**(fields | changes))
 
 
-def live(**changes: Any) -> ConnectionView:
+def live(**changes: Any) -> ConnectionRecord:
     """Our connection to THEM."""
     fields: dict[str, Any] = {
         "address": "10.95.0.2:6783",
@@ -77,23 +78,24 @@ def live(**changes: Any) -> ConnectionView:
         "peer": THEM,
         "nick": "host2",
     }
-    return ConnectionView(**(fields | changes))
+    return ConnectionRecord.of_peer(**(fields | changes))
 
 
-def target(state: str, error: str | None = None, retry_in_s: float | None = None) -> ConnectionView:
+def target(
+    state: str, error: str | None = None, retry_in_s: float | None = None
+) -> ConnectionRecord:
     """Return a connection that is not established."""
-    return ConnectionView(
-        "10.95.0.9:6783", True, state, overlay="", error=error, retry_in_s=retry_in_s
-    )
+    retry_at_s = None if retry_in_s is None else NOW_S + retry_in_s
+    return ConnectionRecord.of_target("10.95.0.9:6783", state, error, retry_at_s)
 
 
-def pair(established: bool = True) -> tuple[PeerView, PeerView]:
+def pair(established: bool = True) -> tuple[PeerRecord, PeerRecord]:
     """Two peers as the vectors have them."""
-    ours = LinkView(THEM, "host2", "10.95.0.2:6783", True, established)
-    theirs = LinkView(US, "host1", "10.95.0.1:44843", False, established)
+    ours = LinkRecord(str(THEM), "host2", "10.95.0.2:6783", True, established)
+    theirs = LinkRecord(str(US), "host1", "10.95.0.1:44843", False, established)
     return (
-        PeerView(US, "host1", 5823406831619539224, 190, 2, (ours,)),
-        PeerView(THEM, "host2", 8820904546320125983, 124, 2, (theirs,)),
+        PeerRecord(str(US), "host1", 5823406831619539224, 190, 2, (ours,)),
+        PeerRecord(str(THEM), "host2", 8820904546320125983, 124, 2, (theirs,)),
     )
 
 
@@ -166,9 +168,9 @@ def every_kind_of_peer() -> NodeView:
     sealed: dict[str, Any] = {"cipher": "aes-256-gcm", "mtu": 1414, "key_age_s": 70.25}
     by_router = "it is encrypted with aes-256-gcm, which is faster in the router"
     connections = (
-        live(**at(2), sealed=True, key_age_s=40.0, renews_keys=True, host_key=b"\xab" * 32),
-        live(**at(3) | {"address": "10.95.0.3:44843"}, sealed=False, outbound=False),
-        live(**at(4), sealed=True, key_age_s=90.0),
+        live(**at(2), encrypted=True, key_age_s=40, key_renewal=True, host_key="ab" * 32),
+        live(**at(3) | {"address": "10.95.0.3:44843"}, trusted=True, outbound=False),
+        live(**at(4), encrypted=True, key_age_s=90),
         live(**at(5), state="pending"),
         live(**at(6)),
         live(**at(7)),
@@ -186,7 +188,9 @@ def every_kind_of_peer() -> NodeView:
         link(6, overlay="tcp", rtt_us=53_000, stack_frag=True),
         link(7, degraded='PMTU below "1438"\n', not_fast="the peer receives no VXLAN heartbeats"),
     )
-    others = (PeerView(names[number], nicks[number], number, 1, 0) for number in range(3, 12))
+    others = (
+        PeerRecord(str(names[number]), nicks[number], number, 1, 0) for number in range(3, 12)
+    )
     view = node(member(connections=connections, peers=(*pair(), *others)), forwarders=forwarders)
     assert view.report is not None
     hops = {number: number for number in (2, 3, 4, 6, 7)} | dict.fromkeys((5, 8, 9, 10), 2)

@@ -188,7 +188,7 @@ def test_report_on_a_terminal(served: Served) -> None:
     served.view = node(
         member(
             connections=(
-                live(nick="[bold]x[/bold]\x1b[2J", sealed=True),
+                live(nick="[bold]x[/bold]\x1b[2J", encrypted=True),
                 target("failed", "no route to host", 5.0),
             ),
             warnings=(NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),),

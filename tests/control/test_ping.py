@@ -14,10 +14,11 @@ from msgspec.structs import replace
 
 from tests.api.networks import endpoint
 from tests.api.views import forwarder, member, node, target
-from weftnet.api.node_view import KnownNetworks, LinkView, PeerView
+from weftnet.api.node_view import KnownNetworks
 from weftnet.api.ping import PingRequest
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import Connection, Snapshot, UnicastRoute
+from weftnet.contract.status import LinkRecord, PeerRecord
 from weftnet.control.ping import mtu
 from weftnet.control.ping.frames import PASSIVE, SIZE_MIN, Hop, Reply
 from weftnet.control.ping.network import Network
@@ -53,14 +54,17 @@ class Star:
     solicited: set[object] = field(default_factory=set)
     looks: int = 0
     heard_at: float = math.inf
+    loss: float = 0.0
 
     def network(self) -> Network:
         names = [name(number + 1) for number in range(self.size)]
 
-        def view_of(peer: PeerName) -> PeerView:
+        def view_of(peer: PeerName) -> PeerRecord:
             ends = [each for each in names if each != HUB] if peer == HUB else [HUB]
-            links = (LinkView(each, "", f"{address(each)}:6783", True, True) for each in ends)
-            return PeerView(peer, f"h{int(peer)}", connections=tuple(links))
+            links = (
+                LinkRecord(str(each), "", f"{address(each)}:6783", True, True) for each in ends
+            )
+            return PeerRecord(str(peer), f"h{int(peer)}", connections=tuple(links))
 
         routes = tuple(UnicastRoute(each.octets, HUB.octets) for each in names[1:])
         received = len(self.flags) * self.come_back
@@ -70,6 +74,8 @@ class Star:
                 forwarder(
                     peer=HUB.octets,
                     rx_datagrams=received,
+                    loss=self.loss,
+                    lossy=self.loss > 0.5,
                     heard_ago_s=time.monotonic() - self.heard_at,
                 ),
             ),
@@ -118,6 +124,7 @@ class Star:
         ("h2", {"arrive": True}, "udp-blocked", "from h2 to this host"),
         ("h2", {"come_back": True}, "udp-blocked", "from this host to h2"),
         ("h2", {"arrive": True, "come_back": True}, "frames-lost", "--timeout"),
+        ("h2", {"loss": 0.8}, "frames-lost", "h2 loses 80% of its packets"),
         ("h3", {}, "relay-silent", "weft ping h2"),
         ("h3", {"silent": {FAR}}, "no-route", "via h2"),
         ("10.95.0.9", {}, "peer-gone", "(refused)"),
@@ -144,6 +151,13 @@ async def test_all_is_bounded_among_a_thousand_peers(silent):
     assert len(star.flags) < 3100
     assert all(each & PASSIVE for each in star.flags)
     assert star.looks < 30
+
+
+async def test_loss_is_reported_although_the_probes_arrive():
+    (slight,), (lossy,) = await Star(loss=0.05).run("h2"), await Star(loss=0.6).run("h2")
+    assert (slight.link_loss, slight.notes) == (0.05, [])
+    assert (lossy.verdict, lossy.link_loss) == ("ok", 0.6)
+    assert lossy.notes[0].startswith("the link to h2 loses 60% of its packets; look for")
 
 
 async def test_old_peers_do_not_fail_all_and_few_get_arp():

@@ -19,6 +19,8 @@ def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
     def run(step: Step) -> str:
         host = next(each for each in hosts if step.host in ("", each.name))
         script = f"exec 2>&1; {step.command}"
+        if step.command == "weft status connections":  # the pages show what a terminal gets
+            script = f"NO_COLOR=1 COLUMNS=140 script -qec '{step.command}' /dev/null </dev/null"
         if step.command.startswith("tcpdump"):  # this machine's, since the hosts have none
             network = f"--net={host.path('/proc/1/ns/net')}"
             argv = ["nsenter", network, "timeout", "30", "sh", "-c", script]

@@ -9,10 +9,11 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Interface
 
 from tests.api.views import member, node
-from weftnet.api.node_view import ConnectionView, LinkView, NodeView, PeerView
+from weftnet.api.node_view import NodeView
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract.ipc import ForwarderReport, Peer, Snapshot, UnicastRoute
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.status import EntryStatus, IpamStatus, IpamView, PeerShare, State
 
@@ -66,8 +67,12 @@ class Network:
             member(
                 peers=_peers(tuple(self.nicks), tuple(alive)),
                 connections=tuple(
-                    ConnectionView(
-                        _address(index), True, "established", name_of(index), self.nicks[index]
+                    ConnectionRecord.of_peer(
+                        name_of(index),
+                        self.nicks[index],
+                        _address(index),
+                        "established",
+                        outbound=True,
                     )
                     for index in others
                 ),
@@ -141,10 +146,12 @@ class Network:
 
 
 @functools.cache  # ninety thousand connections for 300 hosts
-def _peers(nicks: tuple[str, ...], alive: tuple[int, ...]) -> tuple[PeerView, ...]:
-    links = [LinkView(name_of(one), nicks[one], _address(one), True, True) for one in alive]
+def _peers(nicks: tuple[str, ...], alive: tuple[int, ...]) -> tuple[PeerRecord, ...]:
+    links = [LinkRecord(str(name_of(one)), nicks[one], _address(one), True, True) for one in alive]
     return tuple(
-        PeerView(name_of(index), nicks[index], 1, index, 1, (*links[:place], *links[place + 1 :]))
+        PeerRecord(
+            str(name_of(index)), nicks[index], 1, index, 1, (*links[:place], *links[place + 1 :])
+        )
         for place, index in enumerate(alive)
     )
 

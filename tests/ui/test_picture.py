@@ -57,7 +57,7 @@ def test_a_full_mesh_shows_only_its_missing_connections():
     assert 'class="link' not in picture(overview(view, (), {}), "now")
     ends = {name_of(1), name_of(2)}
     peers = tuple(
-        with_fields(peer, connections=[c for c in peer.connections if {c.name, peer.name} != ends])
+        with_fields(peer, connections=[c for c in peer.connections if {c.peer, peer.peer} != ends])
         for peer in view.membership.peers
     )
     view = with_fields(view, membership=with_fields(view.membership, peers=peers))

@@ -48,7 +48,7 @@ from weftnet.api.routing import (
     text_response,
 )
 from weftnet.api.views import report, status
-from weftnet.api.views.connections import path_records
+from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
@@ -189,9 +189,9 @@ def _remove_networks(services: Services) -> Endpoint:
 def _status_routes(observe: Observe) -> list[Route]:
     endpoints: list[tuple[str, Text, Records]] = [
         ("/status", status.summary, report.summary),
-        ("/status/connections", status.connections, report.connections),
-        ("/status/paths", status.paths, path_records),
-        ("/status/peers", status.peers, report.peers),
+        ("/status/connections", status.connections, own_connections),
+        ("/status/paths", status.paths, peer_paths),
+        ("/status/peers", status.peers, lambda view: view.membership.peers),
         ("/status/targets", status.targets, report.targets),
         ("/status/ipam", status.ipam, report.ipam_shares),
         ("/status/dns", names_routes.status, names_routes.records),

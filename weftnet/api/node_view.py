@@ -22,6 +22,7 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.members import MembersView
 from weftnet.contract.networks import Endpoint, NamedNetwork
+from weftnet.contract.status import ConnectionRecord, PeerRecord
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamStatus, IpamView, State
@@ -52,57 +53,6 @@ class FloodsView(msgspec.Struct, frozen=True):
         return f"limited{but}; groups with listeners here: {groups}"
 
 
-class LinkView(msgspec.Struct, frozen=True):
-    """A connection as the peer at one of its ends reports it; ``name`` is the other end."""
-
-    name: PeerName
-    nick: str
-    address: str
-    outbound: bool
-    established: bool
-
-
-class PeerView(msgspec.Struct, frozen=True):
-    """A router and its connections. Numbers are None for a peer of a peers file."""
-
-    name: PeerName
-    nick: str
-    uid: int | None = None
-    short_id: int | None = None
-    version: int | None = None
-    connections: tuple[LinkView, ...] = ()
-
-
-class ConnectionView(msgspec.Struct, frozen=True):
-    """A connection of this node, or (``peer`` None) an address that it is not connected to.
-
-    ``state`` is "established" or "pending"; for addresses "connecting" (first attempt), "retrying"
-    (attempt in progress after a failure), "failed" (waits after a failure) or "waiting" (for its
-    first attempt). ``sealed`` says whether datagrams are encrypted, None if messages are not.
-    ``retry_in_s`` None with state "failed" means that there is no further attempt. ``fast`` says
-    that the other end is a Weave Net router with its fast datapath. Overlay MTU, cipher, RTT and
-    what is degraded are in the router's report.
-    """
-
-    address: str
-    outbound: bool
-    state: str
-    peer: PeerName | None = None
-    nick: str = ""
-    overlay: str = "sleeve"
-    sealed: bool | None = None
-    error: str | None = None
-    retry_in_s: float | None = None
-    fast: bool = False
-    #: The age of the key in use, None without one, and whether both ends renew keys.
-    key_age_s: float | None = None
-    renews_keys: bool = False
-    #: It was established, and is "pending" only while its datagrams have stopped.
-    is_silent: bool = False
-    #: The public key that the peer has proved; empty without one.
-    host_key: bytes = b""
-
-
 class Membership(msgspec.Struct, frozen=True):
     """The peers of the network and the connections of this node.
 
@@ -110,21 +60,23 @@ class Membership(msgspec.Struct, frozen=True):
     are the user's peers as given. ``terminations`` counts connections that ended. ``remembered``
     are the addresses at which peers were reached, also those that are unreachable now.
     ``refused`` counts the connections from addresses that may not join. ``is_thin``: the node
-    connects only to a few peers.
+    connects only to a few peers. ``connections`` lack the router's measurements.
     """
 
     protocol: tuple[int, int] | None
     encryption: bool
     discovery: bool
     targets: tuple[str, ...]
-    peers: tuple[PeerView, ...]
-    connections: tuple[ConnectionView, ...]
+    peers: tuple[PeerRecord, ...]
+    connections: tuple[ConnectionRecord, ...]
     trusted_subnets: tuple[str, ...] = ()
     terminations: int = 0
     warnings: tuple[NodeWarning, ...] = ()
     remembered: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     refused: int = 0
     is_thin: bool = False
+    #: The neighbours that are Weave Net routers with its fast datapath, and their nicknames.
+    weave_fast: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
 
 
 class KnownNetworks(msgspec.Struct, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+import msgspec
 from rich.console import Console
 from rich.table import Table
 
@@ -13,6 +14,7 @@ from weftnet.base.console import literal_console
 from weftnet.base.text import milliseconds
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import Counter
+from weftnet.contract.status import ConnectionRecord, ForwarderRecord
 
 _WIDE: Final = 200
 
@@ -36,36 +38,39 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
             _print_line(out, f"Not cached: {port['Reason']}")
     for warning in report["Warnings"]:
         _print_line(out, f"Warning: {warning}")
-    for each in report["Forwarders"]:
-        if each["Degraded"]:
-            _print_line(out, f"Degraded: {_peer(each)}: {each['Degraded']}")
+    connections = msgspec.convert(router["Connections"] or [], list[ConnectionRecord])
+    forwarders = msgspec.convert(report["Forwarders"], list[ForwarderRecord])
+    for each in forwarders:
+        if each.degraded:
+            _print_line(out, f"Degraded: {each.label}: {each.degraded}")
     _print_table(
         out,
         "Connections",
         ("address", "state", "peer or error"),
         (
             (
-                f"{'->' if each['Outbound'] else '<-'} {each['Address']}",
-                each["State"],
-                _peer(each) if each["Name"] else each["Info"],
+                f"{'->' if each.outbound else '<-'} {each.address}",
+                each.state,
+                f"{each.name}({each.nick})" if each.name else each.info,
             )
-            for each in router["Connections"] or ()
+            for each in connections
         ),
     )
     _print_table(
         out,
         "Forwarders",
-        ("peer", "cipher", "mtu", "rtt", "tx bytes", "rx bytes"),
+        ("peer", "cipher", "mtu", "rtt", "loss", "tx bytes", "rx bytes"),
         (
             (
-                _peer(each),
-                each["Cipher"],
-                each["MTU"],
-                f"{milliseconds(each['RTTMilliseconds'])} ms" if each["RTTMilliseconds"] else "",
-                each["TxBytes"],
-                each["RxBytes"],
+                each.label,
+                each.cipher,
+                each.mtu,
+                each.rtt_ms and f"{milliseconds(each.rtt_ms)} ms",
+                None if each.loss is None else f"{each.loss:.0%}",
+                each.tx_bytes,
+                each.rx_bytes,
             )
-            for each in report["Forwarders"]
+            for each in forwarders
         ),
     )
     _print_ranges(out, report.get("IPAM"))
@@ -92,13 +97,13 @@ def print_paths(report: dict[str, Any]) -> None:
     """Print for each neighbour which frames the kernel and the router forward, and how many."""
     out = literal_console(pipe_width=_WIDE)
     rows: list[tuple[object, ...]] = []
-    for each in report["Forwarders"]:
-        sent, received = each.get("KernelTxFrames", 0), each.get("KernelRxFrames", 0)
-        by_router = (each["TxFrames"] - sent, each["RxFrames"] - received)
+    for each in msgspec.convert(report["Forwarders"], list[ForwarderRecord]):
+        sent, received = each.kernel_tx_frames, each.kernel_rx_frames
+        by_router = (each.tx_frames - sent, each.rx_frames - received)
         kernel, router = "between known MAC addresses", "first, flooded, oversized and GSO frames"
-        if reason := each["NotFast"]:
+        if reason := each.not_fast:
             kernel, router = f"none: {reason}", "all"
-        rows.append((_peer(each), "kernel (fastdp)", sent, received, kernel))
+        rows.append((each.label, "kernel (fastdp)", sent, received, kernel))
         rows.append(("", "router (sleeve)", *by_router, router))
     _print_table(
         out, "Forwarding paths", ("peer", "path", "sent", "received", "which frames"), rows

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import sys
+import unicodedata
 from collections.abc import Sequence
 from typing import Final
 
@@ -22,6 +23,7 @@ _MARKS: Final = (
     (re.compile(r"\b(?:pending|connecting|retrying)\b|^warn\b", re.MULTILINE), _YELLOW),
     (re.compile(r"\bfailed\b|\bunreachable!|^fail\b", re.MULTILINE), _RED),
 )
+_COLOURS: Final = re.compile(r"\x1b\[\d+m")
 _HANDLER: Final = "weft"
 #: ASCII replacements for the characters that our own messages use.
 _PLAIN: Final = {"→": "->", "←": "<-", "…": "...", "×": "x", "µ": "u"}
@@ -39,11 +41,22 @@ def highlight(text: str) -> str:
     return text
 
 
+def display_width(text: str) -> int:
+    """Count the columns that text takes on a terminal; colours and combining marks take none."""
+    if text.isascii() and text.isprintable():
+        return len(text)
+    visible = (each for each in _COLOURS.sub("", text) if not unicodedata.combining(each))
+    return sum(2 if unicodedata.east_asian_width(each) in "WF" else 1 for each in visible)
+
+
 def table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Return aligned columns below their titles."""
-    widths = [max(map(len, column)) for column in zip(titles, *rows, strict=True)]
+    widths = [max(map(display_width, column)) for column in zip(titles, *rows, strict=True)]
     lines = [
-        "  ".join(f"{cell:<{width}}" for cell, width in zip(row, widths, strict=True)).rstrip()
+        "  ".join(
+            cell + " " * (width - display_width(cell))
+            for cell, width in zip(row, widths, strict=True)
+        ).rstrip()
         for row in (titles, *rows)
     ]
     return "\n".join([_colour(_BOLD, lines[0]), *lines[1:], ""])

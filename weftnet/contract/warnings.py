@@ -219,6 +219,16 @@ class WarningCode(StrEnum):
         "The link to a peer has fallen silent at least three times within minutes.",
         "Look for packet loss between the hosts, and for a lack of CPU time or memory on the peer.",
     )
+    LINK_LOSSY = (
+        "link-lossy",
+        _WARNING,
+        "The link to a peer has lost a large share of its packets for ten seconds.",
+        (
+            "Frames take another route if there is a better one. Look for an overloaded or faulty "
+            "line, or a limit on UDP, between the two hosts: run `ping` or `mtr` with the peer's "
+            "host address."
+        ),
+    )
     NAME_COLLISION = (
         "name-collision",
         _ERROR,

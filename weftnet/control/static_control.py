@@ -12,11 +12,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from weftnet.api.node_view import ConnectionView, LinkView, Membership, PeerView
+from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.contract.ipc import RouterReport, Snapshot
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.control.control import Control, Part
 from weftnet.control.membership.peers_file import (
     StaticPeer,
@@ -104,7 +105,7 @@ def membership(table: StaticPeers, snapshot: Snapshot, report: RouterReport | No
     nicks = {peer.name.octets: peer.nick for peer in table.peers}
     by_octets = {peer.name.octets: peer for peer in table.peers}
     connections = tuple(
-        ConnectionView(
+        ConnectionRecord.of_peer(
             address=join_host_port(connection.addr, connection.port),
             outbound=connection.outbound,
             state="established" if connection.peer in receiving else "pending",
@@ -124,16 +125,16 @@ def membership(table: StaticPeers, snapshot: Snapshot, report: RouterReport | No
     )
 
 
-def _peers(table: StaticPeers, ourself: bytes, receiving: set[bytes]) -> Iterable[PeerView]:
+def _peers(table: StaticPeers, ourself: bytes, receiving: set[bytes]) -> Iterable[PeerRecord]:
     linked = _linked(table, ourself)
     for peer in table.peers:
         ours = peer.name.octets == ourself
-        yield PeerView(
-            name=peer.name,
+        yield PeerRecord(
+            name=str(peer.name),
             nick=peer.nick,
             connections=tuple(
-                LinkView(
-                    name=other.name,
+                LinkRecord(
+                    name=str(other.name),
                     nick=other.nick,
                     address=join_host_port(*other.address_for(peer)),
                     outbound=peer.name < other.name,

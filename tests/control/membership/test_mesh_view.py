@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.sim.mesh.net import Net, name_of
-from weftnet.api.node_view import PeerView
+from weftnet.contract.status import PeerRecord
 from weftnet.control.membership.mesh_view import PeerViews
 
 
@@ -12,12 +12,12 @@ def test_records_are_cached_until_they_change() -> None:
     views = PeerViews()
     first = net.add(1)
 
-    def poll() -> tuple[PeerView, ...]:
+    def poll() -> tuple[PeerRecord, ...]:
         found = views.of(first.mesh)
         assert found == PeerViews().of(first.mesh)
         return found
 
-    assert [peer.name for peer in poll()] == [name_of(1)]
+    assert [each.peer for each in poll()] == [name_of(1)]
     for number in range(2, 6):
         net.add(number).connect(1)
         for _ in range(20):

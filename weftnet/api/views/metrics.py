@@ -24,13 +24,14 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from weftnet.api.node_view import NodeView
-from weftnet.api.views.connections import Route, count_routes, of_path, own_connections, peer_paths
+from weftnet.api.views.connections import count_routes, own_connections, peer_paths
 from weftnet.api.views.printable import printable
 from weftnet.api.views.warnings import warnings
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.members import MembersView
+from weftnet.contract.status import ConnectionRecord, DirectPath, Route
 from weftnet.contract.warnings import WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamView
@@ -112,8 +113,8 @@ def _original(view: NodeView) -> Iterator[Metric]:
     Each state and type that occurs has a value for both kinds of encryption, as in Weave Net.
     """
     counts = Tally(
-        (each.state, each.overlay if each.peer else "unknown", "yes" if each.sealed else "")
-        for each in (own.view for own in own_connections(view))
+        (each.state, str(each.overlay) if each.name else "unknown", "yes" if each.encrypted else "")
+        for each in own_connections(view)
     )
     family = GaugeMetricFamily(
         "weave_connections",
@@ -218,6 +219,9 @@ def _connections(view: NodeView) -> Iterator[Metric]:
     rtt = _of_peer(
         "weft_peer_rtt_seconds", "Round trip of frames to this peer; of a probe to an old router."
     )
+    loss = _of_peer(
+        "weft_peer_loss_ratio", "Share of recent echoes to this peer without a response."
+    )
     degraded = _of_peer("weft_peer_degraded", "1 when the connection is worse than it could be.")
     key_age = _of_peer("weft_peer_key_age_seconds", "Age of the oldest key in use with this peer.")
     cipher = GaugeMetricFamily(
@@ -225,21 +229,25 @@ def _connections(view: NodeView) -> Iterator[Metric]:
         "Always 1; cipher of the datagrams to this peer.",
         labels=(*_PEER_LABELS, "cipher"),
     )
-    for each in (*own_connections(view), *map(of_path, view.report.paths if view.report else ())):
-        if each.is_target:
-            continue
-        labels = (str(each.view.peer), printable(each.view.nick))
-        degraded.add_metric(labels, int(bool(each.degraded)))
-        cipher.add_metric((*labels, each.cipher), 1)
-        if each.mtu:
-            mtu.add_metric(labels, each.mtu)
-        if each.pmtu_bytes:
-            pmtu.add_metric(labels, each.pmtu_bytes)
-        if rtt_us := each.rtt_us or each.ack_us:
-            rtt.add_metric(labels, rtt_us / 1e6)
-        if each.view.key_age_s is not None:
-            key_age.add_metric(labels, int(each.view.key_age_s))
-    yield from (mtu, pmtu, rtt, degraded, cipher, key_age)
+    links: list[tuple[str, str | None, ConnectionRecord | DirectPath]] = [
+        *((each.name, each.nick, each) for each in own_connections(view) if each.name),
+        *((each.name, each.nick, each.path) for each in peer_paths(view) if each.path),
+    ]
+    for name, nick, each in links:
+        labels = (name, printable(nick or ""))
+        cipher.add_metric((*labels, str(each.cipher)), 1)
+        rtt_ms = each.rtt_ms or each.ack_ms
+        for family, value in (
+            (degraded, int(bool(each.degraded))),
+            (mtu, each.mtu or None),
+            (pmtu, each.path_mtu),
+            (rtt, rtt_ms and round(rtt_ms / 1000, 6)),
+            (loss, each.loss),
+            (key_age, each.key_age_s),
+        ):
+            if value is not None:
+                family.add_metric(labels, value)
+    yield from (mtu, pmtu, rtt, loss, degraded, cipher, key_age)
 
 
 def _routes(view: NodeView) -> Iterator[Metric]:
@@ -254,7 +262,7 @@ def _routes(view: NodeView) -> Iterator[Metric]:
     )
     for each in peer_paths(view):
         if each.route is not Route.IDLE or not view.membership.is_thin:
-            texts = (each.peer, each.nick, each.route, each.via or "", each.reason)
+            texts = (each.name, each.nick, each.route, each.via or "", each.reason or "")
             paths_to_peers.add_metric([printable(str(text)) for text in texts], 1)
     yield from (counts, paths_to_peers)
 

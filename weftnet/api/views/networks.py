@@ -35,7 +35,7 @@ class NetworksView:
         endpoints: Mapping[PeerName, Sequence[Endpoint]],
         old_peers: Iterable[PeerName],
     ) -> None:
-        peers = {peer.name: peer.nick for peer in view.membership.peers}
+        peers = {each.peer: each.nick for each in view.membership.peers}
         self._plan = view.plan
         self._reachable = frozenset(peers)
         self._nicks = peers

@@ -11,15 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import NodeView, PeerView
-from weftnet.api.views.connections import (
-    OwnConnection,
-    PeerPath,
-    Route,
-    of_path,
-    own_connections,
-    peer_paths,
-)
+from weftnet.api.node_view import NodeView
+from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.api.views.printable import printable
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
@@ -28,6 +21,7 @@ from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract import flow_cache
 from weftnet.contract.members import MembersView
+from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, Route
 from weftnet.ipam.status import IpamStatus
 from weftnet.policy.watch.fair_log import fair_selection
 from weftnet.policy.watch.records import ClusterDenials, Denial
@@ -136,32 +130,33 @@ def counts(
 def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
     """Return all hosts that this node knows or dials, itself first."""
     own = own_connections(view)
-    connections = {each.view.peer: each for each in own if each.view.peer is not None}
-    slow_ms = slow_from(each.rtt_us / 1000 for each in own if each.rtt_us)
-    here = PeerName(view.snapshot.name)
+    connections = {each.name: each for each in own}
+    slow_ms = slow_from(each.rtt_ms for each in own if each.rtt_ms)
+    here = view.snapshot.name.hex(":")
     exposed = ", ".join(view.host.exposed) if view.host else ""
     path = [("Exposed as", exposed)] if exposed else []
     if cache := flow_cache.record(view.report):
         path.append(("Flow cache", printable(flow_cache.summary(cache))))
     nick = printable(view.snapshot.nick)
-    found = {here: Host(str(here), nick, State.HERE, _own_address(view), path=tuple(path))}
-    paths_to_peers = {each.peer: each for each in peer_paths(view)}
+    found = {here: Host(here, nick, State.HERE, _own_address(view), path=tuple(path))}
+    paths_to_peers = {each.name: each for each in peer_paths(view)}
     for peer in view.membership.peers:
         if peer.name == here:
             continue
         peer_path = paths_to_peers[peer.name]
         if (connection := connections.get(peer.name)) is not None:
-            host = _neighbour(connection, peer, slow_ms)
+            state = State.CONNECTED if connection.state == "established" else State.PENDING
+            host = _neighbour(connection, peer, state, slow_ms)
         elif peer_path.path is not None:
-            host = replace(_neighbour(of_path(peer_path.path), peer, slow_ms), state=State.DIRECT)
+            host = _neighbour(peer_path.path, peer, State.DIRECT, slow_ms)
         else:
             state = _STATES.get(peer_path.route, State.PENDING)
-            host = Host(str(peer.name), _nick(peer.name, peer.nick), state)
+            host = Host(peer.name, _nick(peer.name, peer.nick), state)
         facts = (*_describe(peer_path), *host.path)
         found[peer.name] = replace(host, path=facts, traffic=traffic.get(host.key))
-    for name, nick in _lost(view):
-        address = view.membership.remembered.get(name, "")
-        found.setdefault(name, Host(str(name), _nick(name, nick), State.UNREACHABLE, address))
+    for lost, nick in _lost(view):
+        name, address = str(lost), view.membership.remembered.get(lost, "")
+        found.setdefault(name, Host(name, _nick(name, nick), State.UNREACHABLE, address))
     hosts = [*found.values(), *_unreached(own, {host.address for host in found.values()})]
     # the port of an inbound connection is an ephemeral one
     return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
@@ -172,34 +167,38 @@ def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
     if peer_path.path is not None:
         yield "Direct path", "through a NAT" if peer_path.path.nat else "to the host's own address"
     if peer_path.via is not None:
-        yield "Relayed by", _nick(peer_path.via, peer_path.via_nick)
-        yield "Why", printable(peer_path.reason)
+        yield "Relayed by", _nick(peer_path.via, peer_path.via_nick or "")
+        yield "Why", printable(peer_path.reason or "")
 
 
 def _own_address(view: NodeView) -> str:
     """Return the underlay address and port at which the first neighbour sees this host."""
-    here = PeerName(view.snapshot.name)
+    here = view.snapshot.name.hex(":")
     links = (link for peer in view.membership.peers for link in peer.connections)
     return next((printable(link.address) for link in links if link.name == here), "")
 
 
-def _neighbour(connection: OwnConnection, peer: PeerView, slow_ms: float) -> Host:
-    view, rtt_ms = connection.view, connection.rtt_us / 1000
-    path = [("Frames forwarded by", _OVERLAYS.get(view.overlay, view.overlay))]
-    path += [("Reason", connection.not_fast)] if connection.not_fast else []
-    if (reason := connection.not_cached) is not None:
-        path += [("Flow cache", f"not used: {reason}" if reason else "used")]
-    path += [("Encryption", connection.cipher)]
-    path += [("Largest packet", f"{connection.mtu:,} bytes")] if connection.mtu else []
+def _neighbour(
+    link: ConnectionRecord | DirectPath, peer: PeerRecord, state: State, slow_ms: float
+) -> Host:
+    cache = "used" if link.cached else link.not_cached and f"not used: {link.not_cached}"
+    facts = {
+        "Packet loss": None if link.loss is None else f"{100 * link.loss:.0f} %",
+        "Frames forwarded by": _OVERLAYS.get(link.overlay or "", link.overlay),
+        "Reason": link.not_fast,
+        "Flow cache": cache,
+        "Encryption": link.cipher,
+        "Largest packet": f"{link.mtu:,} bytes" if link.mtu else None,
+    }
     return Host(
-        key=str(peer.name),
+        key=peer.name,
         name=_nick(peer.name, peer.nick),
-        state=State.CONNECTED if view.state == "established" else State.PENDING,
-        address=printable(view.address),
-        degraded=printable(connection.degraded),
-        rtt_ms=rtt_ms or None,
-        slow=rtt_ms >= slow_ms,
-        path=tuple((name, printable(value)) for name, value in path),
+        state=state,
+        address=printable(link.address),
+        degraded=printable(link.degraded or ""),
+        rtt_ms=link.rtt_ms,
+        slow=(link.rtt_ms or 0) >= slow_ms,
+        path=tuple((name, printable(value)) for name, value in facts.items() if value),
     )
 
 
@@ -210,28 +209,28 @@ def _lost(view: NodeView) -> Iterator[tuple[PeerName, str]]:
             yield share.peer, share.nick
 
 
-def _unreached(own: Iterable[OwnConnection], known: set[str]) -> Iterator[Host]:
+def _unreached(own: Iterable[ConnectionRecord], known: set[str]) -> Iterator[Host]:
     """Yield the targets without a connection, without those that are known as hosts."""
     for each in own:
-        address = printable(each.view.address)
-        if each.is_target and address not in known:
-            state = State.UNREACHABLE if each.view.error else State.PENDING
-            yield Host(address, address, state, address, degraded=printable(each.view.error or ""))
+        address = printable(each.address)
+        if each.name is None and address not in known:
+            state = State.UNREACHABLE if each.error else State.PENDING
+            yield Host(address, address, state, address, degraded=printable(each.error or ""))
 
 
-def _nick(name: PeerName, nick: str) -> str:
-    return printable(nick) or str(name)
+def _nick(name: str, nick: str) -> str:
+    return printable(nick) or name
 
 
 def _links(view: NodeView, chosen: str) -> tuple[_Pairs, _Pairs]:
     """Return the connections between other hosts that are worth drawing, and the missing ones."""
-    here = PeerName(view.snapshot.name)
+    here = view.snapshot.name.hex(":")
     others = [peer for peer in view.membership.peers if peer.name != here]
-    of_chosen = _pairs((peer for peer in others if str(peer.name) == chosen), here)
+    of_chosen = _pairs((peer for peer in others if peer.name == chosen), here)
     if len(others) > _GAPS_PEERS_MAX or view.membership.is_thin:
         return of_chosen, frozenset()
     present = _pairs(others, here)
-    possible = itertools.combinations(sorted(str(peer.name) for peer in others), 2)
+    possible = itertools.combinations(sorted(peer.name for peer in others), 2)
     missing = frozenset(possible) - present
     if len(missing) < len(present):
         drawn = present if len(others) <= _ALL_LINKS_MAX else of_chosen
@@ -239,9 +238,9 @@ def _links(view: NodeView, chosen: str) -> tuple[_Pairs, _Pairs]:
     return present if len(others) <= DETAILED_MAX else of_chosen, frozenset()
 
 
-def _pairs(peers: Iterable[PeerView], here: PeerName) -> _Pairs:
+def _pairs(peers: Iterable[PeerRecord], here: str) -> _Pairs:
     ends = (
-        (str(peer.name), str(link.name))
+        (peer.name, link.name)
         for peer in peers
         for link in peer.connections
         if link.established and link.name != here

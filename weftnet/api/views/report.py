@@ -4,8 +4,8 @@ A list without elements is null in JSON, as in Weave Net (Targets, Connections, 
 of IPAM); the endpoints below ``/status``, which take their records from here too, keep ``[]``.
 
 Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
-BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: Name to
-RetryAt. Without a router these are empty or null.
+BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: the keys
+from Name on. Without a router these are empty or null.
 
 Source of truth: docs/reference/status.md#report; where its keys and the vectors differ (``Dest``,
 null for ``Targets``), the vectors win.
@@ -13,7 +13,6 @@ null for ``Targets``), the vectors win.
 
 from __future__ import annotations
 
-import functools
 from collections import Counter
 from ipaddress import IPv4Network
 from typing import Any, Final
@@ -21,22 +20,16 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.api import names
-from weftnet.api.node_view import LinkView, NodeView
-from weftnet.api.views.connections import (
-    cache_keys,
-    own_connections,
-    peer_states,
-    record,
-    rfc3339,
-)
+from weftnet.api.node_view import NodeView
+from weftnet.api.views.connections import forwarders, own_connections, peer_states
 from weftnet.api.views.printable import ABSENT, NIL
-from weftnet.api.views.template import OpenMap, Partial, Titled
+from weftnet.api.views.template import OpenMap, Partial, Titled, fields_of
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import FAMILIES, AddressPlan
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.contract.members import MembersView
-from weftnet.contract.offloads import degradation
+from weftnet.contract.status import rfc3339
 from weftnet.ipam.address import format_address
 from weftnet.ipam.status import IpamStatus, State
 
@@ -74,7 +67,7 @@ def build(view: NodeView) -> dict[str, Any]:
         "BridgeRepairs": report.bridge_repairs if report else None,
         "Sequence": {"Control": view.snapshot.seq, "Router": report.seq if report else None},
         "Counters": _counters(report.counters) if report else {},
-        "Forwarders": _forwarders(view),
+        "Forwarders": forwarders(view),
     }
 
 
@@ -132,40 +125,6 @@ def _warnings(view: NodeView) -> dict[str, Any]:
     return {
         "Warnings": [str(each) for each in found],
         "WarningDetails": [each.record() for each in found],
-    }
-
-
-def connections(view: NodeView) -> list[dict[str, Any]]:
-    """Return the records of ``GET /status/connections``, also used for ``Router.Connections``."""
-    return [record(each) for each in own_connections(view)]
-
-
-def peers(view: NodeView) -> list[dict[str, Any]]:
-    """Return the records of ``GET /status/peers``, also used for ``Router.Peers``.
-
-    With a peers file the numbers of peers are None.
-    """
-    link_record = functools.cache(_link)  # many peers report equal connections to one neighbour
-    return [
-        {
-            "Name": str(peer.name),
-            "NickName": peer.nick,
-            "UID": peer.uid,
-            "ShortID": peer.short_id,
-            "Version": peer.version,
-            "Connections": list(map(link_record, peer.connections)),
-        }
-        for peer in view.membership.peers
-    ]
-
-
-def _link(link: LinkView) -> dict[str, Any]:
-    return {
-        "Name": str(link.name),
-        "NickName": link.nick,
-        "Address": link.address,
-        "Outbound": link.outbound,
-        "Established": link.established,
     }
 
 
@@ -269,7 +228,7 @@ def _router(view: NodeView) -> dict[str, Any]:
         "Name": snapshot.name.hex(":"),
         "NickName": snapshot.nick,
         "Port": ready.udp_port if ready else view.port,
-        "Peers": [each | {"Connections": each["Connections"] or NIL} for each in peers(view)],
+        "Peers": [fields_of(one) | {"Connections": one.connections or NIL} for one in member.peers],
         "UnicastRoutes": [
             {"Dest": snapshot.name.hex(":"), "Via": "00:00:00:00:00:00"},
             *(
@@ -281,7 +240,7 @@ def _router(view: NodeView) -> dict[str, Any]:
             {"Source": route.src.hex(":"), "Via": [peer.hex(":") for peer in route.via] or NIL}
             for route in snapshot.broadcast
         ],
-        "Connections": connections(view) or NIL,
+        "Connections": own_connections(view) or NIL,
         "TerminationCount": member.terminations,
         "Targets": targets(view) or NIL,
         "OverlayDiagnostics": OpenMap(sleeve=None),
@@ -307,37 +266,6 @@ def _counters(counters: dict[str, int]) -> dict[str, int]:
     """Return the counters in the order of the native list; unknown names come last."""
     ordered = {name: counters[name] for name in COUNTER_NAMES if name in counters}
     return ordered | counters
-
-
-def _forwarders(view: NodeView) -> list[dict[str, Any]]:
-    return [
-        {
-            "Name": each.peer.hex(":"),
-            "NickName": each.nick,
-            "Address": each.addr,
-            "State": each.state,
-            "Cipher": each.cipher,
-            "MTU": each.mtu,
-            "PathMTU": each.pmtu_bytes or None,
-            "RTTMilliseconds": each.latency_us / 1000 if each.latency_us else None,
-            "HeardSecondsAgo": each.heard_ago_s if each.heard_ago_s >= 0 else None,
-            "StackFragmentation": each.stack_frag,
-            "Degraded": degradation(each) or None,
-            "SegmentsRefused": each.segments_refused or None,
-            "Overlay": each.overlay,
-            "NotFast": each.not_fast or None,
-            **cache_keys(each.not_cached),
-            "TxFrames": each.tx_frames,
-            "TxDatagrams": each.tx_datagrams,
-            "TxBytes": each.tx_bytes,
-            "RxFrames": each.rx_frames,
-            "RxDatagrams": each.rx_datagrams,
-            "RxBytes": each.rx_bytes,
-            "KernelTxFrames": each.kernel_tx_frames,
-            "KernelRxFrames": each.kernel_rx_frames,
-        }
-        for each in (view.report.forwarders if view.report else ())
-    ]
 
 
 def _macs(view: NodeView) -> list[dict[str, Any]]:

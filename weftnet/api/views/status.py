@@ -9,14 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from weftnet.api.node_view import KnownNetworks, NodeView, PeerView
+from weftnet.api.node_view import KnownNetworks, NodeView
 from weftnet.api.views.connections import (
-    OwnConnection,
-    PeerPath,
-    Route,
     count_routes,
     count_states,
-    of_path,
     own_connections,
     peer_paths,
     peer_states,
@@ -25,9 +21,10 @@ from weftnet.api.views.printable import printable
 from weftnet.api.views.report import ipv6_fields
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.names import PeerName, format_peer
+from weftnet.base.names import format_peer
 from weftnet.base.text import milliseconds
 from weftnet.contract import flow_cache, offloads
+from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, Route
 from weftnet.ipam.status import IpamStatus, PeerShare
 from weftnet.nameserver.status import NamesView
 
@@ -137,11 +134,8 @@ def connections(view: NodeView) -> str:
     There is a line for each connection, for each target without one, and then for each other peer.
     """
     paths_to_peers = peer_paths(view) if view.membership.protocol is not None else []
-    relays: dict[PeerName | None, str] = {
-        each.peer: each.relay for each in paths_to_peers if each.is_neighbour
-    }
-    own = own_connections(view)
-    lines = (_connection(each, relays.get(each.view.peer, "")) for each in own)
+    relays = {each.name: _via(each) for each in paths_to_peers if each.is_neighbour}
+    lines = (_connection(each, relays.get(each.name or "", [])) for each in own_connections(view))
     return "".join((*lines, *(_path(each) for each in paths_to_peers if not each.is_neighbour)))
 
 
@@ -150,42 +144,44 @@ def paths(view: NodeView) -> str:
     return "".join(map(_path, peer_paths(view)))
 
 
+def _via(each: PeerPath) -> list[str]:
+    return [printable(f"via={each.via}({each.via_nick})")] if each.via else []
+
+
 def _path(each: PeerPath) -> str:
-    peer = printable(format_peer(each.peer, each.nick))
+    peer = printable(each.label)
     if (path := each.path) is None:
         arrow = "<>" if each.route is Route.CONNECTION else ".."
-        via = f" via={printable(each.relay)}" if each.relay else ""
-        reason = f" reason={_quoted(each.reason)}" if each.reason else ""
-        return f"{arrow} {'-':<21} {each.route:<11} {peer}{via}{reason}\n"
-    attributes = [*(["nat=true"] if path.nat else []), *_attributes(of_path(path))]
-    head = f"<> {path.addr:<21} {each.route:<11} {path.overlay:<6} {peer}"
+        words = [peer, *_via(each), *([f"reason={_quoted(each.reason)}"] if each.reason else [])]
+        return f"{arrow} {'-':<21} {each.route:<11} {' '.join(words)}\n"
+    attributes = [*(["nat=true"] if path.nat else []), *_attributes(path)]
+    head = f"<> {path.address:<21} {each.route:<11} {path.overlay:<6} {peer}"
     return f"{head} {' '.join(attributes)}\n"
 
 
-def _connection(each: OwnConnection, relay: str) -> str:
-    head = f"{_arrow(each.view.outbound)} {printable(each.view.address):<21} {each.view.state:<11}"
+def _connection(each: ConnectionRecord, via: list[str]) -> str:
+    head = f"{_arrow(each.outbound)} {printable(each.address):<21} {each.state:<11}"
     # Weave Net's lines without attributes end in a space, too
-    attributes = [*_attributes(each), *([f"via={printable(relay)}"] if relay else [])]
-    return f"{head} {printable(each.info)} {' '.join(attributes)}\n"
+    return f"{head} {printable(each.info)} {' '.join([*_attributes(each), *via])}\n"
 
 
-def _attributes(each: OwnConnection) -> Iterator[str]:
-    if each.is_target:
-        return
-    if each.view.sealed:
+def _attributes(each: ConnectionRecord | DirectPath) -> Iterator[str]:
+    if each.encrypted:
         yield "encrypted=true"
     if each.mtu:
         yield f"mtu={each.mtu}"
-    if each.cipher != "none":
+    if each.cipher not in (None, "none"):
         yield f"cipher={each.cipher}"
-    if each.view.key_age_s is not None and not each.view.renews_keys:
-        yield f"key-renewal=false key-age={each.view.key_age_s:.0f}s"
-    if each.rtt_us:
-        yield f"rtt={milliseconds(each.rtt_us / 1000)}ms"
-    if each.ack_us:
-        yield f"ack-time={milliseconds(each.ack_us / 1000)}ms"
-    if each.not_cached is not None:
+    if each.key_renewal is False:
+        yield f"key-renewal=false key-age={each.key_age_s}s"
+    if each.rtt_ms:
+        yield f"rtt={milliseconds(each.rtt_ms)}ms"
+    if each.ack_ms:
+        yield f"ack-time={milliseconds(each.ack_ms)}ms"
+    if each.cached is not None:
         yield f"not-cached={_quoted(each.not_cached)}" if each.not_cached else "cached=true"
+    if each.degraded and each.loss:  # a stray loss does not change the line of a healthy connection
+        yield f"loss={each.loss:.0%}"
     if each.degraded:
         yield f"degraded={_quoted(each.degraded)}"
     if each.not_fast:
@@ -202,11 +198,11 @@ def peers(view: NodeView) -> str:
     return "".join(_peer(peer) for peer in view.membership.peers)
 
 
-def _peer(peer: PeerView) -> str:
-    lines = [f"{format_peer(peer.name, printable(peer.nick))}\n"]
+def _peer(peer: PeerRecord) -> str:
+    lines = [f"{printable(peer.label)}\n"]
     lines += [
         f"   {_arrow(link.outbound)} {printable(link.address):<21} "
-        f"{format_peer(link.name, printable(link.nick)):<37} "
+        f"{printable(link.label):<37} "
         f"{'established' if link.established else 'pending'}\n"
         for link in peer.connections
     ]
@@ -227,9 +223,9 @@ def ipam(view: NodeView) -> str | None:
         return f"{known.range} is not initialised yet: {known.text}\n"
     owners = {share.peer for share in known.shares}
     others = [
-        PeerShare(each.name, each.nick, 0, reachable=True, is_ourself=False)
+        PeerShare(each.peer, each.nick, 0, reachable=True, is_ourself=False)
         for each in view.membership.peers
-        if each.name not in owners
+        if each.peer not in owners
     ]
     return "".join(_share(share, known) for share in (*known.shares, *others))
 

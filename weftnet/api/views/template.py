@@ -3,8 +3,9 @@
     {{.Router.Name}}   {{.}}   {{"text"}}   {{len .Router.Peers}}   {{json .Router.Targets}}
     {{range .Router.Peers}}…{{else}}…{{end}}   {{if .Ready}}…{{else}}…{{end}}   {{- trims -}}
 
-The data consist of what JSON has: dicts, lists, str, numbers, bool, None. A field that a dict does
-not have is an error. In an :class:`OpenMap` (a map in Weave Net) such a field is None, and so is
+The data consist of what JSON has: dicts, lists, str, numbers, bool, None. A struct is the dict of
+its JSON. A field that a dict does not have is an error.
+In an :class:`OpenMap` (a map in Weave Net) such a field is None, and so is
 any field of None. A field of a part that is ``printable.Absent`` is an error.
 None, false, 0 and what is empty are false; None has length 0. Values print as Go prints them:
 lists ``[a b]``, dicts as its structs ``{value …}``, an OpenMap ``map[key:value …]``, None
@@ -77,6 +78,13 @@ class Titled(dict[str, Any]):
     def __init__(self, title: str, fields: dict[str, Any]) -> None:
         super().__init__(fields)
         self.title = title
+
+
+def fields_of(value: Any) -> Any:
+    """Return a struct as a dict with the keys of its JSON, and any other value as it is."""
+    if not isinstance(value, msgspec.Struct):
+        return value
+    return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
 
 
 class _Value(msgspec.Struct, frozen=True):
@@ -294,7 +302,7 @@ class _Renderer:
             self._run(block.otherwise, dot)
             return
         for item in value:
-            self._run(block.body, item)
+            self._run(block.body, fields_of(item))
             self._steps_left -= 1  # an empty body costs, too
 
 
@@ -328,7 +336,7 @@ def _field(found: Any, name: str) -> Any:
         return ABSENT
     if name not in found and not isinstance(found, OpenMap):
         raise RenderError(f"can't evaluate field {name}")
-    return found.get(name)
+    return fields_of(found.get(name))
 
 
 def _shown(value: Any, *, literal: bool = False) -> str:
@@ -354,4 +362,4 @@ def _shown(value: Any, *, literal: bool = False) -> str:
 
 
 def _inside(value: Any) -> str:
-    return "<nil>" if value is None else _shown(value)
+    return "<nil>" if value is None else _shown(fields_of(value))

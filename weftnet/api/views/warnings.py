@@ -8,10 +8,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView, Remedies
-from weftnet.api.views.connections import forwarders_by_peer
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
+from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.address import format_address
 from weftnet.ipam.node_addresses import with_addresses
@@ -37,7 +37,7 @@ _MISLEADING: Final = (
 def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
     found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
-    found += _silent_links(view)
+    found += _faulty_links(view)
     if view.ipam is not None:
         of_ipam = _ipam(view.ipam, view.remedies)
         found += (replace(each, text=with_addresses(view.plan, each.text)) for each in of_ipam)
@@ -55,19 +55,15 @@ def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
     text = warning.text
     for peer in view.membership.peers:
         if f"{peer.name}(" not in text:
-            text = text.replace(str(peer.name), format_peer(peer.name, peer.nick))
+            text = text.replace(peer.name, peer.label)
     return replace(warning, text=text)
 
 
 def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
     """Warn of peers whose bridge, unless configured otherwise, takes less than this node sends."""
-    forwarders = forwarders_by_peer(view.report)
-    probed = {peer for peer, each in forwarders.items() if each.overlay == FAST}  # by heartbeats
-    fast = [
-        format_peer(each.peer, each.nick)
-        for each in view.membership.connections
-        if each.fast and each.peer is not None and each.peer.octets not in probed
-    ]
+    forwarders = view.report.forwarders if view.report else ()
+    probed = {PeerName(each.peer) for each in forwarders if each.overlay == FAST}  # by heartbeats
+    fast = [format_peer(*one) for one in view.membership.weave_fast.items() if one[0] not in probed]
     if fast and view.ready is not None and view.ready.mtu > WEAVE_NET_MTU:
         yield NodeWarning(
             WarningCode.PEER_MTU,
@@ -78,7 +74,7 @@ def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
         )
 
 
-def _silent_links(view: NodeView) -> Iterator[NodeWarning]:
+def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
     links = () if view.report is None else (*view.report.forwarders, *view.report.paths)
     faulty = {format_peer(PeerName(each.peer), each.nick): each for each in links if each.flaps}
     if silent := sorted(name for name, each in faulty.items() if each.silent):
@@ -86,6 +82,16 @@ def _silent_links(view: NodeView) -> Iterator[NodeWarning]:
             WarningCode.LINK_SILENT,
             f"these neighbours have stopped answering by UDP: {list_some(silent)}",
             "check those hosts, and firewalls on the way; 'weft ping --all' shows the effect",
+        )
+    if lossy := sorted(
+        format_peer(PeerName(each.peer), each.nick) + (f" ({each.loss:.0%})" if each.loss else "")
+        for each in links
+        if each.lossy and not each.silent
+    ):
+        yield NodeWarning(
+            WarningCode.LINK_LOSSY,
+            f"the links to these peers lose many packets: {list_some(lossy)}",
+            LOSS_REMEDY,
         )
     if flapping := sorted(name for name, each in faulty.items() if each.flaps >= _FLAPS):
         yield NodeWarning(

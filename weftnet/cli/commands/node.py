@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from typing import Annotated, Final
 
 import typer
@@ -128,10 +129,33 @@ def status(
         print(response.text)
     elif part == "dns" and is_terminal():
         sys.stdout.write(_names_table(http_addr, response.text))
+    elif part == "connections" and is_terminal() and (rows := _connections_table(http_addr)):
+        sys.stdout.write(rows)
     else:
         sys.stdout.write(highlight(response.text if part else f"\n{response.text}\n"))
     if not response.is_success:
         raise typer.Exit(EXIT_NOT_READY)
+
+
+def _connections_table(http_addr: str) -> str:
+    """Return the connections as a table; "" if the node's records cannot be decoded."""
+    import shutil
+
+    import msgspec
+
+    from weftnet.cli.connection_table import connection_table
+    from weftnet.contract.status import ConnectionRecord, PeerPath
+
+    own = client.get(http_addr, "/status/connections", client.JSON)  # also with 503
+    others = client.get(http_addr, "/status/paths", client.JSON)  # early releases have none
+    try:
+        connections = msgspec.json.decode(own.text, type=list[ConnectionRecord])
+        paths = msgspec.json.decode(
+            "[]" if others.status == 404 else others.text, type=list[PeerPath]
+        )
+    except msgspec.DecodeError:
+        return ""
+    return connection_table(connections, paths, shutil.get_terminal_size().columns, time.time())
 
 
 def _names_table(http_addr: str, lines: str) -> str:

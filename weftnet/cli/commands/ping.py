@@ -169,6 +169,8 @@ def _print_result(result: Record) -> None:
         parts = [f"{result['Sent']} sent, {result['Received']} received"]
         parts += [f"median {_rtt(result)}"] if result["Received"] else []
         parts += [f"MTU {result['MTU']}"] if result["MTU"] else []
+        if loss := result.get("LinkLoss"):  # older nodes have no such key
+            parts.append(f"the link has lately lost {loss:.0%}")
         print(", ".join(parts))
     if result["Verdict"] == "untested":
         print(printable(f"{result['Target']} could not be tested"))

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import sys
+import time
 from collections.abc import Iterable
 
-from weftnet.api.node_view import ConnectionView, LinkView, Membership, PeerView
+from weftnet.api.node_view import Membership
 from weftnet.base.names import PeerName
 from weftnet.contract.overlays import FAST
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.contract.warnings import NodeWarning
 from weftnet.crypto.ciphers import FEATURE
 from weftnet.mesh.endpoints import from_topology
-from weftnet.mesh.interface import Mesh
+from weftnet.mesh.interface import ConnectionStatus, Mesh
 from weftnet.mesh.topology.peer import Connections, Peer
 
 
@@ -23,12 +26,12 @@ class PeerViews:
 
     def __init__(self) -> None:
         self._made_of: object = None
-        self._all: tuple[PeerView, ...] = ()
+        self._all: tuple[PeerRecord, ...] = ()
         self._nicks: dict[PeerName, str] = {}
         self._ports: dict[PeerName, int] = {}
-        self._links: dict[PeerName, tuple[Connections, tuple[LinkView, ...]]] = {}
+        self._links: dict[PeerName, tuple[Connections, tuple[LinkRecord, ...]]] = {}
 
-    def of(self, mesh: Mesh) -> tuple[PeerView, ...]:
+    def of(self, mesh: Mesh) -> tuple[PeerRecord, ...]:
         """Return the records of the peers in ``mesh``, ordered by name."""
         ports = {name: info.port for name, info in mesh.peer_infos().items()}
         ports[mesh.options.name] = mesh.options.port
@@ -37,8 +40,8 @@ class PeerViews:
             self._update_links(mesh, ports)
             self._made_of = made_of
             self._all = tuple(
-                PeerView(
-                    name=peer.name,
+                PeerRecord(
+                    name=_text_of(peer.name),
                     nick=peer.nick,
                     uid=peer.uid,
                     short_id=peer.short_id,
@@ -65,28 +68,35 @@ class PeerViews:
 
 def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) -> Membership:
     """Return the state of the mesh."""
-    options = mesh.options
+    options, own = mesh.options, mesh.connections()
     return Membership(
         protocol=mesh.versions,
         encryption=mesh.must_encrypt,
         discovery=options.discovery,
         targets=mesh.configured_peers(),
         peers=peers.of(mesh),
-        connections=tuple(_connections(mesh)),
+        connections=(*map(_connection, own), *_targets(mesh)),
         trusted_subnets=tuple(str(subnet) for subnet in options.trusted_subnets),
         terminations=mesh.terminations,
         warnings=tuple(warnings),
         remembered=mesh.cached_addresses(),
         is_thin=mesh.is_thin,
+        weave_fast={
+            one.peer: one.nick for one in own if FAST in one.offered and FEATURE not in one.features
+        },
     )
+
+
+def _text_of(name: PeerName) -> str:
+    return sys.intern(str(name))  # shared by all links to that peer
 
 
 def _links(
     peer: Peer, nicks: dict[PeerName, str], ports: dict[PeerName, int]
-) -> Iterable[LinkView]:
+) -> Iterable[LinkRecord]:
     for name, record in sorted(peer.connections.items(), key=lambda item: item[0].octets):
-        yield LinkView(
-            name=name,
+        yield LinkRecord(
+            name=_text_of(name),
             nick=nicks.get(name, ""),
             address=from_topology(record.addr),
             # the record of an IPv6 connection hides its direction, but the port shows it
@@ -95,28 +105,20 @@ def _links(
         )
 
 
-def _connections(mesh: Mesh) -> Iterable[ConnectionView]:
-    for own in mesh.connections():
-        yield ConnectionView(
-            address=own.addr,
-            outbound=own.outbound,
-            state=own.state,
-            peer=own.peer,
-            nick=own.nick,
-            overlay=own.overlays[-1] if own.overlays else "",
-            sealed=own.sealed,
-            fast=FAST in own.offered and FEATURE not in own.features,
-            key_age_s=own.key_age_s,
-            renews_keys=own.renews_keys,
-            is_silent=own.is_silent,
-            host_key=own.peer_key,
-        )
-    for target in mesh.targets():
-        yield ConnectionView(
-            address=target.addr,
-            outbound=True,
-            state=target.state,
-            overlay="",
-            error=target.last_error,
-            retry_in_s=target.retry_in_s,
-        )
+def _connection(own: ConnectionStatus) -> ConnectionRecord:
+    return ConnectionRecord.of_peer(
+        *(own.peer, own.nick, own.addr, own.state),
+        outbound=own.outbound,
+        overlay=own.overlays[-1] if own.overlays else "",
+        encrypted=bool(own.sealed),
+        trusted=own.sealed is False,
+        key_age_s=None if own.key_age_s is None else int(own.key_age_s),
+        key_renewal=own.renews_keys,
+        host_key=own.peer_key.hex() or None,
+    )
+
+
+def _targets(mesh: Mesh) -> Iterable[ConnectionRecord]:
+    for each in mesh.targets():
+        retry_at_s = None if each.retry_in_s is None else time.time() + each.retry_in_s
+        yield ConnectionRecord.of_target(each.addr, each.state, each.last_error, retry_at_s)

@@ -8,6 +8,7 @@ from typing import Final
 from weftnet.base.ip import Address
 from weftnet.base.names import PeerName
 from weftnet.contract.overlays import VXLAN_PORT_STEP
+from weftnet.contract.status import LOSS_REMEDY
 from weftnet.control.membership.mesh_warnings import SAME_PASSWORD
 from weftnet.control.ping.network import Network
 from weftnet.control.ping.results import Cause, Code
@@ -68,6 +69,15 @@ def detour(network: Network, peer: PeerName) -> str:
     """Return the note on a neighbour whose frames are relayed, or go over TCP."""
     remedy = f"open UDP port {_port(network, peer)} in both directions"
     return f"UDP does not pass between the two hosts; for a faster path, {remedy}"
+
+
+def lossy(network: Network, peer: PeerName) -> Cause | None:
+    """Explain a link that the router has found lossy; None for any other."""
+    if (link := network.links.get(peer)) is None or not link.lossy or link.silent:
+        return None
+    share = f"{link.loss:.0%} of its" if link.loss else "many"
+    text = f"the link to {network.label(peer)} loses {share} packets"
+    return Cause(Code.FRAMES_LOST, text, LOSS_REMEDY)
 
 
 def frames_lost(network: Network, peer: PeerName) -> Cause:

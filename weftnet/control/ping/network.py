@@ -10,12 +10,13 @@ from functools import cached_property
 from ipaddress import ip_address
 
 from weftnet.api.node_view import NodeView
-from weftnet.api.views.connections import PeerPath, Route, peer_paths
+from weftnet.api.views.connections import peer_paths
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, split_host_port
 from weftnet.base.names import PeerName, format_peer
 from weftnet.containers.records import Attachment
 from weftnet.contract.ipc import ForwarderReport
+from weftnet.contract.status import PeerPath, Route
 from weftnet.control.ping.frames import Hop
 from weftnet.control.ping.queries import CHANNEL
 from weftnet.control.ping.results import Link, Path
@@ -68,7 +69,7 @@ class Network:
         shares = () if self.view.ipam is None else self.view.ipam.status.shares
         owners = {each.peer: each.nick for each in shares if each.ip_count}
         linked = {name: each.nick for name, each in self.links.items()}
-        return owners | linked | {each.name: each.nick for each in self.view.membership.peers}
+        return owners | linked | {each.peer: each.nick for each in self.view.membership.peers}
 
     @cached_property
     def links(self) -> dict[PeerName, ForwarderReport]:
@@ -82,7 +83,8 @@ class Network:
         """The host addresses of each peer: its own first, then those at which others see it."""
         membership = self.view.membership
         texts = [(name, ip) for name, info in self.infos.items() for ip in info.ips]
-        texts += [(one.name, one.address) for peer in membership.peers for one in peer.connections]
+        links = dict.fromkeys(one for peer in membership.peers for one in peer.connections)
+        texts += [(one.peer, one.address) for one in links]
         texts += membership.remembered.items()
         found: defaultdict[PeerName, list[Address]] = defaultdict(list)
         for name, text in dict.fromkeys(texts):
@@ -96,7 +98,7 @@ class Network:
         targets = (
             each
             for each in self.view.membership.connections
-            if each.peer is None and each.error is not CloseReason.OURSELF
+            if each.name is None and each.error is not CloseReason.OURSELF
         )
         errors = ((address_in(each.address), each.error or "no response yet") for each in targets)
         return {address: error for address, error in errors if address is not None}
@@ -114,8 +116,8 @@ class Network:
     @cached_property
     def _parents(self) -> dict[PeerName, PeerName]:
         ends = {
-            peer.name: {link.name for link in peer.connections if link.established}
-            for peer in self.view.membership.peers
+            each.peer: {link.peer for link in each.connections if link.established}
+            for each in self.view.membership.peers
         }
         parents, level = {self.ourself: self.ourself}, [self.ourself]
         while level:

@@ -97,6 +97,8 @@ class Result(msgspec.Struct, rename="pascal", tag_field="Type", tag="result"):
     mtu: int | None = field(default=None, name="MTU")
     notes: list[str] = []
     cause: Cause | None = None
+    #: The share of the router's recent echoes that the link to this peer has lost.
+    link_loss: float | None = None
 
     def fail(self, cause: Cause) -> None:
         """Record a failure."""

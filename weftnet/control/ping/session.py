@@ -14,10 +14,10 @@ from typing import Final
 import anyio
 
 from weftnet.api.ping import Emit, PingRequest
-from weftnet.api.views.connections import Route
 from weftnet.base.ip import Address
 from weftnet.base.names import Mac, PeerName
 from weftnet.contract.overlays import FAST, TCP
+from weftnet.contract.status import Route
 from weftnet.control.ping import causes, mtu
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, Reply
 from weftnet.control.ping.network import Network
@@ -147,6 +147,8 @@ class Session:
                 await self._ping_responder(peer, result, *found)
             else:
                 result.fail(await self._diagnose(peer))
+            if (link := self._network.links.get(peer)) is not None:
+                result.link_loss = link.loss
         return result
 
     async def _trace(self, peer: PeerName) -> _Outcome:
@@ -191,7 +193,9 @@ class Session:
             via = f"via {', '.join(large.via)}" if large.via else "without a relay"
             result.notes.append(f"the MTU is that of another route: by {large.overlay}, {via}")
         route = network.routes.get(peer)
-        if route is not None and route.is_neighbour and (path.via or path.overlay == TCP):
+        if lossy := causes.lossy(network, peer):
+            result.notes.append(f"{lossy.text}; {lossy.remedy}")
+        elif route is not None and route.is_neighbour and (path.via or path.overlay == TCP):
             result.notes.append(causes.detour(network, peer))
         elif path.via and route is not None and route.route is Route.RELAYED:
             result.notes.append(f"why it is relayed: {route.reason}")
@@ -344,7 +348,7 @@ class Session:
             return causes.silent(network, peer, by_tcp_too=True)
         if not state.has_router:
             return causes.router_down(network, peer)
-        return await self._diagnose_link(peer, self._ask, state)
+        return causes.lossy(network, peer) or await self._diagnose_link(peer, self._ask, state)
 
     def _diagnose_by_heartbeats(self, peer: PeerName) -> Cause:
         network = self._network

@@ -1,0 +1,136 @@
+"""``weft status connections`` for a terminal: a row for each peer, and below it what is wrong."""
+
+from __future__ import annotations
+
+import datetime as dt
+import math
+import textwrap
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from weftnet.api.views.printable import printable
+from weftnet.base.text import milliseconds
+from weftnet.cli.terminal import display_width, highlight, table
+from weftnet.contract.overlays import FAST, SLEEVE, TCP
+from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, Route
+from weftnet.options.common import DEFAULT_PORT
+
+_TITLES: Final = ("HOST", "ADDRESS", "STATE", "PATH", "ENCRYPTION", "RTT", "LOSS", "MTU")
+#: What stands before each value where a terminal is too narrow for columns.
+_LABELS: Final = ("", "", "", "", "encryption ", "RTT ", "loss ", "MTU ")
+_PATHS: Final = {FAST: "fast path", SLEEVE: "UDP", TCP: "TCP"}
+#: The beginnings of those reasons against the fast path that are a choice, and no fault.
+_CHOSEN: Final = ("it is encrypted", "--no-fastdp", "a peers file")
+_NICK_LEN_MAX: Final = 40
+#: In a thin mesh nearly all peers are idle. More than these are only counted.
+_IDLE_MAX: Final = 10
+_INDENT: Final = "    "
+
+#: The cells, "" for none, and the faults.
+_Row = tuple[list[str], list[str]]
+
+
+def connection_table(
+    connections: Sequence[ConnectionRecord], paths: Sequence[PeerPath], width: int, now_s: float
+) -> str:
+    """Return the table for a terminal of ``width`` columns. Text that peers chose is escaped."""
+    idle = [each for each in paths if each.route is Route.IDLE]
+    hidden = {each.name for each in idle} if len(idle) > _IDLE_MAX else set()
+    rows = list(_rows(connections, [each for each in paths if each.name not in hidden], now_s))
+    if not rows:
+        return "this node has no peers; add one with 'weft connect'\n"
+    cells = [[printable(cell) or "-" for cell in row] for row, _ in rows]
+    for row in cells:
+        row[2] = highlight(row[2])
+    head, *lines = table(_TITLES, cells).splitlines()
+    has_room = max(map(display_width, (head, *lines))) <= width
+    out = [head] if has_room else []
+    for line, (row, faults) in zip(lines, rows, strict=True):
+        values = (label + cell for label, cell in zip(_LABELS, row, strict=True) if cell)
+        out += [line] if has_room else _wrap(", ".join(values), width, "")
+        out += (part for fault in faults for part in _wrap(fault, width, _INDENT))
+    if hidden:
+        out += _wrap(f"{len(hidden)} more peers are idle; see 'weft status paths'", width, "")
+    return "\n".join([*out, ""])
+
+
+def _wrap(text: str, width: int, indent: str) -> list[str]:
+    return textwrap.wrap(
+        printable(text),
+        max(width, 20),
+        initial_indent=indent,
+        subsequent_indent=_INDENT,
+        break_on_hyphens=False,
+    )
+
+
+def _rows(
+    connections: Sequence[ConnectionRecord], paths: Sequence[PeerPath], now_s: float
+) -> Iterator[_Row]:
+    """Yield the neighbours, the targets without a connection, and then the other peers."""
+    routes = {each.name: each for each in paths}
+    nicks = {each.name: each.nick or "" for each in connections if each.name}
+    hosts = _host_names(nicks | {each.name: each.nick for each in paths})
+
+    def relay(route: PeerPath | None) -> str:
+        return f"via {hosts.get(route.via, route.via)}" if route and route.via else ""
+
+    for each in connections:
+        # an inbound connection has an ephemeral port
+        usual = f":{DEFAULT_PORT}" if each.outbound else f":{each.address.rpartition(':')[2]}"
+        head = [hosts.get(each.name or "", ""), each.address.removesuffix(usual), each.state]
+        if each.name is None:
+            yield [*head, *[""] * 5], _target_faults(each, now_s)
+            continue
+        cells, faults = _measurements(each)
+        cells[0] = relay(routes.pop(each.name, None)) or cells[0]
+        yield [*head, *cells], faults
+    for route in routes.values():
+        if (path := route.path) is not None:
+            address = path.address.removesuffix(f":{DEFAULT_PORT}")
+            cells, faults = _measurements(path)
+        else:
+            address, cells = "", [relay(route), *[""] * 4]
+            faults = [route.reason] if route.reason and route.route is not Route.IDLE else []
+        yield [hosts[route.name], address, route.route, *cells], faults
+
+
+def _host_names(nicks: dict[str, str]) -> dict[str, str]:
+    """Return each peer's nickname, with its name if the nickname does not identify it."""
+    short = {}
+    for name, nick in nicks.items():
+        text = printable(nick).strip()
+        short[name] = text if len(text) <= _NICK_LEN_MAX else f"{text[: _NICK_LEN_MAX - 1]}…"
+    uses = Counter(short.values())
+    return {
+        name: f"{name}({nick})" if uses[nick] > 1 and nick else nick or name
+        for name, nick in short.items()
+    }
+
+
+def _measurements(link: ConnectionRecord | DirectPath) -> _Row:
+    """Return the cells from the path on."""
+    encryption = (link.cipher if link.encrypted else "") or "none"
+    loss = "" if link.loss is None else f"{link.loss:.0%}"
+    faults = [link.degraded] if link.degraded else []
+    if isinstance(link, ConnectionRecord) and link.state != "established":
+        return ["", encryption, "", loss, ""], faults or ["TCP is connected, but UDP does not pass"]
+    if link.overlay == TCP:
+        faults.append("UDP does not pass, so frames go over TCP, which is slower")
+    elif link.not_fast and link.cipher != "aes-256-gcm" and not link.not_fast.startswith(_CHOSEN):
+        faults.append(f"no fast path: {link.not_fast}")
+    path = _PATHS.get(link.overlay or "", link.overlay or "")
+    rtt = f"{milliseconds(link.rtt_ms)} ms" if link.rtt_ms else ""
+    return [path, encryption, rtt, loss, str(link.mtu or "")], faults
+
+
+def _target_faults(target: ConnectionRecord, now_s: float) -> list[str]:
+    if not target.error:
+        return []
+    if target.state != "failed":
+        return [target.error]
+    if target.retry_at is None:
+        return [f"{target.error}; no further attempt"]
+    wait_s = dt.datetime.fromisoformat(target.retry_at).timestamp() - now_s
+    return [f"{target.error}; next attempt in {max(1, math.ceil(wait_s))} s"]

@@ -1,0 +1,214 @@
+"""Connections, paths and peers as status and report show them. A record is its JSON.
+
+Keys, their order and their nulls are released, so a new field goes last. It needs a default, since
+the CLI also decodes the records of older nodes. None stands for a value that is unknown or does
+not apply. Source of truth: docs/reference/status.md.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import enum
+from typing import Any, Final, Self
+
+import msgspec
+
+from weftnet.base.names import PeerName
+
+LOSS_REMEDY: Final = (
+    "look for an overloaded or faulty line, or a limit on UDP, between the hosts; "
+    "'ping' or 'mtr' to the host's address shows where"
+)
+#: The keys that are not the field's name in Pascal case.
+_KEYS: Final = {
+    "ack_ms": "AckMilliseconds",
+    "key_age_s": "KeyAgeSeconds",
+    "mtu": "MTU",
+    "nat": "NAT",
+    "nick": "NickName",
+    "path_mtu": "PathMTU",
+    "rtt_ms": "RTTMilliseconds",
+    "short_id": "ShortID",
+    "uid": "UID",
+    "via_nick": "ViaNickName",
+}
+
+
+def _key(field: str) -> str:
+    return _KEYS.get(field) or field.title().replace("_", "")
+
+
+class _Record(msgspec.Struct, frozen=True, rename=_key):
+    """A struct with the keys of Weave Net's style."""
+
+
+class _OfPeer(_Record, frozen=True):
+    """A record about the peer with this name and nickname."""
+
+    name: str
+    nick: str
+
+    @property
+    def peer(self) -> PeerName:
+        """The name, parsed."""
+        return PeerName(bytes.fromhex(self.name.replace(":", "")))
+
+    @property
+    def label(self) -> str:
+        """Name and nickname, as texts show them."""
+        return f"{self.name}({self.nick})"
+
+
+class LinkRecord(_OfPeer, frozen=True):
+    """A connection as the peer at one of its ends reports it; ``name`` is the other end."""
+
+    address: str
+    outbound: bool
+    established: bool
+
+
+class PeerRecord(_OfPeer, frozen=True):
+    """A router and its connections. Numbers are None for a peer of a peers file."""
+
+    uid: int | None = None
+    short_id: int | None = None
+    version: int | None = None
+    connections: tuple[LinkRecord, ...] = ()
+
+
+class ConnectionRecord(_Record, frozen=True):
+    """A connection of this node, or (``name`` None) a target that it is not connected to.
+
+    ``state`` is "established" or "pending"; for targets "connecting" (first attempt), "retrying"
+    (attempt in progress after a failure), "failed" (waits after a failure) or "waiting" (for its
+    first attempt). The first five fields are Weave Net's. ``mtu`` is the overlay's, ``path_mtu``
+    the underlay's. The router's measurements are as in ``ipc.ForwarderReport``.
+    """
+
+    address: str
+    outbound: bool
+    state: str
+    info: str = ""
+    attrs: dict[str, Any] | None = None
+    name: str | None = None
+    nick: str | None = None
+    overlay: str | None = None
+    encrypted: bool | None = None
+    cipher: str | None = None
+    mtu: int | None = None
+    path_mtu: int | None = None
+    rtt_ms: float | None = None
+    degraded: str | None = None
+    not_fast: str | None = None
+    cached: bool | None = None
+    not_cached: str | None = None
+    key_age_s: int | None = None
+    key_renewal: bool | None = None
+    host_key: str | None = None
+    error: str | None = None
+    retry_at: str | None = None
+    loss: float | None = None
+    #: In place of ``rtt_ms`` with an old router: the time until it acknowledges a probe.
+    ack_ms: float | None = None
+    #: Messages are encrypted and datagrams are not, since both ends trust the other's subnet.
+    trusted: bool | None = None
+
+    @classmethod
+    def of_peer(
+        cls, peer: PeerName, nick: str, address: str, state: str, *, outbound: bool, **more: Any
+    ) -> Self:
+        """Return a connection as control knows it, without the router's measurements."""
+        plain: dict[str, Any] = {"overlay": "sleeve", "encrypted": False, "trusted": False}
+        return cls(address, outbound, state, name=str(peer), nick=nick, **plain | more)
+
+    @classmethod
+    def of_target(
+        cls, address: str, state: str, error: str | None, retry_at_s: float | None
+    ) -> Self:
+        """Return a target. The words of ``info`` are those of Weave Net 2.8.1 mesh/status.go."""
+        retry_at = None if retry_at_s is None else rfc3339(retry_at_s)
+        when = retry_at.replace("T", " ").replace("Z", " +0000 UTC") if retry_at else "never"
+        infos = {"failed": f"{error or ''}, retry: {when}", "waiting": f"until: {when}"}
+        info = infos.get(state, error or "")
+        return cls(address, True, state, info, error=error, retry_at=retry_at)
+
+
+class DirectPath(_Record, frozen=True):
+    """A direct path, with the measurements of a :class:`ConnectionRecord`."""
+
+    address: str
+    nat: bool
+    overlay: str
+    cipher: str
+    mtu: int
+    rtt_ms: float | None = None
+    not_fast: str | None = None
+    cached: bool | None = None
+    not_cached: str | None = None
+    key_age_s: int | None = None
+    key_renewal: bool | None = None
+    sent_bytes: int = 0
+    received_bytes: int = 0
+    loss: float | None = None
+    ack_ms: float | None = None
+    path_mtu: int | None = None
+    degraded: str | None = None
+
+    @property
+    def encrypted(self) -> bool:
+        """True if its datagrams are encrypted."""
+        return self.cipher != "none"
+
+
+class Route(enum.StrEnum):
+    """The kinds of paths. An idle peer would be relayed, but nobody has frames for it."""
+
+    CONNECTION = "connection"
+    DIRECT = "direct"
+    RELAYED = "relayed"
+    IDLE = "idle"
+    UNREACHABLE = "unreachable"
+
+
+class PeerPath(_OfPeer, frozen=True):
+    """The path to one peer. ``via`` is the next hop of a relay; a neighbour has a connection."""
+
+    route: Route
+    via: str | None = None
+    reason: str | None = None
+    path: DirectPath | None = None
+    via_nick: str | None = None
+    is_neighbour: bool = False
+
+
+class ForwarderRecord(_OfPeer, frozen=True):
+    """The router's side of a connection; see ``ipc.ForwarderReport``."""
+
+    address: str
+    state: str
+    cipher: str
+    mtu: int
+    path_mtu: int | None = None
+    rtt_ms: float | None = None
+    heard_seconds_ago: float | None = None
+    stack_fragmentation: bool = False
+    degraded: str | None = None
+    segments_refused: str | None = None
+    overlay: str = "sleeve"
+    not_fast: str | None = None
+    cached: bool | None = None
+    not_cached: str | None = None
+    tx_frames: int = 0
+    tx_datagrams: int = 0
+    tx_bytes: int = 0
+    rx_frames: int = 0
+    rx_datagrams: int = 0
+    rx_bytes: int = 0
+    kernel_tx_frames: int = 0
+    kernel_rx_frames: int = 0
+    loss: float | None = None
+
+
+def rfc3339(moment_s: float) -> str:
+    """Format a moment (s since 1970) as ``2026-11-22T20:23:10Z``."""
+    return f"{dt.datetime.fromtimestamp(int(moment_s), tz=dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
