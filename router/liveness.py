@@ -33,19 +33,27 @@ _OVERLAYS: Final = {SLEEVE: lib.WN_BY_SLEEVE, FAST: lib.WN_BY_VXLAN}
 
 
 class LinkStatus(NamedTuple):
-    """A link's state, how often it was given up in all and recently, and its round-trip time."""
+    """A link's state, how often it was given up in all and recently, its round-trip time and loss.
+
+    ``is_left``: the link is held down for its loss alone. ``is_idle``: both ends have said that
+    they have no frames for each other.
+    """
 
     state: LinkState
     silences: int
     flaps: int
     rtt_us: int
+    loss: float | None
+    is_lossy: bool
+    is_left: bool
+    is_idle: bool
 
 
 class Liveness:
     """The watched links of a router."""
 
     def __init__(self, datapath: Datapath, udp: DatagramSocket, box: Box) -> None:
-        #: One of this forwarder's links has a new state.
+        #: One of this forwarder's links has a new state, or the forwarder's use has changed.
         self.changed = Signal[[int]]()
         #: The packet socket by which VXLAN requests leave.
         self.vxlan_fd = -1
@@ -102,7 +110,20 @@ class Liveness:
         """Return what is known of a link."""
         found = self._status
         lib.wn_link_get_status(self._datapath.c, forwarder, _OVERLAYS[overlay], found)
-        return LinkStatus(LinkState(found.state), found.silences, found.flaps, found.rtt_us)
+        return LinkStatus(
+            LinkState(found.state),
+            found.silences,
+            found.flaps,
+            found.rtt_us,
+            None if found.loss_permille < 0 else found.loss_permille / 1000,
+            bool(found.is_lossy),
+            bool(found.is_left),
+            bool(found.is_idle),
+        )
+
+    def take_long(self, forwarder: int) -> bool:
+        """Return whether long frames may have been sent since the last call, watched or not."""
+        return bool(lib.wn_link_take_long(self._datapath.c, forwarder))
 
     def state(self, forwarder: int, overlay: str = SLEEVE) -> LinkState:
         """Return the state of a link; UNKNOWN if it is not watched."""

@@ -177,14 +177,22 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
 
 def _with_echoes(report: ForwarderReport, liveness: Liveness, forwarder: int) -> ForwarderReport:
     sleeve, vxlan = liveness.status(forwarder), liveness.status(forwarder, FAST)
+    used = vxlan if report.overlay == FAST else sleeve
+    verdict = _GIVEN_UP.get(sleeve.state)
+    if sleeve.is_left:
+        verdict = "lossy: frames take a detour"
+    elif used.is_lossy and not verdict:
+        verdict = "lossy: no better route is known"
     return msgspec.structs.replace(
         report,
+        loss=used.loss,
+        lossy=sleeve.is_left or used.is_lossy,
         echoes=bool(sleeve.rtt_us),
         rtt_us=sleeve.rtt_us or report.rtt_us,
-        silent=sleeve.state.is_given_up,
+        silent=sleeve.state.is_given_up and not sleeve.is_left,
         silences=max(sleeve.silences, vxlan.silences),  # most faults hit both
         flaps=max(sleeve.flaps, vxlan.flaps),
-        degraded="; ".join(filter(None, (report.degraded, _GIVEN_UP.get(sleeve.state)))),
+        degraded="; ".join(filter(None, (report.degraded, verdict))),
     )
 
 

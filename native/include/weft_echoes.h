@@ -16,6 +16,9 @@
 #define WN_ECHO_TICK_MS 250
 #define WN_ECHO_RETRY_MS 100
 
+/* Shorter frames pass any path, so they are no reason to test its MTU. */
+#define WN_LONG_FRAME_LEN 512
+
 /* A link is a forwarder together with one of these overlays. */
 enum { WN_BY_SLEEVE = 0, WN_BY_VXLAN = 1, WN_OVERLAYS = 2 };
 enum { WN_LINK_UNKNOWN = 0, WN_LINK_ALIVE = 1, WN_LINK_SILENT = 2, WN_LINK_HELD = 3 };
@@ -30,12 +33,19 @@ int wn_link_suspect(wn_datapath *dp, uint16_t forwarder);
 /* Hold a forwarder's sleeve down for this long, in place of any other hold-down, and then until a response. */
 int wn_link_hold(wn_datapath *dp, uint16_t forwarder, uint32_t hold_ms);
 typedef struct wn_link_status {
-    uint32_t state;    /* WN_LINK_ */
-    uint32_t silences; /* how often the link was given up */
-    uint32_t flaps;    /* the recent ones of them */
-    uint32_t rtt_us;   /* median of the sleeve's last echoes; 0: there was none */
+    uint32_t state;        /* WN_LINK_ */
+    uint32_t silences;     /* how often the link was given up */
+    uint32_t flaps;        /* the recent ones of them */
+    uint32_t rtt_us;       /* median of the sleeve's last echoes; 0: there was none */
+    int32_t loss_permille; /* of the recent echoes; -1: there were too few */
+    uint8_t is_lossy;
+    uint8_t is_left; /* for its loss alone; the state is then WN_LINK_HELD */
+    uint8_t is_idle; /* both ends have said that neither of the forwarder's links has frames */
 } wn_link_status;
 int wn_link_get_status(const wn_datapath *dp, uint16_t forwarder, int overlay, wn_link_status *out);
+/* Return 1 if long frames may have been sent to a forwarder's peer since the last call, else 0. The forwarder need not
+ * be watched; if it is, the first such frame counts as a change of its state. */
+int wn_link_take_long(wn_datapath *dp, uint16_t forwarder);
 
 /* Advance all links. The requests for the sleeve become the batch's messages; those for VXLAN leave by the packet
  * socket `vxlan_fd`. Stores the forwarders with a new state in `changed`, which has WN_FORWARDERS_MAX elements.

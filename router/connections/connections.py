@@ -14,6 +14,7 @@ import logging
 import math
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 import anyio
@@ -96,6 +97,7 @@ class SleeveConnection(msgspec.Struct):
     #: The neighbour answers echo requests, and the state that control was last notified of.
     echoes: bool = False
     reported: LinkState = LinkState.UNKNOWN
+    is_lossy: bool = False
 
 
 class SleeveConnections:
@@ -269,6 +271,7 @@ class SleeveConnections:
             unreached_before=name in self._unreached,
             # neighbours' probes then arrive together too, if the hosts' clocks agree
             tick_origin=wall_clock_origin(),
+            take_long=partial(self.liveness.take_long, neighbour.forwarder),
         )
         sleeve = self._connections[name] = SleeveConnection(
             connection.conn,
@@ -423,7 +426,17 @@ class SleeveConnections:
         name = self._table.neighbour_of_forwarder(forwarder)
         if name is None or (sleeve := self._connections.get(name)) is None:
             return
-        before, state = sleeve.reported, self.liveness.state(forwarder)
+        status, now = self.liveness.status(forwarder), time.monotonic()
+        before, state = sleeve.reported, status.state
+        sleeve.forwarder.follow_use(now)
+        self._run_actions(name, sleeve, now)
+        if status.is_lossy != sleeve.is_lossy:
+            sleeve.is_lossy = status.is_lossy
+            log.log(
+                logging.WARNING if status.is_lossy else logging.INFO,
+                "link is lossy" if status.is_lossy else "link no longer counts as lossy",
+                extra=kv(peer=PeerName(name), loss=status.loss),
+            )
         if state is not before:
             sleeve.reported = state
             self._emit(OverlayMessage(name, sleeve.conn, state, overlay=ECHO))

@@ -8,10 +8,13 @@ The end that accepted the TCP connection learns the neighbour's UDP address from
 heartbeat.
 
 Heartbeats go every half second until the neighbour has acknowledged one over TCP, then every ten
-seconds. Each slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP
-gives the round-trip time. Only a heartbeat with the connection's UID may change an address, be
-acknowledged, or keep the connection alive. The first one is acknowledged. If fast heartbeats go on,
-the neighbour has missed the acknowledgement, and it is repeated.
+seconds. Only a heartbeat with the connection's UID may change an address, be acknowledged, or keep
+the connection alive. The first one is acknowledged. If fast heartbeats go on, the neighbour has
+missed the acknowledgement, and it is repeated.
+
+A slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP gives the
+round-trip time. This probe and the repeated test of fragments wait until long frames are sent, as
+RFC 8899 allows.
 
 Heartbeats decide whether the connection stays. Whether frames take it is decided much sooner by
 echoes (:mod:`weftnet.router.liveness`), unless the neighbour is an old router.
@@ -30,6 +33,7 @@ from __future__ import annotations
 import enum
 import statistics
 from collections import deque
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -126,7 +130,8 @@ class Forwarder:
     ``established`` and ``acked`` give the state reached under an earlier router process.
     ``own_port`` is the UDP port that the neighbour sends to. ``unreached_before``: datagrams of the
     previous connection did not get through, so :meth:`degraded` gives a reason at once.
-    ``tick_origin`` is the time of any tick (:data:`TICK_S`).
+    ``tick_origin`` is the time of any tick (:data:`TICK_S`). ``take_long`` returns whether long
+    frames were sent since its last call.
     """
 
     def __init__(
@@ -142,6 +147,7 @@ class Forwarder:
         own_port: int = DEFAULT_PORT,
         unreached_before: bool = False,
         tick_origin: float = 0.0,
+        take_long: Callable[[], bool] = lambda: True,
     ) -> None:
         self.uid = uid
         self.addr, self.port = addr, port
@@ -158,6 +164,10 @@ class Forwarder:
         self.state = State.PENDING if addr else State.WAITING
         self._own_port = own_port
         self._tick_origin = tick_origin
+        self._take_long = take_long
+        #: No long frame was sent before the last heartbeat, nor is one known since.
+        self._is_unused = False
+        self._is_frag_test_waiting = False
         self._began_at = now - ACK_WAIT_S if unreached_before else now
         self._expires_at = now + TIMEOUT_S
         self._heartbeat_at: float | None = now if addr else None
@@ -280,7 +290,7 @@ class Forwarder:
             if not self.stack_frag and self._frag_silent_since is not None:
                 self.stack_frag = True
                 self._frag_silent_since = None
-                self._frag_test_at = now + FRAG_TEST_S
+                self._frag_test_at, self._is_frag_test_waiting = now + FRAG_TEST_S, False
                 self._set_mtu()
         elif kind == MTU_ACK and len(data) >= 2:
             size = int.from_bytes(data[:2], "big")
@@ -308,6 +318,12 @@ class Forwarder:
             self.path.probe(now)
             self._sync_path(False, now)
 
+    def follow_use(self, now: float) -> None:
+        """Send the tests that have waited for long frames, if there are any now."""
+        if self._is_unused:
+            self._probe_if_used(now)
+            self._sync_path(False, now)
+
     def set_standby(self, now: float, *, on: bool) -> None:
         """Begin or end the standby. The time-out begins anew, since a stream may be needed next."""
         if on != self.standby:
@@ -317,6 +333,7 @@ class Forwarder:
         """Note that datagrams take a stream from now on, or UDP again."""
         self.on_stream, self.stack_frag, self._heard_on_stream = on, False, False
         self._frag_test_at = self._frag_silent_since = None
+        self._is_unused = self._is_frag_test_waiting = False
         self._set_mtu()
         if on and self.state is State.WAITING:
             self.state = State.PENDING
@@ -346,7 +363,11 @@ class Forwarder:
         if self._heartbeat_at is not None and now >= self._heartbeat_at:
             self._send_heartbeat(now)
         if self._frag_test_at is not None and now >= self._frag_test_at:
-            self._test_fragments(now)
+            if self._is_unused:
+                self._frag_test_at, self._is_frag_test_waiting = None, True
+                self._distrust_fragments()
+            else:
+                self._test_fragments(now)
         if not self.on_stream:
             self._sync_path(self.path.timeout(now), now)
 
@@ -372,7 +393,15 @@ class Forwarder:
             self._heartbeat_at = now + FAST_HEARTBEAT_S
         if is_established and self.addr and not self.on_stream:
             self._actions.append(ReadKernelMtu())
-            self.path.probe(now)
+            self._probe_if_used(now)
+
+    def _probe_if_used(self, now: float) -> None:
+        self._is_unused = not self._take_long()
+        if self._is_unused or self.state is State.FAILED:
+            return
+        self.path.probe(now)
+        if self._is_frag_test_waiting:
+            self._test_fragments(now)
 
     def _next_slow_heartbeat(self, now: float) -> float:
         return last_tick(now + SLOW_HEARTBEAT_S, TICK_S, self._tick_origin)
@@ -386,10 +415,14 @@ class Forwarder:
             self._frag_silent_since = now
             self._frag_backoff.reset()
         self._frag_test_at = now + self._frag_backoff.next_delay()
+        self._is_frag_test_waiting = False
+        self._distrust_fragments()
+        self._actions.append(SendSpecial(lib.WN_FRAG_TEST_LEN, df=False))
+
+    def _distrust_fragments(self) -> None:
         if self.stack_frag:
             self.stack_frag = False
             self._set_mtu()
-        self._actions.append(SendSpecial(lib.WN_FRAG_TEST_LEN, df=False))
 
     def _sync_path(self, changed: bool, now: float) -> None:
         if changed:

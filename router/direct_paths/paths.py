@@ -72,6 +72,7 @@ _KEPT_S: Final = 120.0
 #: The interval at which paths are checked for frames.
 POLL_S: Final = 0.5
 _GIVEN_UP: Final = "the direct path is silent, or was a moment ago"
+_LOSSY: Final = "the direct path loses many packets"
 #: A path ends when its peer is missing from the topology for so long, unless control keeps it.
 ABSENT_S: Final = scaled(60.0)
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
@@ -390,12 +391,17 @@ class DirectPaths:
     def relayed(self) -> Mapping[bytes, str]:
         """Return the peers whose frames are relayed although a path was wanted, with the reason."""
         unused = {
-            name: _GIVEN_UP if each.applied.usable else "probing for a direct path"
+            name: self._why_unused(each)
             for name, each in self.opened.items()
             if not self.takes_frames(each)
         }
         reasons = self.failures.reasons(time.monotonic())
         return unused | reasons
+
+    def _why_unused(self, entry: OpenedPath) -> str:
+        if not entry.applied.usable:
+            return "probing for a direct path"
+        return _LOSSY if self.liveness.status(entry.forwarder).is_left else _GIVEN_UP
 
     # --- inside ----------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from weftnet.native.paths import forwarder_of
 from weftnet.router.direct_paths.path import Flag, Path
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.link import FastLink, FastState, SendMessage
-from weftnet.router.liveness import Liveness
+from weftnet.router.liveness import LinkStatus, Liveness
 
 
 class PathVxlan:
@@ -46,7 +46,7 @@ class PathVxlan:
         if self._link is None or self._fast is None:
             return self._refusal
         conflict = self._fast.kernel.conflict
-        return self._link.reason(now, is_given_up=self._is_given_up(), cause=conflict)
+        return self._link.reason(now, echoes=self._echoes(), cause=conflict)
 
     def counts(self) -> FastCounts:
         """Return the counts of the frames that the kernel has forwarded."""
@@ -82,8 +82,8 @@ class PathVxlan:
             self._fast.set_clear_link(self._terms.peer, None)
         self._link, self._programmed, self._is_heard = None, None, False
 
-    def _is_given_up(self) -> bool:
-        return self._liveness.state(forwarder_of(self._peer), FAST).is_given_up
+    def _echoes(self) -> LinkStatus:
+        return self._liveness.status(forwarder_of(self._peer), FAST)
 
     def _find_refusal(self, fast: FastPath | NoFastPath, direction: Direction) -> str:
         terms, path = self._terms, self._path
@@ -116,7 +116,7 @@ class PathVxlan:
         is_up = link.state is FastState.UP
         uid = terms.uid if is_up and path.has_echoes else None
         self._liveness.watch(forwarder_of(self._peer), uid, FAST)
-        mtu = min(link.mtu, path.mtu.mtu) if is_up and not self._is_given_up() else 0
+        mtu = min(link.mtu, path.mtu.mtu) if is_up and not self._echoes().state.is_given_up else 0
         if (direction, mtu) != self._programmed:
             self._programmed = direction, mtu
             vnis = Vnis(terms.vni_in, terms.vni_out)

@@ -52,6 +52,7 @@ from weftnet.router.fast_path.link import (
     SendHeartbeat,
     SendMessage,
 )
+from weftnet.router.liveness import LinkStatus
 from weftnet.router.peer_table import Neighbour, PeerTable
 
 log = logging.getLogger(__name__)
@@ -280,7 +281,12 @@ class FastPath:
             esp = kernel.esp_manager.begin(sleeve.keys.renewal, direction, names, kernel.guard)
             self._datapath.set_vxlan(neighbour.forwarder, direction.target)
             self._emit(OverlayMessage(name, connection.conn, FAST_OFFER, esp.offer, overlay=FAST))
-        link = FastLink(connection.uid, now, heard_us=connection.fast_heard_us)
+        link = FastLink(
+            connection.uid,
+            now,
+            heard_us=connection.fast_heard_us,
+            replies=not connection.bridge_loses,
+        )
         peer = self._table.index_of(name)
         kernel.maps.set_echoes(connection.uid, peer)
         ids, before = self._ids(name), kernel.maps.counts(peer)
@@ -421,6 +427,8 @@ class FastPath:
             self._run_actions(name, entry)
 
     def _run_actions(self, name: bytes, entry: _Entry) -> None:
+        echoes = self._echoes(entry)
+        entry.link.set_idle(echoes.is_idle and not echoes.state.is_given_up, time.monotonic())
         self._program_kernel(name, entry)  # first, since heartbeats are addressed by its entry
         for action in entry.link.take_actions():
             match action:
@@ -440,7 +448,7 @@ class FastPath:
         is_up = entry.link.state is FastState.UP and not self._is_on_stream(name)
         uid = entry.link.uid if is_up and entry.connection.echoes else None
         self._connections.liveness.watch(entry.forwarder, uid, FAST)
-        if is_up and sleeve is not None and not self._is_given_up(entry):
+        if is_up and sleeve is not None and not self._echoes(entry).state.is_given_up:
             mtu = min(entry.link.mtu, self._path_mtu(entry, sleeve))
         programmed = (entry.direction, entry.ids, mtu)
         if programmed == entry.programmed:
@@ -467,8 +475,8 @@ class FastPath:
         sleeve = self._connections.get(name)
         return sleeve is not None and sleeve.forwarder.on_stream
 
-    def _is_given_up(self, entry: _Entry) -> bool:
-        return self._connections.liveness.state(entry.forwarder, FAST).is_given_up
+    def _echoes(self, entry: _Entry) -> LinkStatus:
+        return self._connections.liveness.status(entry.forwarder, FAST)
 
     def _send_heartbeat(self, name: bytes, entry: _Entry) -> None:
         """Send a heartbeat as long as the longest data; a lost one is repeated soon."""
@@ -506,7 +514,7 @@ class FastPath:
         if self._is_on_stream(name):
             return _ON_STREAM
         reason = entry.link.reason(
-            time.monotonic(), is_given_up=self._is_given_up(entry), cause=self.kernel.conflict
+            time.monotonic(), echoes=self._echoes(entry), cause=self.kernel.conflict
         )
         if reason and entry.untrusted:
             return f"its VXLAN comes from {entry.untrusted}, outside --trusted-subnets"

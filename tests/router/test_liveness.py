@@ -138,6 +138,7 @@ def test_both_ends_give_up_a_link_that_is_cut_one_way(seed: int, busy: bool) -> 
 
 def test_an_idle_link_is_probed_when_frames_are_sent() -> None:
     wire = Wire(transit=False)
+    wire.run(10)
     wire.one.sent = 0
     wire.run(300)
     assert wire.one.sent == 20

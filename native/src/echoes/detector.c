@@ -89,6 +89,8 @@ bool wn_detector_is_overdue(const wn_detector *d)
 
 bool wn_detector_misses(const wn_detector *d) { return is_silent(d) || d->waited_ms >= rtt_ms(d) + SUSPECT_TIMEOUT_MS; }
 
+uint32_t wn_detector_wait_ms(const wn_detector *d) { return rtt_ms(d) + OVERDUE_MS; }
+
 static void take_response(wn_detector *d, uint64_t now_ms)
 {
     d->tries = d->waited_ms = 0;
@@ -127,9 +129,9 @@ static void decay(wn_detector *d, uint64_t now_ms)
     }
 }
 
-static uint32_t interval_ms(const wn_detector *d)
+static uint32_t interval_ms(const wn_detector *d, uint8_t signs)
 {
-    if (wn_detector_is_overdue(d))
+    if (wn_detector_is_overdue(d) || (signs & WN_SIGN_MEASURE))
         return WN_ECHO_RETRY_MS;
     if (d->suspected)
         return WN_ECHO_TICK_MS;
@@ -153,7 +155,7 @@ bool wn_detector_tick(wn_detector *d, uint8_t signs, uint32_t overload_ms, uint6
     judge(d, overload_ms);
     decay(d, now_ms);
     d->ticked_ms = now_ms;
-    if (!is_new_interval(d->asked_ms, now_ms, interval_ms(d)))
+    if (!is_new_interval(d->asked_ms, now_ms, interval_ms(d, signs)))
         return false;
     d->asked_ms = now_ms;
     d->in_demand = false;

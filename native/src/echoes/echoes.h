@@ -15,6 +15,26 @@ bool wn_detector_is_overdue(const wn_detector *d);
 /* Return true if the link is silent, or more than half way there. */
 bool wn_detector_misses(const wn_detector *d);
 
+/* Return the time after which a request counts as lost. */
+uint32_t wn_detector_wait_ms(const wn_detector *d);
+
+/* loss.c. What is to blame for lost requests: the link, our own frames that fill it, or a pause of either end. */
+typedef enum wn_blame { WN_BLAME_LINK, WN_BLAME_LOAD, WN_BLAME_PAUSE } wn_blame;
+void wn_loss_asked(wn_loss *loss, uint64_t now_ms);
+/* Count the responses since the previous tick, and the requests that have had none for `wait_ms`. */
+void wn_loss_tick(wn_loss *loss, uint32_t responses, wn_blame blame, uint32_t wait_ms, uint64_t now_ms);
+/* Return true if the link has proved to lose little, since its credit was last set to 0. */
+bool wn_loss_is_clean(const wn_loss *loss);
+/* Return the lost share of the recent echoes; -1 if there were too few. */
+int32_t wn_loss_permille(const wn_loss *loss);
+
+/* witnesses.c. Add a forwarder to the witnesses, if it is a connection's and has one of the lowest tags. */
+void wn_witness_offer(wn_datapath *dp, uint16_t forwarder);
+/* Return the tag of the next witness with a clean link, for a request on a lossy one; 0 if there is none. */
+uint32_t wn_witness_next(const wn_datapath *dp, wn_liveness *lossy);
+/* Return true if the witness that the peer has named promises a better route than the forwarder's own link. */
+bool wn_witness_agrees(const wn_datapath *dp, uint16_t forwarder, uint32_t tag);
+
 /* echoes.c. Return true if a special frame is an echo request or response. */
 bool wn_is_echo(const uint8_t *frame, uint32_t len);
 /* Handle an echo from the sleeve, with the read lock. Return true if the frame has become a response to send back. */

@@ -281,7 +281,7 @@ static int send_unit(unit *u)
         return drop(u, WN_C_DROP_NO_ADDRESS);
     if (u->frame->echo)
         return send_whole(u, 1);
-    wn_link_note(&u->dp->forwarders[u->forwarder].liveness.links[WN_BY_SLEEVE], WN_SIGN_SENT);
+    wn_link_note_sent(&u->dp->forwarders[u->forwarder].liveness, u->frame->len);
     if (u->frame->flood)
         u->dst = u->to->name; /* in flooded frames the destination is the next hop */
     int done = u->frame->vnet.gso_type == WN_GSO_NONE ? send_plain(u) : send_gso(u);

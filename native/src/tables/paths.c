@@ -9,9 +9,6 @@
 
 _Static_assert(WN_FORWARDERS_MAX == WN_NEIGHBOURS_MAX + WN_PEERS_MAX, "each peer may have a path");
 
-/* Shorter frames pass any path, so they are no reason to test its MTU. */
-#define LARGE_LEN 512u
-
 void wn_path_want(wn_datapath *dp, uint16_t peer, uint32_t now_s)
 {
     wn_wanted *wanted = &dp->wanted;
@@ -41,7 +38,7 @@ uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32
         wn_path_want(dp, peer, now_s);
     if (!wn_is_path(own) || !takes_frames(&dp->forwarders[own]))
         return dp->tables->peers[peer].via;
-    wn_path_used(&dp->forwarders[own], frame_len > LARGE_LEN ? WN_PATH_SENT | WN_PATH_LARGE : WN_PATH_SENT);
+    wn_path_used(&dp->forwarders[own], frame_len > WN_LONG_FRAME_LEN ? WN_PATH_SENT | WN_PATH_LARGE : WN_PATH_SENT);
     return own;
 }
 
@@ -99,7 +96,7 @@ static uint8_t use_in_kernel(const wn_fast *fast, uint16_t peer, wn_path *path)
     if (!fast || !path->vni || wn_fast_get_counts(fast, peer, &now) != WN_OK)
         return 0;
     const uint64_t frames = now.tx_frames - path->kernel_tx_frames;
-    const bool large = now.tx_bytes - path->kernel_tx_bytes > frames * LARGE_LEN;
+    const bool large = now.tx_bytes - path->kernel_tx_bytes > frames * WN_LONG_FRAME_LEN;
     const bool received = now.rx_frames != path->kernel_rx_frames;
     path->kernel_tx_frames = now.tx_frames;
     path->kernel_tx_bytes = now.tx_bytes;

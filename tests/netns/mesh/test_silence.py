@@ -96,3 +96,28 @@ async def test_the_only_link_is_used_while_it_is_silent() -> None:
             await anyio.sleep(1)
         sent = [each for each in traffic.flows() if each.sender == one.containers[0].name]
         assert [each.lost for each in sent] == [0, 0]
+
+
+@pytest.mark.daily
+async def test_frames_get_around_loss() -> None:
+    """One link of a mesh loses a third on both ports, and another only on that of VXLAN."""
+    async with Lab(4) as lab:
+        await start(lab)
+        _, two, three, four = lab.hosts
+        third = "numgen random mod 3 0"
+
+        async def is_left() -> bool:
+            status = await two.weft_status("connections")
+            return "frames take a detour" in status and status.count("VXLAN loses many") == 2
+
+        async def loses_nothing() -> bool:
+            pings = [await two.containers[0].ping(each.containers[0], count=20) for each in ends]
+            return all(each.received == 20 for each in pings)
+
+        ends = (three, four)
+        with traffic_of(two, *ends) as traffic:
+            await arrives(traffic)
+            await drop(two, f"ip saddr {three.address} meta l4proto udp {third}")
+            await drop(four, f"ip saddr {two.address} udp dport 6784 {third}")
+            await until(is_left, "both links are left", timeout_s=60)
+            await until(loses_nothing, "the other ends have left them too")

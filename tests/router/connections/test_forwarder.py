@@ -227,6 +227,35 @@ def test_an_underlay_without_fragments_is_tested_less_and_less_often() -> None:
     assert forwarder.degraded(3600.0) == "IP fragments do not get through"
 
 
+def test_mtu_and_fragments_are_tested_only_after_long_frames() -> None:
+    long_frames: list[bool] = []
+    forwarder = Forwarder(
+        UID,
+        PLAIN,
+        0.0,
+        addr=HOME[0],
+        port=HOME[1],
+        established=True,
+        acked=True,
+        take_long=lambda: bool(long_frames and long_frames.pop()),
+    )
+    forwarder.handle_kernel_mtu(1500, 0.0)
+    forwarder.control(MTU_ACK, b"\x05\x9e", 0.0)
+    forwarder.control(FRAGMENTS_ACK, b"", 0.0)
+    forwarder.take_actions()
+    actions = set()
+    for now in range(10, 1000, 10):
+        forwarder.heartbeat(UID, *HOME, now)
+        actions |= {action for _, action in _passed(forwarder, now)}
+    assert actions == {HEARTBEAT, ReadKernelMtu(), SetMtu(1438, False)}
+    long_frames.append(True)
+    forwarder.follow_use(995.0)
+    assert forwarder.take_actions() == [FRAG_TEST, SendSpecial(1452, df=True)]
+    long_frames.append(True)
+    forwarder.follow_use(996.0)
+    assert forwarder.take_actions() == []
+
+
 def test_tests_of_the_neighbour_are_answered() -> None:
     forwarder = _established()
     forwarder.frag_test(True, 1.0)

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import pytest
 
-from weftnet.contract.overlays import FAST_ACK, FAST_SILENCE
+from weftnet.contract.overlays import FAST_ACK, FAST_SILENCE, LinkState
 from weftnet.router.fast_path.link import (
     ACK_AGAIN_S,
     FAST_HEARTBEAT_S,
+    IDLE_HEARTBEAT_S,
     SILENT_S,
     SLOW_DOWN_AFTER_S,
     SLOW_HEARTBEAT_S,
@@ -20,6 +21,7 @@ from weftnet.router.fast_path.link import (
     SendHeartbeat,
     SendMessage,
 )
+from weftnet.router.liveness import LinkStatus
 
 UID = 0x1DD99DD11DD99DD1
 
@@ -60,7 +62,10 @@ def test_a_known_cause_follows_every_symptom() -> None:
     assert FastLink(UID, 0.0).reason(0.1, cause=cause).endswith(f"first VXLAN heartbeats; {cause}")
     link = up()
     assert link.reason(1.0, cause=cause) == ""
-    assert link.reason(1.0, is_given_up=True, cause=cause) == f"VXLAN echoes have stopped; {cause}"
+    silent = LinkStatus(LinkState.SILENT, 1, 1, 0, 1.0, False, False, False)
+    assert link.reason(1.0, echoes=silent, cause=cause) == f"VXLAN echoes have stopped; {cause}"
+    lossy = silent._replace(state=LinkState.HELD, is_left=True)
+    assert link.reason(1.0, echoes=lossy, cause=cause) == f"VXLAN loses many packets; {cause}"
     link.timeout(SILENT_S)
     assert link.reason(SILENT_S, cause=cause) == f"VXLAN heartbeats have stopped; {cause}"
 
@@ -87,10 +92,11 @@ def test_silence_puts_it_on_hold_and_a_heartbeat_lifts_that() -> None:
         FAST_HEARTBEAT_S,
         SLOW_HEARTBEAT_S,
         2 * SLOW_HEARTBEAT_S,
+        *(21 + number / 2 for number in range(8)),  # the neighbour is probed
     ]
     assert state_of(link) is FastState.UP
     link.timeout(SILENT_S)
-    assert link.take_actions() == [SendMessage(FAST_SILENCE)]
+    assert link.take_actions() == [SendMessage(FAST_SILENCE), SendHeartbeat()]
     assert state_of(link) is FastState.ON_HOLD
     assert link.reason(SILENT_S) == "VXLAN heartbeats have stopped"
     link.heartbeat(UID, 1452, 100.0)
@@ -158,3 +164,45 @@ def test_a_probe_finds_a_closed_path_within_seconds(answered: bool) -> None:
         link.heartbeat(7, 1400, 1.6)
     link.timeout(4.0)
     assert link.state is (FastState.UP if answered else FastState.ON_HOLD)
+
+
+def test_weave_net_may_miss_two_heartbeats_since_it_cannot_be_probed() -> None:
+    link = FastLink(UID, 0.0, heard_us=True, replies=False)
+    link.heartbeat(UID, 1390, 0.0)
+    assert len(passed(link, 3 * SLOW_HEARTBEAT_S + 1)) == 4
+    assert state_of(link) is FastState.UP
+    passed(link, 4 * SLOW_HEARTBEAT_S)
+    assert state_of(link) is FastState.ON_HOLD
+
+
+def test_an_idle_link_has_no_heartbeats_and_its_time_out_stands_still() -> None:
+    link = up()
+    passed(link, 5.0)
+    link.set_idle(True, 5.0)
+    assert passed(link, 1000.0) == []
+    link.set_idle(False, 1000.0)
+    assert passed(link, 1000.0 + SILENT_S - 5.1)[0] <= 1000.0 + SLOW_HEARTBEAT_S
+    assert state_of(link) is FastState.UP
+    passed(link, 1000.0 + SILENT_S - 5.0)
+    assert state_of(link) is FastState.ON_HOLD
+
+
+def test_a_probe_of_an_idle_link_times_out() -> None:
+    link = up()
+    link.set_idle(True, 1.0)
+    link.probe(2.0)
+    link.set_idle(True, 2.0)
+    passed(link, 5.0)
+    assert state_of(link) is FastState.ON_HOLD
+
+
+def test_an_idle_link_with_a_closed_port_has_few_heartbeats_and_still_replies() -> None:
+    link = FastLink(UID, 0.0)
+    link.set_idle(True, 0.0)
+    passed(link, SLOW_DOWN_AFTER_S)
+    now = SLOW_DOWN_AFTER_S + 5.5 * IDLE_HEARTBEAT_S
+    assert len(passed(link, now)) == 5
+    link.heartbeat(UID, 1452, now)
+    assert link.take_actions() == [SendMessage(FAST_ACK), SendHeartbeat()]
+    link.heartbeat(UID, 1452, now + 1.5)
+    assert link.take_actions() == []
