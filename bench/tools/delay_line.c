@@ -59,10 +59,7 @@ static int attach(const char *name)
     return fd;
 }
 
-static int has_room(const struct direction *d)
-{
-    return d->entered - d->left < SLOTS;
-}
+static int has_room(const struct direction *d) { return d->entered - d->left < SLOTS; }
 
 static void take_frames(struct direction *d, int64_t delay_ns)
 {

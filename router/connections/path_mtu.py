@@ -6,18 +6,22 @@ tested first. Without an acknowledgement (ack), a binary search finds the larges
 one.
 
 A test without an ack was too large, or lost by chance. So it is repeated together with a small
-one that any path takes. Loss by chance hits both alike. A size is given up when :data:`PROOFS`
-small tests in a row were acked and the large one was not. If no test is acked at all, the
-path is down, and its MTU stays as it is.
+one that any path takes. A size is given up when :data:`PROOFS` small tests were acked and the large
+one was not. If no test is acked at all, the path is down, and its MTU stays as it is.
 
-    RESTING ──heartbeat──▶ PROBING ───no ack────▶ SEARCHING ──▶ RESTING
+That alone takes loss for a limit: a policer or a radio link drops long packets sooner than short
+ones. Containers keep an MTU that ICMP has told them for ten minutes. So a result below the MTU in
+use has to be confirmed: tests of that size must pass, while those of one byte more never do. Only a
+limit of size has such an edge. This takes the place of RFC 8899's fall to a base MTU.
+
+    RESTING ──heartbeat──▶ PROBING ───no ack────▶ SEARCHING ──▶ CONFIRMING ──▶ RESTING
        │                                              ▲
        └──some time after a fall──▶ WIDENING ──a little more gets through
 
 Weave Net does not have these two cases:
 
-- *Black hole*: each slow heartbeat comes with a probe of the MTU in use. If the probe is not acked,
-  the search begins.
+- *Black hole*: a slow heartbeat after long frames comes with a probe of the MTU in use. If the
+  probe is not acked, the search begins.
 - *Wider path*: while the MTU in use is smaller than the kernel's, a slightly larger size is tested,
   soon after the MTU has fallen, then less and less often.
 
@@ -42,11 +46,13 @@ PACKET_MAX: Final = 65535
 SMALL: Final = range(MTU_MIN, MTU_MIN + 64)
 #: Acked small tests in a row that prove the tested size too large.
 PROOFS: Final = 6
+#: Acked tests of a lower MTU, without any of one byte more, that confirm it.
+CONFIRMATIONS: Final = 16
 #: Rounds without any ack after which the path counts as down; the wait doubles each time.
 TRIES_MAX: Final = 8
 FIRST_WAIT_S: Final = 0.010
-#: Time between two acked tests: neighbours ack 50 a second.
-PACE_S: Final = 0.020
+#: Time between acked tests: with the larger sizes that pass, below a neighbour's 50 a second.
+PACE_S: Final = 0.023
 #: A probe of the MTU in use counts as lost after this long.
 PROBE_WAIT_S: Final = 1.0
 #: First and longest time until a larger size is tested while the kernel's path MTU is larger.
@@ -77,6 +83,7 @@ class _Phase(enum.Enum):
     RESTING = enum.auto()
     PROBING = enum.auto()
     SEARCHING = enum.auto()
+    CONFIRMING = enum.auto()
     WIDENING = enum.auto()
 
 
@@ -110,7 +117,7 @@ class PathMtu:
     @property
     def searching(self) -> bool:
         """True while the search for the MTU goes on."""
-        return self._phase is _Phase.SEARCHING
+        return self._phase in (_Phase.SEARCHING, _Phase.CONFIRMING)
 
     @property
     def below_kernel_mtu(self) -> bool:
@@ -155,9 +162,11 @@ class PathMtu:
         elif size == self._candidate != 0:
             return self._passed(size, now)
         elif size in self._small:
-            self._small.discard(size)
+            is_confirming = self._phase is _Phase.CONFIRMING
+            if not is_confirming:
+                self._small.discard(size)
             self._proofs += 1
-            if self._proofs == PROOFS:
+            if self._proofs == (CONFIRMATIONS if is_confirming else PROOFS):
                 return self._failed(now)
             self._tries = 0
             self.deadline = now + PACE_S
@@ -209,8 +218,9 @@ class PathMtu:
 
     def _test(self, now: float, *, small: bool) -> None:
         self._tests.append(self._candidate)
-        if small:
-            size = SMALL[self._small_sent % len(SMALL)]
+        is_confirming = self._phase is _Phase.CONFIRMING
+        if small or is_confirming:  # second, so that a token bucket never prefers it
+            size = self._good if is_confirming else SMALL[self._small_sent % len(SMALL)]
             self._small_sent += 1
             self._small.add(size)
             self._tests.append(size)
@@ -218,6 +228,9 @@ class PathMtu:
         self._tries += 1
 
     def _passed(self, size: int, now: float) -> bool:
+        if self._phase is _Phase.CONFIRMING:  # loss has misled the search; the next probe decides
+            self._rest(now)
+            return False
         if self._phase is _Phase.WIDENING:
             most = self._fitting(self.kernel_bytes)
             return self._next(size, most + 1, most, now)
@@ -234,6 +247,10 @@ class PathMtu:
         """Search between a good and a bad size, or finish; return whether ``mtu`` changed."""
         if good + 1 < bad:
             self._search(good, bad, candidate, now)
+            return False
+        if good < self.mtu and self._phase is not _Phase.CONFIRMING:
+            self._good, self._bad = good, bad
+            self._begin(_Phase.CONFIRMING, bad, now)
             return False
         changed = self.mtu != good
         if changed:

@@ -6,6 +6,7 @@ Ref: docs/protocol/sleeve.md#search-for-the-mtu.
 from __future__ import annotations
 
 import heapq
+import math
 import random
 from collections.abc import Callable
 from itertools import pairwise
@@ -53,6 +54,8 @@ class Path:
         self.search = PathMtu(PLAIN, initial_wait_s)
         self.carries, self.kernel, self.trip_s = carries, kernel, trip_s
         self.loss = 0.0
+        #: Others keep a policer's bucket so empty that it has at most this many bytes for a test.
+        self.tokens = 0
         self.now = 0.0
         self.sent: list[tuple[float, int]] = []
         self.mtus: list[tuple[float, int]] = []
@@ -103,10 +106,11 @@ class Path:
     def _note(self) -> None:
         if not self.mtus or self.mtus[-1][1] != self.search.mtu:
             self.mtus.append((self.now, self.search.mtu))
+        tokens = self._random.uniform(0, self.tokens) if self.tokens else math.inf
         for size in self.search.take_tests():
             self.sent.append((self.now, size))
             if (
-                size <= min(self.carries, self.kernel - PLAIN)
+                size <= min(self.carries, self.kernel - PLAIN, tokens - PLAIN)
                 and self._random.random() >= self.loss
             ):
                 second = int(self.now)
@@ -269,6 +273,16 @@ def test_loss_is_not_taken_for_a_narrow_path(loss: float) -> None:
             end - at for (at, mtu), end in zip(path.mtus, ends, strict=True) if mtu != FULL
         )
     assert wrong_s / 200 < 0.01 * 90.0
+
+
+@pytest.mark.parametrize("tokens", [250, 342, 742, 1400, 1600])
+def test_a_policer_is_not_taken_for_a_narrow_path(tokens: int) -> None:
+    for seed in range(20):
+        path = Path(FULL, seed=seed)
+        path.settle()
+        path.tokens = tokens
+        path.run(300.0)
+        assert [mtu for _, mtu in path.mtus] == [FULL]
 
 
 @pytest.mark.parametrize("loss", [0.02, 0.1, 0.3])
