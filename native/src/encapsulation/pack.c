@@ -2,7 +2,8 @@
  *
  * Ref: docs/protocol/sleeve.md#several-frames-in-one-datagram.
  *
- * While a batch is encapsulated, records queue in a slot for each neighbour and channel, in order. At the
+ * While a batch is encapsulated, records queue in a slot for each neighbour, in order. A change of the channel
+ * begins a new slot, since one flow may use both: its fragments have no DF, and its other packets have. At the
  * end each slot is packed: small records share a datagram up to the path's payload limit and
  * WN_AGGREGATE_MAX, and datagrams of equal length share a message (UDP GSO). No record waits for later
  * ones to fill a datagram.
@@ -31,8 +32,11 @@ uint8_t *wn_pack_header(wn_batch *batch, uint32_t len)
 wn_slot *wn_pack_slot(wn_batch *batch, uint16_t forwarder, uint8_t df)
 {
     for (uint32_t i = batch->n_slots; i-- > 0;)
-        if (batch->slots[i].forwarder == forwarder && batch->slots[i].df == df)
-            return &batch->slots[i];
+        if (batch->slots[i].forwarder == forwarder) {
+            if (batch->slots[i].df == df)
+                return &batch->slots[i];
+            break;
+        }
     wn_slot *slot = &batch->slots[batch->n_slots++];
     *slot = (wn_slot){.forwarder = forwarder, .df = df, .first = -1, .last = -1};
     return slot;

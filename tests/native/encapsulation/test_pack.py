@@ -139,7 +139,7 @@ def test_a_frame_longer_than_the_path_gets_its_own_datagram() -> None:
     assert sizes(world_of(), small, big, small) == [[1], [1], [1]]
 
 
-def test_the_channels_do_not_mix_and_each_keeps_its_order() -> None:
+def test_the_channels_do_not_mix_and_frames_keep_their_order_across_them() -> None:
     world = world_of()
     with_df = [ip4_frame(200 + n, df=True) for n in range(20)]
     without = [frame_of(1, THEIRS, bytes([n]) * 200) for n in range(20)]
@@ -147,6 +147,7 @@ def test_the_channels_do_not_mix_and_each_keeps_its_order() -> None:
     sent = world.capture(*mixed).sent
     assert [one.frame for one in sent if one.df] == with_df
     assert [one.frame for one in sent if not one.df] == without
+    assert [one.frame for one in sent] == mixed
 
 
 def test_nothing_waits_for_a_fuller_datagram() -> None:
