@@ -128,14 +128,15 @@ class FastMaps:
         *,
         source: str = "",
         sealed: bool = False,
+        packed: bool = True,
     ) -> None:
         """Forward packets of up to ``mtu`` bytes to and from a neighbour; with 0 only heartbeats.
 
         ``source`` is our address, if the kernel :attr:`binds`. ``sealed``: packets from the
-        neighbour must have come by ESP.
+        neighbour must have come by ESP. ``packed``: floods of UDP are left to the router.
         """
         ends = addr_to_c(addr), addr_to_c(source if self.binds else "")
-        if lib.wn_fast_set_peer(self.c, peer, *ends, *vnis, mtu, sealed) < 0:
+        if lib.wn_fast_set_peer(self.c, peer, *ends, *vnis, mtu, sealed, packed) < 0:
             raise ValueError(f"no neighbour {peer} with {vnis}")
 
     def clear_peer(self, peer: int) -> None:

@@ -47,12 +47,10 @@ struct tunnel_key {
 
 #define TTL 64
 #define IPV6_LEN 40
-
-/* Floods of small datagrams are faster through the router, which packs them: one VXLAN datagram holds one
- * frame. So many in one ms are a flood, and it is over when there were fewer for so long: two ticks at least. */
-#define SMALL_LEN 400
-#define FLOOD_PER_MS 20
-#define FLOOD_OVER_MS 20
+#define MORE_FRAGMENTS 0x2000
+#define FRAGMENT_OFFSET 0x1fff
+/* The factor of Fibonacci hashing. */
+#define GOLDEN_RATIO 0x9e3779b97f4a7c15ull
 
 /* The flow cache tags packets in tc_index, on which no rule or route can depend. */
 #define ENTERED 0x7761 /* it waits for this packet at an exit */
@@ -104,25 +102,6 @@ INLINE struct wn_fast_mac *find_mac(const __u8 *mac)
     struct wn_fast_key key = {};
     __builtin_memcpy(key.mac, mac, ETH_ALEN);
     return map_lookup(&macs, &key);
-}
-
-/* Count a small datagram. Once a tick of the kernel has seen a flood, the rest of it needs no clock. */
-INLINE int is_flood(struct wn_fast_mac *to)
-{
-    const __u32 tick = (__u32)jiffies64();
-    if (to->flood_tick == tick)
-        return 1;
-    const __u32 now_ms = (__u32)(ktime_get_ns() / 1000000);
-    if (to->window_ms != now_ms) {
-        to->window_ms = now_ms;
-        to->in_window = 0;
-    }
-    if (++to->in_window > FLOOD_PER_MS) {
-        to->flood_tick = tick;
-        to->flood_until_ms = now_ms + FLOOD_OVER_MS;
-    }
-    /* the first value is 0, and the clock wraps */
-    return to->flood_until_ms - now_ms - 1 < FLOOD_OVER_MS;
 }
 
 INLINE __u32 segments_of(const struct __sk_buff *skb) { return skb->gso_segs ? skb->gso_segs : 1; }

@@ -28,12 +28,30 @@ static long (*const get_tunnel_key)(void *skb, void *key, __u32 size,
 static long (*const change_head)(void *skb, __u32 len, __u64 flags) = (void *)BPF_FUNC_skb_change_head;
 static long (*const clone_redirect)(void *skb, __u32 ifindex, __u64 flags) = (void *)BPF_FUNC_clone_redirect;
 
-struct map programs SECTION("maps"), guarded SECTION("maps"), echoes SECTION("maps");
+struct map programs SECTION("maps"), guarded SECTION("maps"), echoes SECTION("maps"), meters SECTION("maps");
+
+/* A flow is a flood once it is so many datagrams ahead of one in each DATAGRAM_NS. A key frame of video has fewer. */
+#define FLOOD_DATAGRAMS 1024
+#define DATAGRAM_NS 50000
+/* A flood ends with a pause that is longer than a frame waits in two routers. */
+#define PAUSE_NS 250000000
+
+/* The fragment header of IPv6, and the bits of its offset. */
+#define IPV6_FRAGMENT 44
+#define IPV6_OFFSET 0xfff8
+struct ipv6_fragment {
+    __u8 next_header, reserved;
+    __u16 offset;
+    __u32 id;
+};
 
 /* The beginning of an IPv4 header. */
 struct ipv4 {
     __u8 version_ihl;
-    __u8 skipped[8];
+    __u8 skipped[3];
+    __u16 id;
+    __u16 fragment;
+    __u8 ttl;
     __u8 protocol;
     __u16 checksum;
     __u32 from;
@@ -80,6 +98,79 @@ INLINE void touch(struct wn_fast_mac *mac)
         mac->seen_tick = tick;
         mac->seen_s = (__u32)(ktime_get_ns() / 1000000000);
     }
+}
+
+/* Return the meter for the ports of a flow, or for the ID of a datagram, between two MAC addresses. */
+INLINE struct wn_fast_meter *find_meter(const struct ethhdr *eth, __u32 number, __u32 *hash)
+{
+    const __u16 *macs = (const __u16 *)eth;
+    __u64 mixed = ((__u64)macs[1] << 48 | (__u64)macs[2] << 32 | (__u64)macs[4] << 16 | macs[5]) * GOLDEN_RATIO;
+    mixed = (mixed ^ mixed >> 32 ^ number) * GOLDEN_RATIO;
+    const __u32 slot = (__u32)(mixed >> (64 - WN_FAST_METER_BITS));
+    *hash = (__u32)(mixed >> 20) | 1;
+    return map_lookup(&meters, &slot);
+}
+
+/* Return whether the flow with the UDP header at `at` is a flood. The router's path is the longer one, so a flood may
+ * begin at any datagram, but ends only in a pause. */
+INLINE int is_flooding(struct __sk_buff *skb, const struct ethhdr *eth, __u32 at, int is_counted)
+{
+    __u32 ports = 0, hash;
+    if (load_bytes(skb, at, &ports, sizeof ports))
+        return 0;
+    struct wn_fast_meter *meter = find_meter(eth, ports, &hash);
+    if (!meter)
+        return 0;
+    const __u64 now = ktime_get_ns();
+    const __s64 pause_ns = (__s64)(now - meter->last_ns); /* below 0 if another CPU has come between */
+    if (pause_ns > PAUSE_NS)
+        meter->flood = 0;
+    if (!meter->flood) {
+        const __s64 left_ns = (__s64)meter->level_ns - pause_ns;
+        meter->level_ns = (__u64)(left_ns > 0 ? left_ns : 0) + (is_counted ? DATAGRAM_NS : 0);
+        if (is_counted && meter->level_ns > FLOOD_DATAGRAMS * DATAGRAM_NS)
+            meter->flood = hash;
+    } else if (meter->flood != hash) {
+        return 0;
+    }
+    meter->last_ns = now;
+    return meter->flood == hash;
+}
+
+/* Return whether a frame is part of a flood of UDP, which is faster through the router: that packs the datagrams.
+ * Fragments, super-frames and flows of the cache begin no flood, but follow one. Later fragments have no ports. */
+INLINE int is_flood(struct __sk_buff *skb, const struct ethhdr *eth, __u8 protocol)
+{
+    __u32 at = ETH_HLEN + IPV6_LEN, id = 0, hash;
+    int is_fragment = 0, is_later = 0;
+    if (eth->h_proto == be16(ETH_P_IP)) {
+        struct ipv4 ip = {};
+        if (protocol != IPPROTO_UDP || load_bytes(skb, ETH_HLEN, &ip, sizeof ip))
+            return 0;
+        at = ETH_HLEN + (ip.version_ihl & 15u) * 4u;
+        id = ip.id;
+        is_fragment = ip.fragment & be16(MORE_FRAGMENTS | FRAGMENT_OFFSET);
+        is_later = ip.fragment & be16(FRAGMENT_OFFSET);
+    } else if (protocol != IPPROTO_UDP) {
+        struct ipv6_fragment header = {};
+        if (protocol != IPV6_FRAGMENT || load_bytes(skb, at, &header, sizeof header) ||
+            header.next_header != IPPROTO_UDP)
+            return 0;
+        at += sizeof header;
+        id = header.id;
+        is_fragment = 1;
+        is_later = header.offset & be16(IPV6_OFFSET);
+    }
+    const int is_counted = !is_fragment && !skb->gso_size && skb->tc_index != ENTERED;
+    const int verdict = !is_later && is_flooding(skb, eth, at, is_counted);
+    struct wn_fast_meter *meter = is_fragment ? find_meter(eth, id, &hash) : 0;
+    if (!meter)
+        return verdict;
+    if (verdict)
+        meter->datagram = hash;
+    else if (!is_later && meter->datagram == hash) /* the ID is used again */
+        meter->datagram = 0;
+    return meter->datagram == hash;
 }
 
 /* Send a heartbeat of the router. Nobody else can put one here: a bridge forwards nothing from the MAC address 0. */
@@ -162,21 +253,18 @@ SECTION("tc_out") int out(struct __sk_buff *skb)
         return send_heartbeat(skb);
     if (is_ping(eth))
         return send_ping(skb);
-    struct wn_fast_mac *to = find_mac(eth->h_dest);
+    const struct wn_fast_mac *to = find_mac(eth->h_dest);
     if (!to)
         return TC_ACT_UNSPEC;
+    __u32 peer = to->peer;
+    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
     __u8 protocol = 0;
-    __u32 len = packet_len(skb, type, &protocol);
-    /* first, since here the program's own time counts most */
-    if (!len || (protocol == IPPROTO_UDP && !skb->gso_size && skb->len < SMALL_LEN && is_flood(to)))
+    const __u32 len = packet_len(skb, type, &protocol);
+    if (!via || !len || len > via->mtu || (via->packed && is_flood(skb, eth, protocol)))
         return TC_ACT_UNSPEC;
     const struct wn_fast_settings *set = find_settings();
     struct wn_fast_mac *from = find_mac(eth->h_source);
     if (!set || !from || from->peer != set->ourself)
-        return TC_ACT_UNSPEC;
-    __u32 peer = to->peer;
-    const struct wn_fast_peer *via = map_lookup(&peers, &peer);
-    if (!via || len > via->mtu)
         return TC_ACT_UNSPEC;
     /* Some kernels drop a tagged super-frame that comes out of VXLAN whole, as malformed. Single
      * TCP segments take the same path as those, to stay in order. */
@@ -276,13 +364,13 @@ INLINE int receive_ping(struct __sk_buff *skb, const struct wn_fast_settings *se
     if (ping.kind != WN_PING_REQUEST)
         return (int)redirect(set->port, BPF_F_INGRESS);
     const __u32 now_s = (__u32)(ktime_get_ns() / 1000000000);
-    from->in_window = from->seen_s == now_s ? from->in_window + 1 : 1;
+    from->pings = from->seen_s == now_s ? from->pings + 1 : 1;
     from->seen_s = now_s;
     struct wn_ping reply = ping;
     reply.kind = WN_PING_REPLY;
     __builtin_memcpy(reply.from, ping.to, ETH_ALEN);
     __builtin_memcpy(reply.to, ping.from, ETH_ALEN);
-    if (from->in_window > WN_PINGS_PER_SECOND || store_bytes(skb, WN_PING_AT, &reply, sizeof reply, 0))
+    if (from->pings > WN_PINGS_PER_SECOND || store_bytes(skb, WN_PING_AT, &reply, sizeof reply, 0))
         return TC_ACT_SHOT;
     return (int)redirect(set->port, 0);
 }

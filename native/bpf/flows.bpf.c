@@ -192,13 +192,8 @@ INLINE int fits_tunnel(struct __sk_buff *skb, const struct packet *packet, const
                        const struct wn_fast_peer *via)
 {
     const struct wn_flow_exit *exit = &flow->exit;
-    if (packet->len > via->mtu || !is_to(&exit->outer, exit->tunnel_len, &via->remote) ||
-        be32(via->vni_out << 8) != exit->outer.vni || skb->len - ETH_HLEN + exit->tunnel_len > IP_MAX)
-        return 0;
-    if (is_tcp(packet) || skb->gso_size || skb->len >= SMALL_LEN || flow->pending > 0)
-        return 1;
-    struct wn_fast_mac *to = find_mac((const __u8 *)exit->fields.macs);
-    return to && !is_flood(to);
+    return packet->len <= via->mtu && is_to(&exit->outer, exit->tunnel_len, &via->remote) &&
+           be32(via->vni_out << 8) == exit->outer.vni && skb->len - ETH_HLEN + exit->tunnel_len <= IP_MAX;
 }
 
 /* Send a frame to the neighbour at which its flow leaves.
@@ -385,12 +380,11 @@ INLINE int has_lasted(const struct wn_flow_key *key)
     if (!all)
         return 0;
     /* the hash changes from time to time, so that no two flows keep displacing each other */
-    const __u64 factor = 0x9e3779b97f4a7c15ull;
     __u64 mixed = all->seed + (jiffies64() >> EPOCH_SHIFT);
 #pragma unroll
     for (int i = 0; i < 4; i++)
-        mixed = (mixed ^ mixed >> 32 ^ ((__u64)key->from.words[i] << 32 | key->to.words[i])) * factor;
-    mixed = (mixed ^ mixed >> 32 ^ ((__u64)key->from_port << 16 | key->to_port)) * factor;
+        mixed = (mixed ^ mixed >> 32 ^ ((__u64)key->from.words[i] << 32 | key->to.words[i])) * GOLDEN_RATIO;
+    mixed = (mixed ^ mixed >> 32 ^ ((__u64)key->from_port << 16 | key->to_port)) * GOLDEN_RATIO;
     const __u32 hash = (__u32)(mixed >> 32), slot = hash % WN_CANDIDATES;
     struct wn_flow_candidate *candidate = map_lookup(&candidates, &slot);
     if (!candidate)

@@ -17,8 +17,6 @@ static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to,
 #define PORTS_LEN 4
 #define IP_MAX 0xffff
 #define PLAIN_IPV4 0x45
-#define MORE_FRAGMENTS 0x2000
-#define FRAGMENT_OFFSET 0x1fff
 #define ECN 3u
 #define ECT_0 2u
 #define CE 3u

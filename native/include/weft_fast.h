@@ -39,9 +39,10 @@ int wn_fast_start(wn_fast *fast, uint16_t ourself, uint32_t vxlan, uint32_t port
 /* Stop forwarding: frames from the bridge go to the router, and datagrams that arrive are dropped. */
 void wn_fast_stop(wn_fast *fast);
 /* Let the kernel forward frames to and from a neighbour, given its address and ours (none: any), both VNIs, and
- * the longest IP packet. mtu 0: only heartbeats. `sealed`: accept only frames that came by ESP. */
+ * the longest IP packet. mtu 0: only heartbeats. `sealed`: accept only frames that came by ESP. `packed`: leave
+ * floods of UDP to the router. */
 int wn_fast_set_peer(wn_fast *fast, uint16_t peer, const wn_addr *addr, const wn_addr *source, uint32_t vni_in,
-                     uint32_t vni_out, uint32_t mtu, int sealed);
+                     uint32_t vni_out, uint32_t mtu, int sealed, int packed);
 /* Block unencrypted VXLAN datagrams to this UDP port of an IPv4 address; port 0 ends the block. No other
  * address can be blocked, so that is WN_ERR_RANGE. */
 int wn_fast_guard(wn_fast *fast, const wn_addr *addr, uint16_t port);

@@ -461,6 +461,8 @@ class FastPath:
             mtu,
             source=entry.direction.source,
             sealed=entry.esp is not None,
+            # Weave Net's sleeve is slower than its kernel, and ESP is used only on request
+            packed=entry.esp is None and not entry.connection.bridge_loses,
         )
         entry.programmed = programmed
         is_clear = mtu > 0 and entry.esp is None

@@ -28,6 +28,7 @@ static const wn_bpf_map layouts[WN_FAST_MAPS] = {
     [WN_MAP_PROGRAMS] = {BPF_MAP_TYPE_PROG_ARRAY, 4, 4, 2, 0},
     [WN_MAP_GUARDED] = {BPF_MAP_TYPE_HASH, 4, 4, WN_NEIGHBOURS_MAX, BPF_F_NO_PREALLOC},
     [WN_MAP_ECHOES] = {BPF_MAP_TYPE_HASH, 8, 4, WN_PEERS_MAX, BPF_F_NO_PREALLOC},
+    [WN_MAP_METERS] = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_fast_meter), 1u << WN_FAST_METER_BITS, 0},
 };
 
 static const wn_bpf_program sources[PROGRAMS] = {
@@ -115,7 +116,7 @@ void wn_fast_stop(wn_fast *fast)
 }
 
 int wn_fast_set_peer(wn_fast *fast, uint16_t peer, const wn_addr *addr, const wn_addr *source, uint32_t vni_in,
-                     uint32_t vni_out, uint32_t mtu, int sealed)
+                     uint32_t vni_out, uint32_t mtu, int sealed, int packed)
 {
     if (peer >= WN_PEERS_MAX || vni_in >= WN_VNIS || vni_out >= WN_VNIS)
         return WN_ERR_RANGE;
@@ -125,7 +126,8 @@ int wn_fast_set_peer(wn_fast *fast, uint16_t peer, const wn_addr *addr, const wn
                                        .vni_out = vni_out,
                                        .vni_in = vni_in,
                                        .mtu = mtu,
-                                       .sealed = sealed != 0};
+                                       .sealed = sealed != 0,
+                                       .packed = packed != 0};
     return wn_bpf_put(fast->maps[WN_MAP_PEERS], &key, &value);
 }
 

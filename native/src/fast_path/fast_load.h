@@ -12,6 +12,7 @@ enum {
     WN_MAP_PROGRAMS,
     WN_MAP_GUARDED,
     WN_MAP_ECHOES,
+    WN_MAP_METERS,
     WN_FAST_MAPS
 };
 /* The flow cache has these, too. */

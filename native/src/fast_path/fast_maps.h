@@ -38,10 +38,16 @@ struct wn_fast_mac {
     __u32 peer;
     __u32 seen_s;    /* time of the last frame from it that the kernel forwarded, CLOCK_MONOTONIC */
     __u32 seen_tick; /* the same time in ticks of the kernel */
-    __u32 window_ms; /* the millisecond for which in_window counts small datagrams to it */
-    __u32 in_window;
-    __u32 flood_until_ms;
-    __u32 flood_tick; /* the last tick in which they were a flood */
+    __u32 pings;     /* of a peer's name: its requests in the second seen_s */
+};
+
+/* A leaky bucket that finds a flood among the UDP flows whose hash leads to it. Hashes are never 0. */
+#define WN_FAST_METER_BITS 12
+struct wn_fast_meter {
+    __u64 last_ns;  /* the time of the last datagram, CLOCK_MONOTONIC */
+    __u64 level_ns; /* the time from then until the bucket is empty */
+    __u32 flood;    /* the hash of the flow that the router forwards */
+    __u32 datagram; /* apart from the bucket: the hash of a datagram whose first fragment the router has got */
 };
 
 /* A neighbour; mtu 0: the kernel forwards nothing to and from it, but heartbeats. */
@@ -50,8 +56,9 @@ struct wn_fast_peer {
     struct wn_ip local; /* the source of datagrams to it; none: the kernel chooses */
     __u32 vni_out;
     __u32 vni_in;
-    __u32 mtu;    /* longest IP packet */
+    __u32 mtu;    /* longest IP packet; the sleeve takes it too */
     __u32 sealed; /* 1: frames from it must come by ESP */
+    __u32 packed; /* 1: the router forwards the floods to it */
 };
 
 struct wn_fast_count {

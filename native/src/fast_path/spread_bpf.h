@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 646bf8ff03d65d84aba7ca289dea3a99fd0854a8f32ac037473afa69e834bbd0 */
+/* SHA-256 of the source: 47acb738ef14947c4a1dad42694edcfe502a69f5e5cb8375f160c3ead2d0a8ae */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 

@@ -207,23 +207,6 @@ def test_heartbeats_are_events(address: str) -> None:
 
 
 @in_new_netns
-def test_a_flood_of_small_datagrams_is_the_routers() -> None:
-    with fast_host() as host:
-        small = Segment(payload=bytes(30), tcp=False).frame()
-        host.datapath.fill_fdb([(small[6:12], 0), (small[:6], 1)], 0)
-        host.bridge.send(small)
-        assert host.captured() == 0
-        for _ in range(2000):
-            host.bridge.send(small)
-        assert host.captured() > 0
-        while host.captured():
-            pass
-        time.sleep(0.05)  # longer than the pause that ends a flood
-        host.bridge.send(small)
-        assert host.captured() == 0
-
-
-@in_new_netns
 def test_without_a_router_the_hooks_let_everything_pass() -> None:
     with fast_host() as host:
         host.maps.stop_fdb_sync(host.datapath)

@@ -21,7 +21,6 @@ from weftnet.lab.node import Node
 VXLAN_PORT: Final = 6784
 #: Where the inner frame of a VXLAN datagram over IPv4 begins.
 INNER_AT: Final = 50
-#: Longer than the datagrams that the router takes over when they come in a flood.
 LENGTHS: Final = (900, 500)
 _CONNECT_TIMEOUT_S: Final = 0.2
 _ETH_P_ALL: Final = 3

@@ -50,9 +50,9 @@ class RecordedMaps(FastMaps):
         #: For each change: whether the neighbour's key was installed then.
         self.sealed_when_cleared: list[bool] = []
 
-    def set_peer(self, peer, addr, vnis, mtu, *, source="", sealed=False):
+    def set_peer(self, peer, addr, vnis, mtu, *, source="", sealed=False, packed=True):
         assert not sealed
-        self.source = source
+        self.source, self.packed = source, packed
         if mtu:
             self.forwarded[peer] = (addr, *divmod(vnis.inbound, 4096), mtu)
         elif self.forwarded.pop(peer, None):

@@ -90,9 +90,10 @@ class Maps(RecordedMaps):
     def block_cleartext(self, addr: str, port: int) -> None:
         self.guarded = addr, port
 
-    def set_peer(self, peer, addr, vnis, mtu, *, source="", sealed=False):
+    def set_peer(self, peer, addr, vnis, mtu, *, source="", sealed=False, packed=True):
         if mtu:
             assert sealed
+            assert not packed
             assert self.guarded == (ADDR, 6784)
             assert set(self.ipsec.required) == {IN, OUT}
         super().set_peer(peer, addr, vnis, mtu)

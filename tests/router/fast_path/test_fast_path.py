@@ -107,6 +107,13 @@ def test_packets_are_no_longer_than_the_neighbours_bridge_takes() -> None:
     assert node.datapath.forwarder_stats(0).mtu == 1376
 
 
+@pytest.mark.parametrize("weave_net", [True, False])
+def test_floods_to_weave_net_stay_in_the_kernel(weave_net) -> None:
+    node = Node(with_connection(bridge_loses=weave_net))
+    node.heartbeat()
+    assert node.kernel.packed != weave_net
+
+
 def test_acknowledgement_over_tcp_is_enough_for_the_sleeve_alone() -> None:
     quiet = msgspec.structs.replace(CLEAR, fast_heard_us=False)
     node = Node(msgspec.structs.replace(SNAPSHOT, connections=(quiet,)))
