@@ -77,6 +77,13 @@ def test_loss_is_shown_everywhere():
     assert (warning.code, warning.text.endswith("(host2) (60%)")) == ("link-lossy", True)
 
 
+def test_a_detour_around_a_lossy_link_has_that_reason():
+    view = node(forwarders=(forwarder(lossy=True),))
+    detour = replace(view.snapshot, unicast=(UnicastRoute(THEM.octets, DIRECT.octets),))
+    (path,) = connections.peer_paths(replace(view, snapshot=detour))
+    assert (path.route, path.reason) == ("relayed", "its connection loses many packets")
+
+
 def test_a_stray_loss_changes_no_line_that_scripts_read():
     view = node(forwarders=(forwarder(loss=0.02),))
     assert (status.connections(view), warnings(view)) == (status.connections(node()), [])

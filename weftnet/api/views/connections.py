@@ -27,6 +27,7 @@ _COUNTS: Final = [
     name for name in ForwarderRecord.__struct_fields__ if "tx_" in name or "rx_" in name
 ]
 _PENDING: Final = "datagrams of its connection do not get through yet"
+_LOSSY: Final = "its connection loses many packets"
 _TURNED_OFF: Final = "direct paths are turned off on this node"
 _IDLE: Final = "a direct path opens with the first frame"
 _NO_ROUTE: Final = "no chain of established connections leads there"
@@ -135,7 +136,8 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
     hops = {route.dst: route.via for route in snapshot.unicast}
     neighbours = {each.peer for each in snapshot.connections}
     paths = {each.peer: each for each in (report.paths if report else ())}
-    reasons = report.relayed if report else {}
+    reasons = dict(report.relayed if report else {}) | dict.fromkeys(neighbours, _PENDING)
+    reasons |= {each.peer: _LOSSY for each in (report.forwarders if report else ()) if each.lossy}
     for each in paths.values():  # a path outlasts its peer's place in the topology
         nicks.setdefault(each.peer, each.nick)
 
@@ -147,10 +149,8 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
         if hop == peer:
             return record(Route.CONNECTION)
         if hop is None:
-            return record(Route.UNREACHABLE, reason=_PENDING if is_neighbour else _NO_ROUTE)
-        reason = (
-            _PENDING if is_neighbour else reasons.get(peer, "" if snapshot.paths else _TURNED_OFF)
-        )
+            return record(Route.UNREACHABLE, reason=reasons[peer] if is_neighbour else _NO_ROUTE)
+        reason = reasons.get(peer, "" if snapshot.paths else _TURNED_OFF)
         route = Route.RELAYED if reason else Route.IDLE
         return record(route, hop.hex(":"), reason or _IDLE, via_nick=nicks.get(hop, ""))
 
