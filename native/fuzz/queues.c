@@ -1,4 +1,4 @@
-/* Puts any frames through the flow queues, while time passes and sockets fill.
+/* Puts any frames through the flow queues, while time passes and links fill.
  * Input: steps of (kind, 16-bit value); a frame follows the kind 0, and has that length */
 #include "fuzz.h"
 
@@ -9,14 +9,14 @@ static uint64_t dropped(const wn_datapath *dp)
 {
     uint64_t all[WN_C__COUNT];
     wn_datapath_counters(dp, all);
-    return all[WN_C_DROP_QUEUE_DELAY] + all[WN_C_DROP_QUEUE_FULL];
+    return all[WN_C_DROP_QUEUE_DELAY] + all[WN_C_DROP_QUEUE_FULL] + all[WN_C_DROP_OVERLOAD];
 }
 
 /* End a job, and return the number of its frames. */
-static uint64_t finish(wn_queues *queues, wn_run **job, wn_batch *batch, uint8_t socket)
+static uint64_t finish(wn_queues *queues, wn_run **job, wn_batch *batch, uint8_t link)
 {
     const int frames = wn_runs_load(*job, batch, 0);
-    wn_runs_set_socket(*job, socket);
+    wn_runs_set_link(*job, link);
     wn_queues_finish(queues, *job);
     *job = NULL;
     return (uint64_t)frames;
@@ -43,7 +43,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             wn_batch_reset(batch);
             for (int copies = kind / 4; copies >= 0; copies--)
                 added += wn_batch_put_captured(batch, NULL, frame, len) == WN_OK;
-            wn_queues_add(queues, wn_runs_copy(queues, batch), now_ns);
+            wn_run *runs = wn_runs_copy(queues, batch);
+            if (now_ns / 10000u % 2)
+                wn_runs_suspect(runs);
+            wn_queues_add(queues, runs, now_ns);
             CHECK(wn_queues_bytes(queues) <= LIMIT);
         } else if (kind % 4 == 1) {
             now_ns += (uint64_t)value * 10000u;
@@ -54,13 +57,14 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
             wn_queues_throttle(queues, kind / 4, value);
         }
     }
-    for (uint8_t socket = 0; socket < 64; socket++)
-        wn_queues_throttle(queues, socket, LIMIT);
+    for (uint8_t link = 0; link < 64; link++)
+        wn_queues_throttle(queues, link, LIMIT);
     for (uint32_t i = 0; i < JOBS; i++)
         served += finish(queues, &jobs[i], batch, 0);
     while ((jobs[0] = wn_queues_take(queues, now_ns)))
         served += finish(queues, &jobs[0], batch, 0);
-    CHECK(wn_queues_bytes(queues) == 0 && served + dropped(dp) == added);
-    wn_queues_free(queues);
+    CHECK(wn_queues_bytes(queues) == 0);
+    wn_queues_free(queues); /* with the fragments that it holds */
+    CHECK(served + dropped(dp) == added);
     return 0;
 }

@@ -23,14 +23,16 @@ void wn_queues_free(wn_queues *queues);
 wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch);
 /* Make the captured or the received frames of a job the contents of a batch; return their number. */
 int wn_runs_load(wn_run *job, wn_batch *batch, int received);
-/* Name the per-peer socket by which the flows of a job have left, from 1 on; for tests and fuzzing. */
-void wn_runs_set_socket(wn_run *job, uint8_t socket);
+/* Note that frames between those of these runs may have been lost before they were read. */
+void wn_runs_suspect(wn_run *runs);
+/* Name the link by which the flows of a job have left, from 1 on; for tests and fuzzing. */
+void wn_runs_set_link(wn_run *job, uint16_t link);
 void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns);
 /* Take the runs that are due next, as a job. Their flows get no further turn until it is finished. */
 wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns);
 void wn_queues_finish(wn_queues *queues, wn_run *job);
-/* Let the flows of a per-peer socket wait, or go on in jobs of at most `bytes`. 0: they wait. */
-void wn_queues_throttle(wn_queues *queues, uint8_t socket, uint32_t bytes);
+/* Let the flows of a link wait, or go on in jobs of at most `bytes`. 0: they wait. */
+void wn_queues_throttle(wn_queues *queues, uint16_t link, uint32_t bytes);
 size_t wn_queues_bytes(const wn_queues *queues);
 
 /* ---- workers -------------------------------------------------------------------------------------------------- */

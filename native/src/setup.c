@@ -35,13 +35,14 @@ wn_batch *wn_batch_new(void)
     batch->arena = map(WN_ARENA_BYTES);
     batch->hdr = map(WN_HDR_BYTES);
     batch->frames = map(WN_FRAMES * sizeof *batch->frames);
+    batch->copies = map(WN_FRAMES * sizeof *batch->copies);
     batch->targets = map(WN_FRAMES * WN_RECEIVERS_MAX * sizeof *batch->targets);
     batch->recs = map(WN_RECS * sizeof *batch->recs);
     batch->iovs = map(WN_IOVS * sizeof *batch->iovs);
     batch->msgs = map(WN_MSGS * sizeof *batch->msgs);
     batch->injects = map(WN_FRAMES * sizeof *batch->injects);
     if (!batch->arena || !batch->hdr || !batch->frames || !batch->recs || !batch->iovs || !batch->msgs ||
-        !batch->injects || !batch->targets) {
+        !batch->injects || !batch->targets || !batch->copies) {
         wn_batch_free(batch);
         return NULL;
     }
@@ -56,6 +57,7 @@ void wn_batch_free(wn_batch *batch)
     unmap(batch->arena, WN_ARENA_BYTES);
     unmap(batch->hdr, WN_HDR_BYTES);
     unmap(batch->frames, WN_FRAMES * sizeof *batch->frames);
+    unmap(batch->copies, WN_FRAMES * sizeof *batch->copies);
     unmap(batch->targets, WN_FRAMES * WN_RECEIVERS_MAX * sizeof *batch->targets);
     unmap(batch->recs, WN_RECS * sizeof *batch->recs);
     unmap(batch->iovs, WN_IOVS * sizeof *batch->iovs);

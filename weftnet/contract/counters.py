@@ -149,7 +149,7 @@ class Counter(StrEnum):
     DROP_QUEUE_FULL = "drop_queue_full", "frame of one of the longest flow queues, which were full"
     DROP_OVERLOAD = (
         "drop_overload",
-        "long datagram or GRO batch, discarded unread: more arrived than the workers could take",
+        "datagram, GRO batch or stray fragment: more arrived than the workers could take",
     )
     DROP_DECRYPT = (
         "drop_decrypt",

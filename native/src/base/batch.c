@@ -56,6 +56,7 @@ wn_frame *wn_batch_add_frame(wn_batch *batch)
     *frame = (wn_frame){.src_peer = WN_PEER_NONE,
                         .dst_peer = WN_PEER_NONE,
                         .from = WN_FORWARDER_NONE,
+                        .to = WN_FORWARDER_NONE,
                         .drop = WN_DROP_NONE,
                         .next = -1};
     return frame;

@@ -64,6 +64,8 @@ typedef struct wn_frame {
     uint16_t dst_peer; /* WN_PEER_BROADCAST: flood */
     uint16_t from;     /* forwarder that received it; WN_FORWARDER_NONE: captured here */
     uint16_t drop;     /* WN_DROP_NONE or counter index */
+    uint16_t to;       /* forwarder to which it was sent last, or for which it is a copy; or WN_FORWARDER_NONE */
+    uint8_t is_copy;   /* of a frame for several neighbours; see wn_batch.copies */
     uint8_t deliver;
     uint8_t flood;
     uint8_t relay;
@@ -151,6 +153,11 @@ struct wn_batch {
     wn_frame *frames;
     uint32_t n_frames;
     uint16_t *targets; /* WN_RECEIVERS_MAX for each frame */
+    /* With `defers`, wn_encap does not send a frame for several neighbours to those with a link of their own. It leaves
+     * a copy for each here, which is to wait in the flow queues until that link has room. */
+    bool defers;
+    wn_frame *copies;
+    uint32_t n_copies;
     wn_out_rec *recs;
     uint32_t n_recs;
     wn_slot slots[WN_SLOTS];

@@ -192,6 +192,12 @@ static inline bool wn_can_send(const wn_forwarder *to)
     return to->in_use && (wn_addr_is_set(&to->addr) || to->stream_use == WN_STREAM_SENDS);
 }
 
+/* Return true if a neighbour has a stream or per-peer sockets, whose backlog is its own; with the read lock. */
+static inline bool wn_has_own_link(const wn_forwarder *to)
+{
+    return to->stream_use == WN_STREAM_SENDS || __atomic_load_n(&to->own_pair, __ATOMIC_ACQUIRE);
+}
+
 static inline void wn_add64(uint64_t *to, uint64_t n) { __atomic_fetch_add(to, n, __ATOMIC_RELAXED); }
 
 #endif

@@ -81,6 +81,7 @@ static void route_icmp(const unit *u, uint8_t *error, uint32_t len)
                       .src_peer = u->frame->dst_peer,
                       .dst_peer = u->frame->src_peer,
                       .from = WN_FORWARDER_NONE,
+                      .to = WN_FORWARDER_NONE,
                       .drop = WN_DROP_NONE,
                       .next = -1};
     if (frame.dst_peer == u->tables->ourself) {
@@ -282,16 +283,42 @@ static int send_unit(unit *u)
     if (u->frame->echo)
         return send_whole(u, 1);
     wn_link_note_sent(&u->dp->forwarders[u->forwarder].liveness, u->frame->len);
+    u->frame->to = u->forwarder;
     if (u->frame->flood)
         u->dst = u->to->name; /* in flooded frames the destination is the next hop */
     int done = u->frame->vnet.gso_type == WN_GSO_NONE ? send_plain(u) : send_gso(u);
     if (done == UNIT_SENT && u->frame->flood)
         u->copies++;
-    else if (done == UNIT_SENT && u->frame->n_targets)
+    else if (done == UNIT_SENT && (u->frame->n_targets || u->frame->is_copy))
         u->directed++;
     else if (done == UNIT_SENT && u->frame->from != WN_FORWARDER_NONE)
         u->relayed++;
     return done;
+}
+
+/* Send a frame that has several receivers to one of them, or defer a copy for it. A flood goes to the next hop, and
+ * any known `peer` will do. */
+static int send_or_defer(unit *u, uint16_t peer)
+{
+    wn_batch *batch = u->batch;
+    if (!batch->defers || u->forwarder == WN_FORWARDER_NONE || !wn_has_own_link(&u->dp->forwarders[u->forwarder]))
+        return send_unit(u);
+    if (batch->n_copies == WN_FRAMES)
+        return UNIT_NO_ROOM;
+    const wn_frame *frame = u->frame;
+    batch->copies[batch->n_copies++] = (wn_frame){.data = frame->data,
+                                                  .len = frame->len,
+                                                  .src_peer = frame->src_peer,
+                                                  .dst_peer = peer,
+                                                  .from = frame->from,
+                                                  .to = u->forwarder,
+                                                  .drop = WN_DROP_NONE,
+                                                  .is_copy = 1,
+                                                  .flood = frame->flood,
+                                                  .relay = !frame->flood,
+                                                  .vnet = frame->vnet,
+                                                  .next = -1};
+    return UNIT_SENT;
 }
 
 /* Send a frame to each of its targets. Only multicast data is worth opening a direct path. */
@@ -306,7 +333,7 @@ static int send_to_targets(unit *u)
             continue; /* it has left since the lookup */
         u->dst = u->tables->peers[peer].name;
         u->forwarder = wants_path ? wn_first_hop(u->dp, peer, u->frame->len, u->now_s) : u->tables->peers[peer].via;
-        if (send_unit(u) == UNIT_NO_ROOM)
+        if (send_or_defer(u, peer) == UNIT_NO_ROOM)
             return UNIT_NO_ROOM;
     }
     return UNIT_DROPPED;
@@ -344,9 +371,9 @@ static int send_frame(unit *u)
     const wn_peer *source = &u->tables->peers[frame->src_peer];
     u->src = source->name;
     u->flooded = frame->flood || wn_is_directed(frame->data);
-    if (frame->echo) {
+    if (frame->echo || frame->is_copy) {
         u->dst = u->tables->peers[frame->dst_peer].name;
-        u->forwarder = frame->from;
+        u->forwarder = frame->echo ? frame->from : frame->to;
         return send_unit(u);
     }
     if (frame->n_targets)
@@ -357,7 +384,7 @@ static int send_frame(unit *u)
         u->forwarder = u->tables->hops[source->hops + u->batch->encap_hop];
         if (u->forwarder == frame->from)
             continue; /* never back to the sender, even while routes are changing */
-        if (send_unit(u) == UNIT_NO_ROOM)
+        if (send_or_defer(u, frame->src_peer) == UNIT_NO_ROOM)
             return UNIT_NO_ROOM;
     }
     return UNIT_DROPPED;
@@ -369,7 +396,7 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     batch->n_msgs = batch->next_msg = 0;
     batch->n_iovs = batch->hdr_used = 0;
     batch->seal_used = batch->packed_bytes = 0;
-    batch->n_recs = batch->n_slots = batch->n_injects = batch->n_events = 0;
+    batch->n_recs = batch->n_slots = batch->n_injects = batch->n_events = batch->n_copies = 0;
     if (batch->encap_frame >= batch->n_frames)
         return 0;
     wn_gate_enter(&dp->lock);
@@ -387,7 +414,7 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             u.frame = frame;
             u.view = &view;
             if (send_frame(&u) == UNIT_NO_ROOM) {
-                if (batch->n_recs > 0) {
+                if (batch->n_recs > 0 || batch->n_copies > 0) {
                     more = WN_MORE;
                     break;
                 }

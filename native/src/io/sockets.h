@@ -40,6 +40,10 @@ void wn_peer_sockets_guard(const wn_peer_sockets *sockets, int fd);
 
 /* stream.c. Send a message that was packed for a stream; return WN_DROP_NONE, or the counter of its drop. */
 int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg);
+/* The bytes of frames that a stream keeps beyond what its socket takes. */
+#define WN_STREAM_QUEUE_BYTES (2u * 1024u * 1024u)
+/* Return the bytes that a stream has taken and not sent yet; with the read lock. */
+uint32_t wn_stream_waiting(wn_stream *stream);
 /* Close a forwarder's stream, if it has one; with the write lock. */
 void wn_stream_free(wn_forwarder *of);
 

@@ -1,20 +1,21 @@
 /* stream.c - sends and receives a neighbour's datagrams over TCP, each after a two-byte length.
  *
- * No call blocks, and little is queued: TCP inside the frames needs to see loss, and a stalled stream must delay no
- * other neighbour. So a stream keeps one partly written message, and drops further frames meanwhile.
+ * No call blocks, since a stalled stream must delay no other neighbour. What the socket does not take waits in a
+ * buffer, as datagrams do in a per-peer socket. The workers keep both short, and the backlog in their flow queues
+ * (workers/send_limits.c).
  *
- * All streams are in one epoll set, which is a source like a UDP socket. Its one reader also writes the rest of a
- * message. A stream exists while the datapath's read lock is held.
+ * All streams are in one epoll set, which is a source like a UDP socket. Its one reader also writes the rest of the
+ * buffer. A stream exists while the datapath's read lock is held.
  *
  * Ref: docs/protocol/streams.md.
  */
 #define _GNU_SOURCE 1
 #include <errno.h>
-#include <netinet/tcp.h>
+#include <linux/sockios.h>
 #include <stdlib.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
-#include <time.h>
+#include <sys/ioctl.h>
 #include <unistd.h>
 
 #include "packets/bytes.h"
@@ -22,17 +23,8 @@
 
 #define PREFIX_LEN 2u
 #define FRAMED_MAX (PREFIX_LEN + WN_FRAME_MAX)
-/* Special frames may queue behind a message, or a full stream would lose its probes and count as dead. So may a few
- * short messages, since echo responses are packed like frames. */
-#define SPECIAL_BYTES 8192u
-#define SHORT_LEN 128u
-#define SHORTS_MAX 32u
-#define QUEUE_BYTES (WN_FRAME_MAX + WN_GSO_SEGMENTS * PREFIX_LEN + SPECIAL_BYTES)
-/* The kernel keeps as many unsent bytes as the stream has lately sent in DELAY_MS, within these limits. */
-#define DELAY_MS 20u
-#define RATE_MS 50u
-#define UNSENT_MIN (16u * 1024u)
-#define UNSENT_MAX (2048u * 1024u)
+/* Special frames have room of their own, or a full stream would lose its probes and count as dead. */
+#define QUEUE_BYTES (WN_STREAM_QUEUE_BYTES + 256u * 1024u)
 #define STREAMS_PER_BATCH 8
 #define READ_BYTES (256u * 1024u)
 #define SHARE_BYTES (WN_ICMP_AT / STREAMS_PER_BATCH)
@@ -46,9 +38,7 @@ struct wn_stream {
     int err;              /* atomic; why the stream has ended, 0: it has not */
     pthread_mutex_t lock; /* the fields for sending, down to `queue` */
     bool awaits_room;
-    uint64_t rate_since_ms;
-    uint64_t rate_bytes;
-    uint32_t behind; /* messages that were added to a queue that was not empty */
+    uint32_t first; /* the offset in `queue` of the next byte to write */
     uint32_t queued;
     uint8_t queue[QUEUE_BYTES];
     uint32_t partial_len; /* the beginning of the next datagram, with its prefix */
@@ -70,36 +60,19 @@ static void end_stream(const wn_datapath *dp, wn_stream *stream, int err)
 
 /* ---- sending ---------------------------------------------------------------------------------- */
 
-/* No fixed limit suits all links: what a fast one needs for a burst is seconds of delay on a slow one. */
-static void limit_unsent(wn_stream *stream)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    const uint64_t now_ms = (uint64_t)now.tv_sec * 1000u + (uint64_t)now.tv_nsec / 1000000u;
-    if (now_ms - stream->rate_since_ms < RATE_MS)
-        return;
-    const uint64_t bytes = stream->rate_bytes * DELAY_MS / (now_ms - stream->rate_since_ms);
-    const int limit = (int)(bytes < UNSENT_MIN ? UNSENT_MIN : bytes > UNSENT_MAX ? UNSENT_MAX : bytes);
-    (void)setsockopt(stream->fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &limit, sizeof limit);
-    stream->rate_since_ms = now_ms;
-    stream->rate_bytes = 0;
-}
-
 /* Write as much of the queue as the kernel takes; with the stream's lock. */
 static void flush(const wn_datapath *dp, wn_stream *stream)
 {
     if (stream->queued == 0)
         return;
-    limit_unsent(stream);
-    const ssize_t sent = send(stream->fd, stream->queue, stream->queued, MSG_DONTWAIT | MSG_NOSIGNAL);
+    const ssize_t sent = send(stream->fd, stream->queue + stream->first, stream->queued, MSG_DONTWAIT | MSG_NOSIGNAL);
     if (sent < 0 && !would_block()) {
         end_stream(dp, stream, errno);
         return;
     }
     if (sent > 0) {
-        stream->rate_bytes += (uint64_t)sent;
         stream->queued -= (uint32_t)sent;
-        memmove(stream->queue, stream->queue + sent, stream->queued);
+        stream->first = stream->queued ? stream->first + (uint32_t)sent : 0;
     }
     if (stream->awaits_room != (stream->queued > 0)) {
         stream->awaits_room = stream->queued > 0;
@@ -109,11 +82,18 @@ static void flush(const wn_datapath *dp, wn_stream *stream)
     }
 }
 
+static uint32_t framed_len(const wn_msg *msg) { return msg->len + msg->datagrams * PREFIX_LEN; }
+
 /* Append the datagrams of a message to the queue, which has room for them. */
 static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
 {
     const struct iovec *iov = batch->iovs + msg->iov;
-    uint8_t *to = stream->queue + stream->queued;
+    /* moving no more than was written keeps the cost linear, and a short backlog in the first pages */
+    if (stream->first >= stream->queued || stream->first + stream->queued + framed_len(msg) > QUEUE_BYTES) {
+        memmove(stream->queue, stream->queue + stream->first, stream->queued);
+        stream->first = 0;
+    }
+    uint8_t *to = stream->queue + stream->first + stream->queued;
     size_t off = 0;
     for (size_t left = msg->len; left > 0;) {
         size_t len = msg->datagrams > 1 && msg->gso_size < left ? msg->gso_size : left;
@@ -132,7 +112,7 @@ static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
             }
         }
     }
-    stream->queued = (uint32_t)(to - stream->queue);
+    stream->queued += framed_len(msg);
 }
 
 int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
@@ -144,11 +124,8 @@ int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
     /* the forwarder may have become another neighbour's while the batch waited */
     if (stream && to->stream_number == msg->stream && !error_of(stream)) {
         pthread_mutex_lock(&stream->lock);
-        flush(dp, stream);
-        const bool fits = stream->queued + msg->len + msg->datagrams * PREFIX_LEN <= QUEUE_BYTES;
         drop = WN_C_DROP_PEER_BUSY;
-        if (fits && (stream->queued == 0 || msg->special || (msg->len <= SHORT_LEN && stream->behind < SHORTS_MAX))) {
-            stream->behind = stream->queued ? stream->behind + 1 : 0;
+        if (stream->queued + framed_len(msg) <= (msg->special ? QUEUE_BYTES : WN_STREAM_QUEUE_BYTES)) {
             enqueue(stream, batch, msg);
             flush(dp, stream);
             drop = WN_DROP_NONE;
@@ -157,6 +134,16 @@ int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
     }
     wn_gate_leave(&dp->lock);
     return drop;
+}
+
+uint32_t wn_stream_waiting(wn_stream *stream)
+{
+    int unsent = 0;
+    pthread_mutex_lock(&stream->lock);
+    (void)ioctl(stream->fd, SIOCOUTQNSD, &unsent);
+    const uint32_t waiting = error_of(stream) ? 0 : stream->queued + (uint32_t)unsent;
+    pthread_mutex_unlock(&stream->lock);
+    return waiting;
 }
 
 /* ---- receiving -------------------------------------------------------------------------------- */

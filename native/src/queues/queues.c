@@ -6,6 +6,8 @@
  *     behind all bulk flows if its next request comes within one round, which is milliseconds with super-frames.
  *   - While CoDel drops and the sender goes on, a run that has waited for a whole interval is dropped as well. This
  *     bounds the queue of a sender that ignores loss.
+ *   - Only TCP is known to repair a drop. Another flow loses nothing until it overloads its link: its queue reaches a
+ *     new peak when it has not been empty for a second. A burst peaks at once, and delays only itself while it drains.
  *
  * No function here reads a clock or makes a system call.
  */
@@ -16,6 +18,7 @@
 #define QUANTUM 16384
 #define TARGET_NS 5000000u
 #define INTERVAL_NS 100000000u
+#define BURST_NS 1000000000u
 /* Leaves room in the batch for the ICMP errors that the frames cause. */
 #define JOB_FRAMES_MAX (WN_FRAMES / 2)
 
@@ -58,20 +61,20 @@ static void end_turn(wn_queues *queues, wn_flow_queue *flow)
         deactivate(queues, flow);
 }
 
-static wn_run *remove_head(wn_queues *queues, wn_flow_queue *flow)
+/* Remove the run to which `at` points. If it was the last of several, the caller sets the tail. */
+static wn_run *remove_run(wn_queues *queues, wn_flow_queue *flow, wn_run **at)
 {
-    wn_run *run = flow->head;
-    flow->head = run->next;
+    wn_run *run = *at;
+    *at = run->next;
     flow->bytes -= run->cost;
     queues->bytes -= run->cost;
     run->next = NULL;
     return run;
 }
 
-static void drop(wn_queues *queues, wn_run *run, int reason)
+static uint32_t job_bytes(const wn_queues *queues, const wn_flow_queue *flow)
 {
-    wn_count(queues->dp, reason, run->n_frames);
-    wn_run_free(queues, run);
+    return WN_JOB_BYTES - queues->links[flow->link].withheld;
 }
 
 wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed)
@@ -83,8 +86,6 @@ wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed)
     queues->limit = queues->pool.limit = limit;
     queues->seed = seed;
     queues->served = (uint64_t)WN_FLOWS * QUANTUM; /* so every flow begins with credit */
-    for (uint32_t i = 0; i <= WN_PEER_SOCKETS; i++)
-        queues->sockets[i].job_bytes = WN_JOB_BYTES;
     pthread_mutex_init(&queues->pool.lock, NULL);
     return queues;
 }
@@ -95,7 +96,8 @@ void wn_queues_free(wn_queues *queues)
         return;
     for (wn_flow_queue *flow = queues->flows; queues->bytes; flow++)
         while (flow->head)
-            wn_run_free(queues, remove_head(queues, flow));
+            wn_run_free(queues, remove_run(queues, flow, &flow->head));
+    wn_fragments_discard(queues);
     wn_pool_empty(&queues->pool);
     pthread_mutex_destroy(&queues->pool.lock);
     free(queues);
@@ -110,7 +112,7 @@ static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
 {
     if (flow->hash != run->hash) {
         flow->hash = run->hash;
-        flow->socket = 0;
+        flow->link = 0;
     }
     /* a window of TCP moves as a burst, so a queue that is empty for a moment has drained only if all have */
     if (run->queued_ns > flow->served_ns + INTERVAL_NS || queues->emptied_ns >= flow->served_ns)
@@ -123,18 +125,58 @@ static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
     schedule(queues, flow);
 }
 
-/* Drop the oldest eighth of the longest queues. One search has to free much, since it visits all queues. */
-static void make_room(wn_queues *queues)
+/* Drop the oldest eighth of a queue. With `spares`, the rest of a datagram that has begun to leave stays. */
+static void shorten(wn_queues *queues, wn_flow_queue *flow, bool spares)
 {
+    const uint32_t kept = flow->bytes / 8 * 7;
+    wn_run **at = &flow->head, *spared = NULL;
+    while (*at) {
+        const bool is_later = (*at)->fragment.part == WN_RUN_LATER_FRAGMENT;
+        const bool is_doomed = is_later && wn_fragments_fate(queues, *at) != WN_DROP_NONE;
+        if (flow->bytes <= kept && !is_doomed)
+            break;
+        if (spares && is_later && !is_doomed) {
+            spared = *at;
+            at = &spared->next;
+        } else {
+            wn_run_drop(queues, remove_run(queues, flow, at), WN_C_DROP_QUEUE_FULL);
+        }
+    }
+    if (!*at)
+        flow->tail = spared;
+    flow->backlog.peak = flow->bytes;
+}
+
+/* Shorten the longest queues; return false if that freed nothing. One search has to free much, since it visits all. */
+static bool make_room(wn_queues *queues, bool spares)
+{
+    const size_t before = queues->bytes;
     uint32_t longest = 0;
     for (const wn_flow_queue *flow = queues->flows; flow < queues->flows + WN_FLOWS; flow++)
         longest = flow->bytes > longest ? flow->bytes : longest;
-    for (wn_flow_queue *flow = queues->flows; flow < queues->flows + WN_FLOWS; flow++) {
-        if (flow->bytes <= longest / 2)
-            continue;
-        for (const uint32_t kept = flow->bytes / 8 * 7; flow->bytes > kept;)
-            drop(queues, remove_head(queues, flow), WN_C_DROP_QUEUE_FULL);
+    for (wn_flow_queue *flow = queues->flows; flow < queues->flows + WN_FLOWS; flow++)
+        if (flow->bytes > longest / 2)
+            shorten(queues, flow, spares);
+    return queues->bytes < before;
+}
+
+static void enqueue(wn_queues *queues, wn_run *run, uint64_t now_ns)
+{
+    wn_flow_queue *flow = &queues->flows[run->hash % WN_FLOWS];
+    if (!flow->head)
+        flow->backlog = (wn_backlog){.since_ns = now_ns};
+    run->next = NULL;
+    run->queued_ns = now_ns;
+    *(flow->head ? &flow->tail->next : &flow->head) = run;
+    flow->tail = run;
+    flow->bytes += run->cost;
+    queues->bytes += run->cost;
+    if (flow->bytes > flow->backlog.peak) {
+        flow->backlog.peak = flow->bytes;
+        flow->backlog.is_overloading |= now_ns > flow->backlog.since_ns + BURST_NS;
     }
+    if (!flow->is_active)
+        activate(queues, flow, run);
 }
 
 void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns)
@@ -142,22 +184,17 @@ void wn_queues_add(wn_queues *queues, wn_run *runs, uint64_t now_ns)
     while (runs) {
         wn_run *run = runs;
         runs = run->next;
-        if (run->part == WN_RUN_FIRST_FRAGMENT)
-            queues->fragmented[run->datagram % WN_FRAGMENTED_FLOWS] = run->hash;
-        else if (run->part == WN_RUN_LATER_FRAGMENT)
-            run->hash = queues->fragmented[run->datagram % WN_FRAGMENTED_FLOWS];
-        wn_flow_queue *flow = &queues->flows[run->hash % WN_FLOWS];
         run->next = NULL;
-        run->queued_ns = now_ns;
-        *(flow->head ? &flow->tail->next : &flow->head) = run;
-        flow->tail = run;
-        flow->bytes += run->cost;
-        queues->bytes += run->cost;
-        if (!flow->is_active)
-            activate(queues, flow, run);
+        if (run->fragment.part != WN_RUN_WHOLE)
+            run = wn_fragments_admit(queues, run);
+        for (wn_run *next; run; run = next) {
+            next = run->next;
+            enqueue(queues, run, now_ns);
+        }
     }
     while (queues->bytes > queues->limit)
-        make_room(queues);
+        if (!make_room(queues, true))
+            make_room(queues, false);
 }
 
 /* ---- CoDel ---------------------------------------------------------------------------------------------------- */
@@ -198,28 +235,41 @@ static bool must_signal(wn_codel *codel, bool is_above_target, uint64_t now_ns)
     return true;
 }
 
-/* Take the first run of a flow; NULL if it was dropped. One packet is enough of a signal. */
-static wn_run *dequeue(wn_queues *queues, wn_flow_queue *flow, uint64_t now_ns)
+/* Apply CoDel to a run that leaves its queue; return the counter of its drop, or WN_DROP_NONE. One packet is enough of
+ * a signal. */
+static uint16_t control_delay(wn_queues *queues, wn_flow_queue *flow, wn_run *run, uint64_t now_ns)
 {
-    wn_run *run = remove_head(queues, flow);
     const uint64_t waited_ns = now_ns > run->queued_ns ? now_ns - run->queued_ns : 0;
-    const bool signals = must_signal(&flow->codel, flow->is_bulk && queues->bytes && waited_ns >= TARGET_NS, now_ns);
-    flow->served_ns = now_ns;
-    if (!queues->bytes)
-        queues->emptied_ns = now_ns;
+    const bool may_drop = run->is_tcp || flow->backlog.is_overloading;
+    const bool is_above_target = flow->is_bulk && queues->bytes && waited_ns >= TARGET_NS;
+    const bool signals = must_signal(&flow->codel, is_above_target && (may_drop || run->is_ect), now_ns);
     if (!flow->codel.is_dropping)
-        return run;
+        return WN_DROP_NONE;
     const bool is_fed = flow->head && flow->tail->queued_ns + INTERVAL_NS > now_ns;
-    if ((is_fed && waited_ns > INTERVAL_NS) || (signals && !run->is_ect && run->n_frames == 1)) {
-        drop(queues, run, WN_C_DROP_QUEUE_DELAY);
-        return NULL;
-    }
+    const bool is_one_packet = run->n_frames == 1 || run->fragment.part != WN_RUN_WHOLE;
+    if ((may_drop && is_fed && waited_ns > INTERVAL_NS) || (signals && !run->is_ect && is_one_packet))
+        return WN_C_DROP_QUEUE_DELAY;
     if (signals) {
         run->is_marked = run->is_ect;
         run->first = !run->is_ect;
         wn_count(queues->dp, run->is_ect ? WN_C_CONGESTION_MARKS : WN_C_DROP_QUEUE_DELAY, 1);
     }
-    return run;
+    return WN_DROP_NONE;
+}
+
+/* Take the first run of a flow; NULL if it was dropped. */
+static wn_run *dequeue(wn_queues *queues, wn_flow_queue *flow, uint64_t now_ns)
+{
+    wn_run *run = remove_run(queues, flow, &flow->head);
+    flow->served_ns = now_ns;
+    if (!queues->bytes)
+        queues->emptied_ns = now_ns;
+    const uint16_t drop = run->fragment.part == WN_RUN_LATER_FRAGMENT ? wn_fragments_fate(queues, run)
+                                                                      : control_delay(queues, flow, run, now_ns);
+    if (drop == WN_DROP_NONE)
+        return run;
+    wn_run_drop(queues, run, drop);
+    return NULL;
 }
 
 /* ---- taking --------------------------------------------------------------------------------------------------- */
@@ -233,7 +283,7 @@ typedef struct job {
 
 static bool has_room(const wn_queues *queues, const job *to, const wn_flow_queue *flow)
 {
-    return !to->runs || (to->cost + flow->head->cost <= queues->sockets[flow->socket].job_bytes &&
+    return !to->runs || (to->cost + flow->head->cost <= job_bytes(queues, flow) &&
                          to->frames + flow->head->n_frames <= JOB_FRAMES_MAX);
 }
 
@@ -274,8 +324,8 @@ wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
         wn_flow_queue *flow = list->head;
         if (!flow->head) {
             deactivate(queues, pop(list));
-        } else if (!queues->sockets[flow->socket].job_bytes) {
-            push(&queues->sockets[flow->socket].waiting, pop(list));
+        } else if (!job_bytes(queues, flow)) {
+            push(&queues->links[flow->link].waiting, pop(list));
         } else if (flow->credit <= 0) {
             grant_quantum(queues, pop(list));
             schedule(queues, flow);
@@ -295,7 +345,7 @@ void wn_queues_finish(wn_queues *queues, wn_run *runs)
         wn_run *run = runs;
         wn_flow_queue *flow = &queues->flows[run->hash % WN_FLOWS];
         runs = run->next;
-        flow->socket = run->socket;
+        flow->link = run->link;
         if (flow->is_in_job)
             end_turn(queues, flow);
         flow->is_in_job = false;
@@ -303,11 +353,11 @@ void wn_queues_finish(wn_queues *queues, wn_run *runs)
     }
 }
 
-void wn_queues_throttle(wn_queues *queues, uint8_t socket, uint32_t bytes)
+void wn_queues_throttle(wn_queues *queues, uint16_t link, uint32_t bytes)
 {
-    if (socket == 0 || socket > WN_PEER_SOCKETS)
+    if (link == 0 || link >= WN_LINKS)
         return;
-    queues->sockets[socket].job_bytes = bytes < WN_JOB_BYTES ? bytes : WN_JOB_BYTES;
-    while (bytes && queues->sockets[socket].waiting.head)
-        schedule(queues, pop(&queues->sockets[socket].waiting));
+    queues->links[link].withheld = bytes < WN_JOB_BYTES ? WN_JOB_BYTES - bytes : 0;
+    while (bytes && queues->links[link].waiting.head)
+        schedule(queues, pop(&queues->links[link].waiting));
 }

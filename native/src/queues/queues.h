@@ -5,28 +5,41 @@
 #include "pool.h"
 
 #define WN_FLOWS 4096u
-#define WN_FRAGMENTED_FLOWS 256u
+#define WN_KNOWN_DATAGRAMS 4096u
+#define WN_HELD_DATAGRAMS 32u
 #define WN_RUN_BUFFERS 4u
+/* A link is numbered by its forwarder plus 1; flows with the link 0 are never throttled. */
+#define WN_LINKS (WN_FORWARDERS_MAX + 1u)
 /* A job has room for two super-frames. It bounds the time for which a sparse flow waits for a worker. */
 #define WN_JOB_BYTES (160u * 1024u)
 
 enum { WN_RUN_WHOLE, WN_RUN_FIRST_FRAGMENT, WN_RUN_LATER_FRAGMENT };
 
+/* The part of an IP datagram that a frame or a run has. */
+typedef struct wn_fragment {
+    uint32_t datagram; /* hash of addresses and identification */
+    uint32_t offset;   /* of its first byte */
+    uint32_t end;      /* the offset of the next fragment */
+    uint8_t part;      /* WN_RUN_ */
+    bool is_last;
+} wn_fragment;
+
 struct wn_run {
     wn_run *next;
     uint8_t *buffers[WN_RUN_BUFFERS]; /* of the pool, with those of its frames that are no copies */
     uint64_t queued_ns;
-    uint32_t hash;     /* of its flow */
-    uint32_t datagram; /* hash of the datagram of which it has fragments */
-    uint32_t cost;     /* bytes, and an allowance for each frame */
-    uint16_t first;    /* frames before this one were dropped */
+    wn_fragment fragment;
+    uint32_t hash;  /* of its flow */
+    uint32_t cost;  /* bytes, and an allowance for each frame */
+    uint16_t first; /* frames before this one were dropped */
     uint16_t n_frames;
     uint16_t loaded_at; /* the index of its first frame in the batch; see wn_runs_load */
-    uint16_t forwarder; /* to which it was sent by UDP; WN_FORWARDER_NONE: to none, or to several */
+    uint16_t forwarder; /* to which it was sent last; WN_FORWARDER_NONE: to none */
+    uint16_t link;      /* see wn_runs_set_link */
     uint8_t family;     /* of that forwarder */
-    uint8_t part;       /* WN_RUN_ */
-    uint8_t socket;     /* see wn_runs_set_socket */
     bool is_received;
+    bool may_be_cut; /* see wn_runs_suspect */
+    bool is_tcp;
     bool is_ect;    /* its first packet is of a transport that reacts to ECN (RFC 3168) */
     bool is_marked; /* that packet is to get the mark CE */
     wn_frame frames[];
@@ -41,6 +54,13 @@ typedef struct wn_codel {
     bool is_dropping;
 } wn_codel;
 
+/* What a flow's queue has done since it was last empty. */
+typedef struct wn_backlog {
+    uint64_t since_ns;
+    uint32_t peak;       /* bytes */
+    bool is_overloading; /* it has grown beyond its peak later than a burst would */
+} wn_backlog;
+
 typedef struct wn_flow_queue {
     wn_run *head;
     wn_run *tail;
@@ -50,17 +70,32 @@ typedef struct wn_flow_queue {
     uint32_t hash;
     uint32_t bytes;
     int32_t credit;
-    uint8_t socket;
+    uint16_t link;
     bool is_active; /* it is in a list or in a job */
     bool is_in_job;
     bool is_bulk;
     wn_codel codel;
+    wn_backlog backlog;
 } wn_flow_queue;
 
 typedef struct wn_flow_list {
     wn_flow_queue *head;
     wn_flow_queue *tail;
 } wn_flow_list;
+
+/* A datagram whose first fragment was seen lately. */
+typedef struct wn_datagram {
+    uint32_t id;   /* wn_fragment.datagram */
+    uint32_t flow; /* the hash of its first fragment, which alone has the ports */
+    uint16_t drop; /* the counter of its drop, or WN_DROP_NONE */
+} wn_datagram;
+
+/* The runs of a datagram that is not complete yet. */
+typedef struct wn_held {
+    wn_run *head;
+    wn_run *tail;
+    uint32_t cost;
+} wn_held;
 
 struct wn_queues {
     wn_datapath *dp;
@@ -72,13 +107,17 @@ struct wn_queues {
     uint32_t n_bulk;
     wn_flow_list sparse;
     wn_flow_list bulk;
-    struct {
-        uint32_t job_bytes; /* 0: its flows wait */
-        wn_flow_list waiting;
-    } sockets[WN_PEER_SOCKETS + 1];
-    uint32_t fragmented[WN_FRAGMENTED_FLOWS]; /* by wn_run.datagram: the hash that its first fragment had */
     wn_pool pool;
+    struct {
+        uint32_t n_held; /* ever; the oldest makes room for the next */
+        wn_held held[WN_HELD_DATAGRAMS];
+        wn_datagram known[WN_KNOWN_DATAGRAMS];
+    } fragments;
     wn_flow_queue flows[WN_FLOWS];
+    struct {
+        uint32_t withheld; /* bytes by which its jobs are shorter than WN_JOB_BYTES; all: its flows wait */
+        wn_flow_list waiting;
+    } links[WN_LINKS];
 };
 
 /* runs.c. Return a run to the pool. */
@@ -86,6 +125,18 @@ void wn_run_free(wn_queues *queues, wn_run *run);
 /* Lend a batch buffers for its next read, and take them back once wn_runs_copy is done with that. */
 void wn_runs_lend(wn_queues *queues, wn_batch *batch, uint32_t n_buffers);
 void wn_runs_take_back(wn_queues *queues, wn_batch *batch);
+
+/* Return runs with the copies that wn_encap has deferred. */
+wn_run *wn_runs_of_copies(wn_queues *queues, const wn_batch *batch);
+
+/* fragments.c. Take a run of fragments as it arrives; return the runs that may be queued now. */
+wn_run *wn_fragments_admit(wn_queues *queues, wn_run *run);
+/* Return the counter under which the datagram of a run was dropped, or WN_DROP_NONE. */
+uint16_t wn_fragments_fate(wn_queues *queues, const wn_run *run);
+/* Drop the datagrams that are held. */
+void wn_fragments_discard(wn_queues *queues);
+/* Count and free a run. The later fragments of its datagram are to follow it. */
+void wn_run_drop(wn_queues *queues, wn_run *run, uint16_t counter);
 
 static inline bool wn_queues_have_job(const wn_queues *queues) { return queues->sparse.head || queues->bulk.head; }
 

@@ -20,8 +20,7 @@
 
 typedef struct identity {
     uint32_t hash;
-    uint32_t datagram;
-    uint8_t part;
+    wn_fragment fragment;
 } identity;
 
 static uint64_t mix(uint64_t hash, uint64_t word)
@@ -32,11 +31,26 @@ static uint64_t mix(uint64_t hash, uint64_t word)
 
 static uint32_t finish(uint64_t hash) { return (uint32_t)mix(hash, 0); }
 
+/* In IPv6 the fragment header is the last extension header, as a rule. */
+static wn_fragment fragment_of(const uint8_t *ip, const uint8_t *l4, const wn_view *view, uint64_t hash)
+{
+    const bool is_ip4 = view->ip_version == 4;
+    const uint16_t field = wn_get16(is_ip4 ? ip + 6 : l4 - 6);
+    const uint32_t offset = is_ip4 ? (field & 0x1fffu) * 8u : field & 0xfff8u;
+    return (wn_fragment){.datagram = finish(mix(hash, is_ip4 ? wn_get16(ip + 4) : wn_get32(l4 - 4))),
+                         .offset = offset,
+                         .end = offset + view->l3_off + view->ip_len - view->l4_off,
+                         .part = view->flags & WN_VIEW_LATER ? WN_RUN_LATER_FRAGMENT : WN_RUN_FIRST_FRAGMENT,
+                         .is_last = !(field & (is_ip4 ? 0x2000u : 1u))};
+}
+
 /* Identify a flow by addresses, protocol and ports, or without IP by its MAC addresses. Only the first fragment of a
- * datagram has the ports; queues.c gives the others its flow. */
+ * datagram has the ports; fragments.c gives the others its flow. */
 static identity identify(const wn_frame *frame, const wn_view *view, uint64_t seed)
 {
-    uint64_t hash = mix(seed, frame->echo ? (uint64_t)frame->from + 2 : frame->from != WN_FORWARDER_NONE);
+    const uint64_t direction = frame->echo ? (uint64_t)frame->from + 2 : frame->from != WN_FORWARDER_NONE;
+    uint64_t hash =
+        mix(seed, frame->is_copy ? (uint64_t)frame->to << 48 | (uint64_t)frame->dst_peer << 32 | 1u << 31 : direction);
     if (frame->len < WN_ETH_LEN)
         return (identity){.hash = finish(hash)};
     if (!view->ip_version)
@@ -50,11 +64,8 @@ static identity identify(const wn_frame *frame, const wn_view *view, uint64_t se
     const bool has_ports = (view->l4_proto == IPPROTO_TCP || view->l4_proto == IPPROTO_UDP) && !is_later &&
                            view->l4_off + 4 <= view->l3_off + view->ip_len;
     identity found = {.hash = finish(mix(hash, (uint64_t)view->l4_proto << 32 | (has_ports ? wn_get32(l4) : 0)))};
-    if (view->flags & WN_VIEW_FRAGMENT) {
-        /* in IPv6 the identification is the end of the fragment header, which is the last one as a rule */
-        found.datagram = finish(mix(hash, wn_get16(view->ip_version == 4 ? ip + 4 : l4 - 2)));
-        found.part = is_later ? WN_RUN_LATER_FRAGMENT : WN_RUN_FIRST_FRAGMENT;
-    }
+    if (view->flags & WN_VIEW_FRAGMENT)
+        found.fragment = fragment_of(ip, l4, view, hash);
     return found;
 }
 
@@ -123,6 +134,7 @@ typedef struct draft {
     uint32_t bytes;  /* of memory */
     uint32_t ip_len; /* of the super-frame that they may become */
     identity flow;
+    bool is_tcp;
     bool is_ect;
     bool is_complete;
 } draft;
@@ -131,9 +143,11 @@ static uint32_t payload_of(const wn_frame *frame, const wn_view *view) { return 
 
 static bool continues(const draft *d, const wn_frame *frame, const wn_view *view, identity flow)
 {
-    return !d->is_complete && flow.hash == d->flow.hash && flow.part == d->flow.part &&
-           flow.datagram == d->flow.datagram && frame->headroom == d->frames[0]->headroom &&
-           d->ip_len + payload_of(frame, view) <= IP_MAX && d->bytes + sizeof *frame + room_for(frame) <= WN_BLOCK_MAX;
+    const wn_fragment *so_far = &d->flow.fragment;
+    return !d->is_complete && flow.hash == d->flow.hash && flow.fragment.part == so_far->part &&
+           flow.fragment.datagram == so_far->datagram && flow.fragment.offset == so_far->end &&
+           frame->headroom == d->frames[0]->headroom && d->ip_len + payload_of(frame, view) <= IP_MAX &&
+           d->bytes + sizeof *frame + room_for(frame) <= WN_BLOCK_MAX;
 }
 
 static void add(draft *d, const wn_frame *frame, const wn_view *view, identity flow)
@@ -142,8 +156,11 @@ static void add(draft *d, const wn_frame *frame, const wn_view *view, identity f
         d->bytes = sizeof(wn_run);
         d->ip_len = view->payload_off - view->l3_off;
         d->flow = flow;
+        d->is_tcp = view->l4_proto == IPPROTO_TCP;
         d->is_ect = ecn_of(frame, view) != 0;
     }
+    d->flow.fragment.end = flow.fragment.end;
+    d->flow.fragment.is_last = flow.fragment.is_last;
     d->frames[d->n_frames++] = frame;
     d->bytes += (uint32_t)sizeof *frame + room_for(frame);
     d->ip_len += payload_of(frame, view);
@@ -182,11 +199,11 @@ static bool is_kept(const wn_run *run, const wn_batch *batch, const wn_frame *fr
 static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, wn_run **end)
 {
     wn_run head = {.hash = d->flow.hash,
-                   .datagram = d->flow.datagram,
-                   .part = d->flow.part,
+                   .fragment = d->flow.fragment,
                    .n_frames = (uint16_t)d->n_frames,
                    .forwarder = WN_FORWARDER_NONE,
                    .is_received = !d->frames[0]->headroom,
+                   .is_tcp = d->is_tcp,
                    .is_ect = d->is_ect};
     wn_run *run = wn_pool_allocate(&queues->pool, d->bytes - keep_buffers(d, batch, &head));
     if (!run) {
@@ -209,12 +226,12 @@ static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, w
     return &run->next;
 }
 
-wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch)
+static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, const wn_frame *frames, uint32_t n_frames)
 {
     wn_run *runs = NULL, **end = &runs;
     draft d;
     d.n_frames = 0;
-    for (const wn_frame *frame = batch->frames; frame < batch->frames + batch->n_frames; frame++) {
+    for (const wn_frame *frame = frames; frame < frames + n_frames; frame++) {
         wn_view view;
         if (!goes_on(frame))
             continue;
@@ -229,6 +246,22 @@ wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch)
     if (d.n_frames)
         emit(queues, batch, &d, end);
     return runs;
+}
+
+wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch)
+{
+    return runs_of(queues, batch, batch->frames, batch->n_frames);
+}
+
+wn_run *wn_runs_of_copies(wn_queues *queues, const wn_batch *batch)
+{
+    return runs_of(queues, batch, batch->copies, batch->n_copies);
+}
+
+void wn_runs_suspect(wn_run *runs)
+{
+    for (wn_run *run = runs; run; run = run->next)
+        run->may_be_cut = true;
 }
 
 /* ---- into a batch ------------------------------------------------------------------------------------------- */
@@ -249,8 +282,8 @@ int wn_runs_load(wn_run *job, wn_batch *batch, int received)
     return (int)batch->n_frames;
 }
 
-void wn_runs_set_socket(wn_run *job, uint8_t socket)
+void wn_runs_set_link(wn_run *job, uint16_t link)
 {
     for (wn_run *run = job; run; run = run->next)
-        run->socket = socket <= WN_PEER_SOCKETS ? socket : 0;
+        run->link = link < WN_LINKS ? link : 0;
 }

@@ -2,8 +2,8 @@
  *
  * To that qdisc all datagrams for a neighbour are one flow, so a frame there waits behind all others. As the kernel's
  * byte queue limits do for a NIC, these limits leave the kernel only the bytes that it sends in a few milliseconds.
- * The kernel counts waiting bytes by socket, so a neighbour is limited once it has a per-peer socket
- * (io/peer_sockets.c). The shared sockets are never limited: one slow neighbour would stop all.
+ * The kernel counts waiting bytes by socket, so a neighbour is limited once it has a link of its own: a stream, or
+ * per-peer sockets (io/peer_sockets.c). The shared sockets are never limited: one slow neighbour would stop all.
  */
 #include "io/sockets.h"
 #include "workers.h"
@@ -16,76 +16,102 @@
 /* The limit follows what the link sends in this time, which has to cover a tick and a late wake-up. */
 #define TARGET_NS 3000000u
 #define TICK_NS 900000u
-/* Flows get a job after this time in any case, since their route may have changed. */
-#define FULL_MAX_NS 100000000u
-/* Neighbours without a limit would take the link from those with one. So if sockets run out, none has a limit. */
+/* The flows of a link that has sent nothing for so long get a job, since their route may have changed. */
+#define STALLED_NS 250000000u
+/* Neighbours without a limit would take the link from those with one. So if sockets run out, only streams have one. */
 #define OFF_NS 1000000000u
 
-static void set_full(wn_workers *workers, uint8_t socket, bool is_full)
+/* Count the bytes that wait for a link. Return false if it has no limit now. */
+static bool measure(wn_workers *workers, uint16_t link, uint64_t now_ns)
 {
-    wn_send_limits *limits = &workers->limits;
-    limits->full = (limits->full & ~(1u << socket)) | (uint32_t)is_full << socket;
-    wn_queues_throttle(workers->queues, socket, is_full ? 0 : limits->sockets[socket].bytes);
+    wn_datapath *dp = workers->dp;
+    wn_send_limit *limit = &workers->limits.links[link];
+    const wn_forwarder *to = &dp->forwarders[link - 1];
+    wn_gate_enter(&dp->lock);
+    const bool is_stream = to->stream_use == WN_STREAM_SENDS;
+    const uint16_t pair = __atomic_load_n(&to->own_pair, __ATOMIC_ACQUIRE);
+    limit->waiting = is_stream ? wn_stream_waiting(to->stream) : pair ? wn_peer_socket_waiting(dp, pair) : 0;
+    wn_gate_leave(&dp->lock);
+    limit->checked_ns = now_ns;
+    limit->most = is_stream ? WN_STREAM_QUEUE_BYTES / 2 : LIMIT_MAX;
+    return is_stream || now_ns >= workers->limits.off_until_ns;
 }
 
 static void check_shared(wn_workers *workers, const wn_run *run, uint64_t now_ns)
 {
     const wn_sockets *shared = &workers->set.sockets;
-    if (wn_socket_waiting(shared->df[run->family]) + wn_socket_waiting(shared->frag[run->family]) > SHARED_BYTES &&
+    const bool has_pair = __atomic_load_n(&workers->dp->forwarders[run->forwarder].own_pair, __ATOMIC_ACQUIRE);
+    if (!has_pair && now_ns >= workers->limits.off_until_ns &&
+        wn_socket_waiting(shared->df[run->family]) + wn_socket_waiting(shared->frag[run->family]) > SHARED_BYTES &&
         wn_peer_socket_give(workers->dp, run->forwarder, run->family, shared) != WN_PEER_SOCKET_GIVEN)
         workers->limits.off_until_ns = now_ns + OFF_NS;
 }
 
-static void check_own(wn_workers *workers, uint8_t socket, uint64_t now_ns)
+static void check_own(wn_workers *workers, uint16_t link, uint64_t now_ns)
 {
-    wn_send_limit *limit = &workers->limits.sockets[socket];
-    limit->waiting = wn_peer_socket_waiting(workers->dp, socket);
-    limit->checked_ns = limit->full_since_ns = now_ns;
-    set_full(workers, socket, limit->waiting > limit->bytes);
+    wn_send_limits *limits = &workers->limits;
+    wn_send_limit *limit = &limits->links[link];
+    if (!measure(workers, link, now_ns) || limit->waiting <= limit->bytes || limit->is_full)
+        return;
+    limit->is_full = true;
+    limit->drained_ns = now_ns;
+    limits->full[limits->n_full++] = link;
+    wn_queues_throttle(workers->queues, link, 0);
 }
 
-void wn_send_limits_sent(wn_workers *workers, wn_run *job, uint64_t now_ns)
+void wn_send_limits_sent(wn_workers *workers, const wn_run *job, uint64_t now_ns)
 {
-    if (workers->is_stopping || now_ns < workers->limits.off_until_ns)
-        return;
-    for (wn_run *run = job; run; run = run->next) {
+    for (const wn_run *run = job; run && !workers->is_stopping; run = run->next) {
         if (run->forwarder == WN_FORWARDER_NONE)
             continue;
-        run->socket = (uint8_t)__atomic_load_n(&workers->dp->forwarders[run->forwarder].own_pair, __ATOMIC_ACQUIRE);
-        wn_send_limit *limit = &workers->limits.sockets[run->socket];
-        if (!limit->bytes)
-            limit->bytes = SHARED_BYTES;
+        wn_send_limit *limit = &workers->limits.links[run->link];
+        if (!limit->bytes) {
+            limit->bytes = run->link ? LIMIT_MIN : SHARED_BYTES;
+            wn_queues_throttle(workers->queues, run->link, limit->bytes);
+        }
         limit->unchecked += run->cost;
         if (limit->unchecked < CHECK_BYTES && limit->unchecked < limit->bytes / 4)
             continue;
         limit->unchecked = 0;
-        if (run->socket)
-            check_own(workers, run->socket, now_ns);
+        if (run->link)
+            check_own(workers, run->link, now_ns);
         else
             check_shared(workers, run, now_ns);
     }
 }
 
-/* Adapt the limit of a full socket to what has left it. If it is empty, the link was idle for some time. */
-static void adapt(wn_send_limit *limit, uint32_t waiting, uint64_t now_ns)
+/* Adapt the limit of a full link to what has left it. If it is empty, the link was idle for some time. */
+static void adapt(wn_send_limit *limit, uint32_t waiting_before, uint64_t elapsed_ns)
 {
-    const uint64_t sent = limit->waiting > waiting ? limit->waiting - waiting : 0;
-    const uint64_t enough = sent * TARGET_NS / (now_ns - limit->checked_ns);
-    const uint64_t bytes = waiting ? (7ull * limit->bytes + enough) / 8 : 2ull * limit->bytes;
-    limit->bytes = bytes < LIMIT_MIN ? LIMIT_MIN : bytes > LIMIT_MAX ? LIMIT_MAX : (uint32_t)bytes;
-    limit->waiting = waiting;
-    limit->checked_ns = now_ns;
+    const uint64_t sent = waiting_before > limit->waiting ? waiting_before - limit->waiting : 0;
+    const uint64_t enough = sent * TARGET_NS / elapsed_ns;
+    const uint64_t bytes = limit->waiting ? (7ull * limit->bytes + enough) / 8 : 2ull * limit->bytes;
+    limit->bytes = bytes < LIMIT_MIN ? LIMIT_MIN : bytes > limit->most ? limit->most : (uint32_t)bytes;
+    if (sent)
+        limit->drained_ns = limit->checked_ns;
+}
+
+static bool stays_full(wn_workers *workers, uint16_t link, uint64_t now_ns)
+{
+    wn_send_limit *limit = &workers->limits.links[link];
+    if (now_ns >= limit->checked_ns + TICK_NS) {
+        const wn_send_limit before = *limit;
+        if (!measure(workers, link, now_ns))
+            return false;
+        adapt(limit, before.waiting, now_ns - before.checked_ns);
+    }
+    return !workers->is_stopping && limit->waiting > limit->bytes && now_ns < limit->drained_ns + STALLED_NS;
 }
 
 void wn_send_limits_poll(wn_workers *workers, uint64_t now_ns)
 {
-    const bool is_off = workers->is_stopping || now_ns < workers->limits.off_until_ns;
-    for (uint32_t full = workers->limits.full; full; full &= full - 1) {
-        const uint8_t socket = (uint8_t)__builtin_ctz(full);
-        wn_send_limit *limit = &workers->limits.sockets[socket];
-        if (now_ns >= limit->checked_ns + TICK_NS)
-            adapt(limit, wn_peer_socket_waiting(workers->dp, socket), now_ns);
-        if (is_off || limit->waiting <= limit->bytes || now_ns > limit->full_since_ns + FULL_MAX_NS)
-            set_full(workers, socket, false);
+    wn_send_limits *limits = &workers->limits;
+    for (uint32_t i = limits->n_full; i-- > 0;) {
+        const uint16_t link = limits->full[i];
+        if (stays_full(workers, link, now_ns))
+            continue;
+        limits->full[i] = limits->full[--limits->n_full];
+        limits->links[link].is_full = false;
+        wn_queues_throttle(workers->queues, link, limits->links[link].bytes);
     }
 }

@@ -22,6 +22,11 @@
 #define OVERLOAD_NS 100000000u
 #define STANDING_NS 5000000u
 #define SHORT_LEN 512u
+/* Fragments count as suspect for so long after shedding, which goes on and off many times a second. */
+#define SUSPECT_NS 1000000000u
+/* A TAP queues 1,000 frames, so these are read in a row before the gap of an overflow. The datagram that the gap cuts
+ * begins a little earlier. */
+#define SUSPECT_FRAMES 900u
 
 static uint32_t seconds(uint64_t now_ns) { return (uint32_t)(now_ns / 1000000000u); }
 
@@ -78,6 +83,10 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
     from->last_ns = now_ns;
     /* a long pause is not the workers' load: the process was stopped, or throttled */
     from->standing_ns = batch->is_drained ? 0 : from->standing_ns + (pause_ns < STANDING_NS ? pause_ns : STANDING_NS);
+    from->standing_frames += batch->n_frames;
+    self->may_have_gaps =
+        from->standing_frames >= SUSPECT_FRAMES || (from->shed_until_ns && now_ns < from->shed_until_ns + SUSPECT_NS);
+    from->standing_frames = batch->is_drained ? 0 : from->standing_frames;
     if (got <= 0)
         return got;
     uint32_t bytes = 0;
@@ -94,71 +103,91 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
     return (int)bytes;
 }
 
-wn_run *wn_step_classify(wn_worker *self, uint64_t now_ns)
+/* Append runs to a list; return the new end. */
+static wn_run **append(wn_run **end, wn_run *runs)
 {
-    wn_workers *workers = self->all;
-    wn_batch *batch = self->batch;
-    if (!batch->n_dgrams)
-        return wn_runs_copy(workers->queues, batch);
+    for (*end = runs; *end;)
+        end = &(*end)->next;
+    return end;
+}
+
+static wn_run *unpack(wn_workers *workers, wn_batch *batch, uint32_t now_s)
+{
     wn_run *runs = NULL, **end = &runs;
     wn_gate_enter(&workers->dp->gate);
     wn_open(workers->dp, batch);
     for (int got = WN_MORE; got & WN_MORE;) {
-        got = wn_decap(workers->dp, batch, seconds(now_ns));
+        got = wn_decap(workers->dp, batch, now_s);
         wn_events_add(workers, batch);
-        for (*end = wn_runs_copy(workers->queues, batch); *end;)
-            end = &(*end)->next;
+        end = append(end, wn_runs_copy(workers->queues, batch));
     }
     wn_gate_leave(&workers->dp->gate);
     return runs;
 }
 
-static void transmit(wn_workers *workers, wn_batch *batch, uint32_t now_s)
+wn_run *wn_step_classify(wn_worker *self, uint64_t now_ns)
+{
+    wn_batch *batch = self->batch;
+    wn_run *runs = batch->n_dgrams ? unpack(self->all, batch, seconds(now_ns)) : wn_runs_copy(self->all->queues, batch);
+    if (self->may_have_gaps)
+        wn_runs_suspect(runs);
+    return runs;
+}
+
+/* Send the frames of a batch. Append the runs of deferred copies at `end`, and return the new end. */
+static wn_run **transmit(wn_workers *workers, wn_batch *batch, wn_run **end, uint32_t now_s)
 {
     wn_datapath *dp = workers->dp;
     for (int got = WN_MORE; got & WN_MORE;) {
         got = wn_encap(dp, batch, now_s);
         if (batch->n_injects)
             wn_port_write(dp, batch, workers->set.port_fd);
-        if (got == 0)
-            return;
+        if (batch->n_copies)
+            end = append(end, wn_runs_of_copies(workers->queues, batch));
+        if (!batch->n_msgs)
+            continue;
         wn_seal(dp, batch);
         /* the socket is full, and the kernel gave the neighbour none of its own; waiting would delay all others */
         while (wn_udp_send(dp, batch, &workers->set.sockets) != WN_OK)
             wn_count(dp, WN_C_DROP_PEER_BUSY, batch->msgs[batch->next_msg++].frames);
         wn_events_add(workers, batch);
     }
+    return end;
 }
 
-/* Note the neighbour to which the unicast frames of each run went. Floods have several, and streams their own limit. */
+/* Note the neighbour to which each run went. A flow with several does not wait for any; its copies do. */
 static void note_forwarders(wn_datapath *dp, wn_run *job, const wn_batch *batch, bool received)
 {
     wn_gate_enter(&dp->lock);
-    for (wn_run *run = job; run && dp->tables; run = run->next) {
+    for (wn_run *run = job; run; run = run->next) {
         const wn_frame *frame = &batch->frames[run->loaded_at];
-        if (run->is_received != received || !frame->relay || frame->echo || frame->dst_peer >= dp->tables->n_peers)
+        if (run->is_received != received || frame->to == WN_FORWARDER_NONE)
             continue;
-        const uint16_t hop = wn_present_hop(dp, frame->dst_peer);
-        if (hop != WN_FORWARDER_NONE && dp->forwarders[hop].stream_use != WN_STREAM_SENDS) {
-            run->forwarder = hop;
-            run->family = (uint8_t)wn_addr_family(&dp->forwarders[hop].addr);
-        }
+        const wn_forwarder *to = &dp->forwarders[frame->to];
+        const bool has_link = wn_has_own_link(to);
+        if (has_link && !frame->is_copy && (frame->flood || frame->n_targets))
+            continue;
+        run->forwarder = frame->to;
+        run->link = has_link ? (uint16_t)(frame->to + 1) : 0;
+        run->family = (uint8_t)wn_addr_family(&to->addr);
     }
     wn_gate_leave(&dp->lock);
 }
 
-void wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns)
+wn_run *wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns)
 {
     wn_workers *workers = self->all;
     wn_datapath *dp = workers->dp;
     wn_batch *batch = self->batch;
+    wn_run *copies = NULL, **end = &copies;
     for (int received = 1; received >= 0; received--) {
         if (!wn_runs_load(job, batch, received) || (!received && !wn_lookup(dp, batch, seconds(now_ns))))
             continue;
         if (received && wn_coalesce(dp, batch, workers->set.joins))
             wn_port_write(dp, batch, workers->set.port_fd);
-        transmit(workers, batch, seconds(now_ns));
+        end = transmit(workers, batch, end, seconds(now_ns));
         if (batch->n_msgs)
             note_forwarders(dp, job, batch, received);
     }
+    return copies;
 }

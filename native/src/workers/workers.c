@@ -208,7 +208,7 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     wn_gate_enter(&workers->dp->gate); /* first, since a hold says nothing about free CPUs */
     const uint64_t start_ns = clock_ns();
     uint64_t cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) : 0;
-    wn_step_forward(self, job, start_ns);
+    wn_run *copies = wn_step_forward(self, job, start_ns);
     wn_gate_leave(&workers->dp->gate);
     cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) - cpu_ns : 0;
     const uint64_t end_ns = clock_ns();
@@ -218,6 +218,7 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     if (is_long)
         adapt_jobs(workers, end_ns - start_ns, cpu_ns);
     wn_send_limits_sent(workers, job, end_ns);
+    wn_queues_add(workers->queues, copies, end_ns);
     wn_queues_finish(workers->queues, job);
 }
 
@@ -243,7 +244,7 @@ static bool poll_sources(wn_workers *workers, int timeout_ms)
 static void park(wn_workers *workers)
 {
     /* a worker that waits without a timeout has to take over what is left */
-    if (workers->limits.full || workers->n_awake > workers->limit)
+    if (workers->limits.n_full || workers->n_awake > workers->limit)
         wake_one(workers);
     workers->n_awake--;
     while (!workers->n_calls && !workers->is_stopping)
@@ -261,7 +262,7 @@ static void wait_for_work(wn_worker *self)
         pthread_mutex_unlock(&workers->lock);
         nanosleep(&(struct timespec){.tv_nsec = FLOOD_PAUSE_NS}, NULL);
         pthread_mutex_lock(&workers->lock);
-    } else if (workers->limits.full) {
+    } else if (workers->limits.n_full) {
         poll_sources(workers, SEND_LIMIT_TICK_MS);
     } else if (!poll_sources(workers,
                              __atomic_load_n(&pool->bytes, __ATOMIC_RELAXED) > POOL_KEPT_BYTES ? POOL_KEPT_MS : -1)) {
@@ -333,6 +334,7 @@ static bool start_thread(wn_workers *workers)
     *self = (wn_worker){.all = workers, .batch = wn_batch_new()};
     if (!self->batch)
         return false;
+    self->batch->defers = true;
     sigset_t all, before;
     pthread_attr_t attributes;
     pthread_attr_init(&attributes);

@@ -14,11 +14,12 @@ _Static_assert(WN_TICKETS * WN_DGRAMS * WN_GRO_MAX <= 1u << (WN_WINDOW_BITS - 1)
 typedef struct wn_reader {
     int number; /* WN_SOURCE_ */
     int fd;
-    uint32_t most;          /* frames or receive slots of the next read */
-    bool is_bulk;           /* the last ones were long, so the next are read into buffers that their runs keep */
-    uint64_t last_ns;       /* of the last read */
-    uint64_t standing_ns;   /* time of reading since the descriptor was last empty */
-    uint64_t shed_until_ns; /* it was overloaded lately */
+    uint32_t most;            /* frames or receive slots of the next read */
+    bool is_bulk;             /* the last ones were long, so the next are read into buffers that their runs keep */
+    uint64_t last_ns;         /* of the last read */
+    uint64_t standing_ns;     /* time of reading since the descriptor was last empty */
+    uint64_t shed_until_ns;   /* it was overloaded lately */
+    uint64_t standing_frames; /* of a port, since it was last empty */
 } wn_reader;
 
 typedef struct wn_source {
@@ -34,19 +35,22 @@ typedef struct wn_source {
     wn_run *early[WN_TICKETS];
 } wn_source;
 
-/* The limit on the bytes that a per-peer socket has waiting in the kernel; send_limits.c. */
+/* The limit on the bytes that wait in a stream or in per-peer sockets; send_limits.c. */
 typedef struct wn_send_limit {
     uint32_t bytes;
+    uint32_t most;      /* that `bytes` may become */
     uint32_t unchecked; /* sent since the last check */
     uint32_t waiting;   /* at the last check */
     uint64_t checked_ns;
-    uint64_t full_since_ns;
+    uint64_t drained_ns; /* when bytes last left it, or it became full */
+    bool is_full;
 } wn_send_limit;
 
 typedef struct wn_send_limits {
-    wn_send_limit sockets[WN_PEER_SOCKETS + 1]; /* 0: the shared ones */
-    uint32_t full;                              /* a bit for each */
-    uint64_t off_until_ns;
+    uint64_t off_until_ns; /* for per-peer sockets */
+    uint32_t n_full;
+    uint16_t full[WN_LINKS];
+    wn_send_limit links[WN_LINKS]; /* 0: the shared sockets */
 } wn_send_limits;
 
 /* Events that wait for Python; events.c. */
@@ -73,6 +77,7 @@ typedef struct wn_worker {
     wn_batch *batch;
     int64_t reading_ns; /* how much longer it has read than forwarded, lately */
     bool saw_flood;
+    bool may_have_gaps; /* frames between those of its last read may have been lost */
 } wn_worker;
 
 struct wn_workers {
@@ -84,7 +89,6 @@ struct wn_workers {
     pthread_mutex_t lock; /* protects all that follows; never taken before the datapath's gate */
     pthread_cond_t unparked;
     wn_queues *queues;
-    wn_send_limits limits;
     wn_long_jobs jobs;
     wn_source sources[WN_SOURCES];
     uint32_t n_sources;
@@ -102,18 +106,20 @@ struct wn_workers {
     bool was_port_empty;
     bool is_stopping;
     wn_worker threads[WN_WORKERS_MAX];
+    wn_send_limits limits;
 };
 
 /* steps.c, without the lock. Fill the worker's batch from a source; return the bytes read, or WN_ERR_SYSCALL. */
 int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns);
 /* Return the runs of what was read. */
 wn_run *wn_step_classify(wn_worker *self, uint64_t now_ns);
-/* Inside the gate: deliver and send the frames of a job, and note the forwarder of each run. */
-void wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns);
+/* Inside the gate: deliver and send the frames of a job, and note the forwarder and the link of each run. Return the
+ * copies that have to wait for a link. */
+wn_run *wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns);
 
-/* send_limits.c, with the lock. Account for a job that was sent, and name the socket of each run. */
-void wn_send_limits_sent(wn_workers *workers, wn_run *job, uint64_t now_ns);
-/* Let the flows of sockets that have drained go on; those of all sockets when the workers stop. */
+/* send_limits.c, with the lock. Account for a job that was sent. */
+void wn_send_limits_sent(wn_workers *workers, const wn_run *job, uint64_t now_ns);
+/* Let the flows of links that have drained go on; those of all links when the workers stop. */
 void wn_send_limits_poll(wn_workers *workers, uint64_t now_ns);
 
 /* events.c. Move the events of a batch to those for Python. */

@@ -106,13 +106,13 @@ def test_a_datagram_without_the_neighbours_name_ends_only_that_stream(
     assert not select.select([node.streams], [], [], 0)[0]
 
 
-def test_a_stalled_stream_drops_frames_keeps_probes_and_delays_no_other_peer(node: Node) -> None:
+def test_a_stalled_stream_keeps_a_burst_and_probes_and_delays_no_other_peer(node: Node) -> None:
     bulk, small = frame_of(9, 1, bytes(5000)), frame_of(9, 2)
     for _ in range(200):
         node.send(node.pack(*[bulk] * 10, small))
         assert read_datagram(node.far[2]).endswith(small)
     queued = 200 * 10 - node.drops()["drop_peer_busy"]
-    assert queued * len(bulk) < 1_000_000
+    assert queued * len(bulk) > 2_000_000
     probe, batch = record(0, 1, bytes(22)), Batch()
     put_records(node.datapath, batch, forwarder_of(1), probe, df=True)
     node.send(batch)

@@ -1,4 +1,4 @@
-"""The flow queues on the test's own clock: order, fairness, CoDel, limits, throttled sockets."""
+"""The flow queues on the test's own clock: order, fairness, CoDel, fragments, throttled links."""
 
 from __future__ import annotations
 
@@ -21,15 +21,18 @@ pytestmark = pytest.mark.native
 MS = 1_000_000
 SUPER = 60_000
 ECT_0, CE = 2, 3
+TCP, UDP = 6, 17
 
 
-def packet(flow: int, number: int = 0, size: int = 100, *, version: int = 4, ecn: int = 0) -> bytes:
-    """Return a UDP frame of a flow, which ends with the flow and its number in it."""
+def packet(
+    flow: int, number: int = 0, size: int = 100, *, version: int = 4, ecn: int = 0, proto: int = UDP
+) -> bytes:
+    """Return a frame of a flow, which ends with the flow and its number in it."""
     payload = bytes(size) + struct.pack(">HI", flow, number)
     udp = struct.pack(">HHHH", flow, 2000, 8 + len(payload), 0) + payload
     if version == 4:
-        return wire.eth(wire.ip4(udp, tos=ecn))
-    ip = wire.ip6(udp)
+        return wire.eth(wire.ip4(udp, tos=ecn, proto=proto))
+    ip = wire.ip6(udp, proto=proto)
     return wire.eth(ip[:1] + bytes([ecn << 4]) + ip[2:], 0x86DD)
 
 
@@ -44,11 +47,14 @@ class Queues:
         self.now_ns = 1000 * MS
         self._batch = Batch()
 
-    def add(self, *frames: bytes) -> None:
+    def add(self, *frames: bytes, suspect: bool = False) -> None:
         self._batch.reset()
         for frame in frames:
             assert self._batch.put_captured(frame) == lib.WN_OK
-        lib.wn_queues_add(self.c, lib.wn_runs_copy(self.c, self._batch.c), self.now_ns)
+        runs = lib.wn_runs_copy(self.c, self._batch.c)
+        if suspect:
+            lib.wn_runs_suspect(runs)
+        lib.wn_queues_add(self.c, runs, self.now_ns)
 
     def take(self) -> tuple[Any, list[bytes]]:
         job = lib.wn_queues_take(self.c, self.now_ns)
@@ -59,9 +65,9 @@ class Queues:
         ]
         return job, frames
 
-    def serve(self, socket: int = 0) -> list[bytes]:
+    def serve(self, link: int = 0) -> list[bytes]:
         job, frames = self.take()
-        lib.wn_runs_set_socket(job, socket)
+        lib.wn_runs_set_link(job, link)
         lib.wn_queues_finish(self.c, job)
         return frames
 
@@ -76,10 +82,10 @@ class Queues:
         return {name: count for name, count in named if count}
 
 
-def with_bulk(flows: int, frames: int = 5) -> Queues:
+def with_bulk(flows: int, frames: int = 5, proto: int = TCP) -> Queues:
     queues = Queues()
     for number in range(frames):
-        queues.add(*(packet(100 + flow, number, SUPER) for flow in range(flows)))
+        queues.add(*(packet(100 + flow, number, SUPER, proto=proto) for flow in range(flows)))
     return queues
 
 
@@ -143,7 +149,7 @@ def test_each_flow_stays_whole_and_in_order_with_jobs_that_end_in_any_order(seed
         job, frames = jobs.pop(rng.randrange(len(jobs)))
         for frame in frames:
             got[tag(frame)[0]].append(frame)
-        lib.wn_runs_set_socket(job, rng.randrange(3))
+        lib.wn_runs_set_link(job, rng.randrange(3))
         lib.wn_queues_finish(queues.c, job)
 
     for _ in range(400):
@@ -157,24 +163,25 @@ def test_each_flow_stays_whole_and_in_order_with_jobs_that_end_in_any_order(seed
             finish()
     while jobs:
         finish()
-    for socket in (1, 2):
-        lib.wn_queues_throttle(queues.c, socket, 1 << 20)
+    for link in (1, 2):
+        lib.wn_queues_throttle(queues.c, link, 1 << 20)
     for frame in queues.drain():
         got[tag(frame)[0]].append(frame)
     assert got == sent
     assert lib.wn_queues_bytes(queues.c) == 0
 
 
-def fragments(version: int, ident: int) -> list[bytes]:
-    udp = packet(7, size=2000)[34:]
-    parts = ((0, udp[:1200]), (1200, udp[1200:]))
+def fragments(version: int, ident: int, size: int = 2000) -> list[bytes]:
+    udp = packet(7, size=size)[34:]
+    parts = [(at, udp[at : at + 1200], at + 1200 < len(udp)) for at in range(0, len(udp), 1200)]
     if version == 4:
         return [
-            wire.eth(wire.ip4(part, flags=at // 8 or wire.MF, ident=ident)) for at, part in parts
+            wire.eth(wire.ip4(part, flags=at // 8 | more * wire.MF, ident=ident))
+            for at, part, more in parts
         ]
     return [
-        wire.eth(wire.ip6(struct.pack(">BBHI", 17, 0, at or 1, ident) + part, proto=44), 0x86DD)
-        for at, part in parts
+        wire.eth(wire.ip6(struct.pack(">BBHI", UDP, 0, at | more, ident) + part, proto=44), 0x86DD)
+        for at, part, more in parts
     ]
 
 
@@ -196,13 +203,13 @@ def stand(queues: Queues, delay_ms: int, duration_ms: int, **kind: int) -> list[
         queues.add(packet(1, ms, SUPER, **kind))
         if lib.wn_queues_bytes(queues.c) > (delay_ms + 1) * SUPER:
             lib.wn_queues_throttle(queues.c, 1, 1)
-            out += [(ms, frame) for frame in queues.serve(socket=1)]
+            out += [(ms, frame) for frame in queues.serve(link=1)]
     return out
 
 
 def test_a_queue_below_the_target_loses_nothing() -> None:
     queues = Queues()
-    assert len(stand(queues, 3, 500)) > 490
+    assert len(stand(queues, 3, 500, proto=TCP)) > 490
     assert queues.counted() == {}
 
 
@@ -219,7 +226,7 @@ def test_a_burst_that_drains_within_the_interval_loses_nothing() -> None:
 def test_bursts_between_which_all_queues_drain_lose_nothing() -> None:
     queues = Queues()
     for _ in range(20):
-        queues.add(*(packet(flow, 0, SUPER) for flow in range(8)))
+        queues.add(*(packet(flow, 0, SUPER, proto=TCP) for flow in range(8)))
         queues.now_ns += 20 * MS
         assert len(queues.drain()) == 8
 
@@ -237,24 +244,123 @@ def test_a_standing_queue_is_marked_at_the_pace_of_rfc_8289(version: int) -> Non
     assert queues.counted() == {"congestion_marks": 5}
 
 
-def test_without_ecn_frames_are_dropped_instead() -> None:
+def test_without_ecn_tcp_segments_are_dropped_instead() -> None:
     queues = Queues()
-    numbers = [tag(frame)[1] for _, frame in stand(queues, 10, 400)]
+    numbers = [tag(frame)[1] for _, frame in stand(queues, 10, 400, proto=TCP)]
     assert queues.counted() == {"drop_queue_delay": numbers[-1] + 1 - len(numbers)}
     assert queues.counted() == {"drop_queue_delay": 5}
 
 
-def test_a_sender_that_ignores_loss_waits_no_longer_than_an_interval() -> None:
-    queues, waits = Queues(1 << 30), []
-    for ms in range(600):
+@pytest.mark.parametrize(("proto", "from_ms"), [(TCP, 0), (UDP, 1200)], ids=["tcp", "udp"])
+@pytest.mark.parametrize("limit", [1 << 30, 16 << 20], ids=["room", "full"])
+def test_a_sender_that_ignores_loss_waits_no_longer_than_an_interval(
+    proto: int, from_ms: int, limit: int
+) -> None:
+    queues, waits = Queues(limit), []
+    for ms in range(from_ms + 600):
         queues.now_ns += MS
         for _ in range(4):
-            queues.add(packet(1, ms, SUPER))
-        waits += [ms - tag(frame)[1] for frame in queues.serve()]
+            queues.add(packet(1, ms, 20_000, proto=proto))
+        lib.wn_queues_throttle(queues.c, 1, 50_000)
+        waits += [ms - tag(frame)[1] for frame in queues.serve(link=1) if ms >= from_ms]
     assert 50 < max(waits) <= 100
 
 
-def test_a_burst_that_has_ended_loses_only_the_signals_of_codel() -> None:
+def over_a_link(queues: Queues, arrivals: dict[int, list[bytes]], until_ms: int) -> list[bytes]:
+    """Add frames at their milliseconds, and return those that leave a link of 20 Mbit/s."""
+    left, allowed = [], 0
+    lib.wn_queues_throttle(queues.c, 1, 1)
+    for ms in range(until_ms):
+        queues.now_ns += MS
+        queues.add(*arrivals.get(ms, ()))
+        allowed = min(allowed + 2500, 2500)
+        while allowed > 0 and (frames := queues.serve(link=1)):
+            allowed -= sum(map(len, frames))
+            left += frames
+    return left
+
+
+@pytest.mark.parametrize(
+    ("period_ms", "burst", "steady"),
+    [(500, 900, 0), (4000, 2000, 0), (5000, 1600, 1)],
+    ids=["90 %", "longer than a second", "key frames in a steady stream"],
+)
+def test_a_flow_whose_mean_rate_fits_its_link_loses_nothing(
+    period_ms: int, burst: int, steady: int
+) -> None:
+    queues = Queues()
+    arrivals = {
+        ms: [packet(1, ms, 1200)] * (steady if ms % period_ms else burst)
+        for ms in range(3 * period_ms)
+    }
+    left = over_a_link(queues, arrivals, 3 * period_ms + 2000)
+    assert left == [frame for frames in arrivals.values() for frame in frames]
+    assert queues.counted() == {}
+
+
+def whole_datagrams(frames: list[bytes], sent: list[list[bytes]]) -> int:
+    """Check that the frames are whole datagrams; return the number of these."""
+    left = set(frames)
+    found = Tally(sum(frame in left for frame in datagram) / len(datagram) for datagram in sent)
+    assert set(found) <= {0, 1}
+    return found[1]
+
+
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize(
+    ("limit", "counter"),
+    [(8 << 20, "drop_queue_delay"), (150_000, "drop_queue_full")],
+    ids=["delay", "full"],
+)
+def test_an_overloading_flow_loses_whole_datagrams(version: int, limit: int, counter: str) -> None:
+    queues, rng = Queues(limit), random.Random(version)
+    sent = [fragments(version, number, rng.choice((2000, 9000, 50_000))) for number in range(600)]
+    # two senders share the socket, and each read ends somewhere in a datagram
+    frames = [
+        frame
+        for one, other in zip(sent[::2], sent[1::2], strict=True)
+        for frame in (*one[:-1], other[0], one[-1], *other[1:])
+    ]
+    arrivals = {at // 4: frames[at : at + 4] for at in range(0, len(frames), 4)}
+    left = over_a_link(queues, arrivals, len(arrivals) + 2000)
+    assert 200 < whole_datagrams(left, sent) < 500
+    assert counter in queues.counted()
+    assert sum(queues.counted().values()) == len(frames) - len(left)
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_of_an_overloaded_source_only_complete_datagrams_pass(version: int) -> None:
+    queues, rng = Queues(), random.Random(version)
+    sent = [fragments(version, number, 6000) for number in range(200)]
+    read = [frame for datagram in sent for frame in datagram if rng.random() < 0.9]
+    for at in range(0, len(read), 4):
+        queues.add(*read[at : at + 4], suspect=True)
+    complete = [datagram for datagram in sent if set(datagram) <= set(read)]
+    assert queues.drain() == [frame for datagram in complete for frame in datagram]
+    assert 50 < len(complete) < 150
+
+
+def test_a_datagram_that_has_begun_to_pass_goes_on_when_its_source_is_overloaded() -> None:
+    queues, (first, *others) = Queues(), fragments(4, 1, 6000)
+    queues.add(first)
+    queues.add(*others, suspect=True)
+    assert queues.drain() == [first, *others]
+
+
+def test_fragments_whose_others_take_another_path_pass_at_once() -> None:
+    queues, frames = Queues(), [fragments(4, 1, 6000)[0], fragments(4, 2, 6000)[3]]
+    queues.add(*frames)
+    assert queues.drain() == frames
+
+
+def test_fragments_without_a_first_one_cannot_exceed_the_limit() -> None:
+    queues = Queues(100_000)
+    for number in range(50):
+        queues.add(*fragments(4, number, 9000)[1:])
+        assert lib.wn_queues_bytes(queues.c) <= 100_000
+
+
+def test_a_burst_of_tcp_that_has_ended_loses_only_the_signals_of_codel() -> None:
     queues, count = with_bulk(1, frames=100), 0
     while frames := queues.serve():
         count += len(frames)
@@ -276,11 +382,11 @@ def test_full_queues_drop_from_the_longest_and_keep_the_others() -> None:
     assert queues.counted() == {"drop_queue_full": 100 + len(others) - len(frames)}
 
 
-def test_the_flows_of_a_full_socket_wait_and_the_sparse_ones_go_first_afterwards() -> None:
+def test_the_flows_of_a_full_link_wait_and_the_sparse_ones_go_first_afterwards() -> None:
     queues = Queues()
     for frame in (packet(1), packet(2, 0, SUPER)):
         queues.add(frame)
-        queues.serve(socket=3)
+        queues.serve(link=3)
     lib.wn_queues_throttle(queues.c, 3, 0)
     elsewhere = packet(3, 0, SUPER)
     queues.add(packet(2, 1, SUPER), packet(2, 2, SUPER), packet(1, 1), elsewhere)
