@@ -33,7 +33,7 @@ static socket_lookup *const lookup_udp = (void *)BPF_FUNC_sk_lookup_udp;
 static long (*const release_socket)(void *socket) = (void *)BPF_FUNC_sk_release;
 
 struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("maps"), ports SECTION("maps"),
-    uplinks SECTION("maps"), cache SECTION("maps"), hooks SECTION("maps");
+    uplinks SECTION("maps"), cache SECTION("maps"), hooks SECTION("maps"), hints SECTION("maps");
 
 #define ORDINARY TC_ACT_UNSPEC
 #define KEEP_OFFLOADS (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET)
@@ -46,6 +46,8 @@ struct map flows SECTION("maps"), candidates SECTION("maps"), reports SECTION("m
 /* A flow is reported after so many packets, and again at each power of two. They count for 2^11 ticks, 2 to 20 s. */
 #define REPORT_PACKETS 32
 #define EPOCH_SHIFT 11
+/* So many packets of a new connection are not even counted. */
+#define YOUNG_PACKETS 8
 #define REPORTS_PER_S 200
 /* conntrack compares an RST with the last ACK that it has seen, which goes wrong 2^31 bytes later. */
 #define UNSEEN_MAX (1u << 28)
@@ -479,15 +481,48 @@ SECTION("tc_uplink_out") int uplink_out(struct __sk_buff *skb)
     return ORDINARY;
 }
 
-/* Return false for most of the host's own packets, without a call of a helper: they are not UDP. */
-INLINE int may_be_tunnel(const struct __sk_buff *skb)
+/* ---- stubs ---------------------------------------------------------------------------------------------------- */
+
+/* The stubs keep most packets of other flows from the programs, without a call of a helper. If in doubt they go on,
+ * as when a driver has left the headers in a page. */
+
+/* Return whether the frame at `at` may belong to a flow in the map, or with `counts` to one that has lasted. */
+INLINE int may_be_flow(const struct __sk_buff *skb, __u32 at, int counts)
+{
+    const __u8 *frame = (const __u8 *)(long)skb->data + at, *end = (const __u8 *)(long)skb->data_end;
+    const __u8 *ip = frame + ETH_HLEN, *transport = ip + IPV4_LEN;
+    if (transport > end)
+        return 1;
+    __u8 protocol = ((const struct wn_ipv4 *)ip)->protocol;
+    if (((const struct ethhdr *)frame)->h_proto != be16(ETH_P_IP)) {
+        protocol = ((const struct wn_ipv6 *)ip)->next_header;
+        transport = ip + IPV6_LEN;
+    }
+    if (transport + PORTS_LEN > end)
+        return 1;
+    const __u32 slot = WN_HINT_OF(((const __u16 *)transport)[0], ((const __u16 *)transport)[1]);
+    struct wn_flow_hint *hint = map_lookup(&hints, &slot);
+    if (!hint || hint->directions)
+        return 1;
+    if (!counts)
+        return 0;
+    if (protocol != IPPROTO_TCP || transport + TCP_FLAGS_AT + 1 > end)
+        return 1;
+    if (transport[TCP_FLAGS_AT] & SYN)
+        hint->packets = 0;
+    return hint->packets >= YOUNG_PACKETS || ++hint->packets >= YOUNG_PACKETS;
+}
+
+/* Return the same of a datagram on an uplink. Most of the host's own packets are not UDP. */
+INLINE int may_be_tunneled_flow(const struct __sk_buff *skb)
 {
     const __u8 *ip = (const __u8 *)(long)skb->data + ETH_HLEN;
     if (ip + IPV4_LEN > (const __u8 *)(long)skb->data_end)
-        return 1; /* the driver has left the headers in a page */
+        return 1;
     if (skb->protocol == be16(ETH_P_IP))
-        return ((const struct wn_ipv4 *)ip)->protocol == IPPROTO_UDP;
-    return skb->protocol == be16(ETH_P_IPV6) && ((const struct wn_ipv6 *)ip)->next_header == IPPROTO_UDP;
+        return ((const struct wn_ipv4 *)ip)->protocol == IPPROTO_UDP && may_be_flow(skb, TUNNEL4_LEN, 0);
+    return skb->protocol == be16(ETH_P_IPV6) && ((const struct wn_ipv6 *)ip)->next_header == IPPROTO_UDP &&
+           may_be_flow(skb, TUNNEL6_LEN, 0);
 }
 
 #define STUB(name, index, is_wanted)                     \
@@ -497,10 +532,11 @@ INLINE int may_be_tunnel(const struct __sk_buff *skb)
             go_on(skb, &hooks, index);                   \
         return ORDINARY;                                 \
     }
-STUB(port_in_stub, WN_HOOK_PORT_IN, 1)
-STUB(port_out_stub, WN_HOOK_PORT_OUT, 1)
-STUB(uplink_in_stub, WN_HOOK_UPLINK_IN, may_be_tunnel(skb))
-STUB(uplink_out_stub, WN_HOOK_UPLINK_OUT, may_be_tunnel(skb))
+/* the programs also remove tags */
+STUB(port_in_stub, WN_HOOK_PORT_IN, skb->tc_index || may_be_flow(skb, 0, 0))
+STUB(port_out_stub, WN_HOOK_PORT_OUT, skb->tc_index || may_be_flow(skb, 0, 1))
+STUB(uplink_in_stub, WN_HOOK_UPLINK_IN, may_be_tunneled_flow(skb))
+STUB(uplink_out_stub, WN_HOOK_UPLINK_OUT, skb->tc_index || may_be_tunneled_flow(skb))
 
 /* Run once by the router, on no hook: 0 if this kernel can encapsulate an Ethernet frame. */
 SECTION("tc_probe") int probe(struct __sk_buff *skb)

@@ -27,7 +27,7 @@ static long (*const l4_csum_replace)(void *skb, __u32 at, __u64 from, __u64 to,
 #define TUNNEL4_LEN ((__u32)IPV4_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 #define TUNNEL6_LEN ((__u32)IPV6_LEN + UDP_LEN + VXLAN_LEN + ETH_HLEN)
 enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, URG = 32 };
-enum { TCP_CHECKSUM_AT = 16, UDP_LEN_AT = 4, UDP_CHECKSUM_AT = 6, TCP_SEQUENCE_AT = 4 };
+enum { TCP_CHECKSUM_AT = 16, UDP_LEN_AT = 4, UDP_CHECKSUM_AT = 6, TCP_SEQUENCE_AT = 4, TCP_FLAGS_AT = 13 };
 
 /* The headers of a frame as far as the ports; `padding` aligns the IP header. */
 struct headers {

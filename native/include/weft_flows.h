@@ -40,6 +40,7 @@ int wn_flows_reports_fd(const wn_flows *flows);
 size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t most);
 /* Add a flow by the keys of both directions, as their packets enter the host. */
 int wn_flows_add(wn_flows *flows, const uint8_t *one, const uint8_t *other);
+/* Remove a direction, once for each time that it was added; also if a SYN or FIN has ended it. */
 void wn_flows_remove(wn_flows *flows, const uint8_t *key);
 /* Stop caching one direction, but go on tracking TCP. Only for idle flows: a packet at this moment is not tracked. */
 void wn_flows_make_dormant(wn_flows *flows, const uint8_t *key);

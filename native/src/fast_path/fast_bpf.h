@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 14ca6446387c4f16aa2519da692d22dbf7d11844973456c25cdd67c38d788118 */
+/* SHA-256 of the source: 8e11fa2827d4bb0a181a68be05821cadd1167b5b947bf99cf5b82c5196d2bbbd */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

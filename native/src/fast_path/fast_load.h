@@ -24,6 +24,7 @@ enum {
     WN_MAP_UPLINKS,
     WN_MAP_CACHE,
     WN_MAP_HOOKS,
+    WN_MAP_HINTS,
     WN_FLOWS_MAPS
 };
 /* spread.bpf.c has this one, and WN_MAP_PROGRAMS. */

@@ -46,6 +46,7 @@ static const wn_bpf_map layouts[OWN_FLOWS_MAPS] = {
     OWN(WN_MAP_UPLINKS) = {BPF_MAP_TYPE_ARRAY, 4, 4, WN_PEERS_MAX, 0},
     OWN(WN_MAP_CACHE) = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_flow_cache), 1, 0},
     OWN(WN_MAP_HOOKS) = {BPF_MAP_TYPE_PROG_ARRAY, 4, 4, WN_HOOKS, 0},
+    OWN(WN_MAP_HINTS) = {BPF_MAP_TYPE_ARRAY, 4, sizeof(struct wn_flow_hint), WN_HINTS, 0},
 };
 
 static const wn_bpf_program sources[PROGRAMS] = {
@@ -166,6 +167,18 @@ static uint64_t now_ns(void)
     return (uint64_t)now.tv_sec * 1000000000u + (uint64_t)now.tv_nsec;
 }
 
+static void count_direction(wn_flows *flows, const uint8_t *key, int change)
+{
+    struct wn_flow_key fields;
+    struct wn_flow_hint hint;
+    memcpy(&fields, key, sizeof fields);
+    const uint32_t slot = WN_HINT_OF(fields.from_port, fields.to_port);
+    if (wn_bpf_get(flows->maps[WN_MAP_HINTS], &slot, &hint) != WN_OK)
+        return;
+    hint.directions += (uint32_t)change;
+    wn_bpf_put(flows->maps[WN_MAP_HINTS], &slot, &hint);
+}
+
 static int add_direction(wn_flows *flows, const uint8_t *key, const uint8_t *reply)
 {
     struct wn_flow flow = {.active_ns = now_ns()};
@@ -175,19 +188,23 @@ static int add_direction(wn_flows *flows, const uint8_t *key, const uint8_t *rep
 
 int wn_flows_add(wn_flows *flows, const uint8_t *one, const uint8_t *other)
 {
+    count_direction(flows, one, 1);
+    count_direction(flows, other, 1);
     if (add_direction(flows, one, other) == WN_OK && add_direction(flows, other, one) == WN_OK)
         return WN_OK;
     wn_flows_remove(flows, one);
+    wn_flows_remove(flows, other);
     return WN_ERR_SYSCALL;
 }
 
 void wn_flows_remove(wn_flows *flows, const uint8_t *key)
 {
     struct wn_flow flow;
-    if (wn_bpf_get(flows->maps[WN_MAP_FLOWS], key, &flow) != WN_OK)
-        return;
-    flows->packets += flow.packets;
-    wn_bpf_delete(flows->maps[WN_MAP_FLOWS], key);
+    if (wn_bpf_get(flows->maps[WN_MAP_FLOWS], key, &flow) == WN_OK) {
+        flows->packets += flow.packets;
+        wn_bpf_delete(flows->maps[WN_MAP_FLOWS], key);
+    }
+    count_direction(flows, key, -1);
 }
 
 void wn_flows_make_dormant(wn_flows *flows, const uint8_t *key)

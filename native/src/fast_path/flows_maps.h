@@ -111,6 +111,14 @@ struct wn_flow_candidate {
     __u32 hash, packets;
 };
 
+/* What is known of the flows whose ports lead to this entry, in either direction. It is cheaper to find than a flow. */
+#define WN_HINTS 16384
+#define WN_HINT_OF(from_port, to_port) ((__u32)__builtin_bswap16((from_port) ^ (to_port)) % WN_HINTS)
+struct wn_flow_hint {
+    __u32 directions; /* that the router has added, and not removed yet */
+    __u32 packets;    /* to containers since the last SYN, up to a few */
+};
+
 struct wn_flow_report {
     struct wn_flow_key key;
     __u32 ifindex;

@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 47acb738ef14947c4a1dad42694edcfe502a69f5e5cb8375f160c3ead2d0a8ae */
+/* SHA-256 of the source: 854c2dbb6bdabcf108d4b21c687768e70d4f5e9549d64e98cf8d87f6910dc9fb */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 
