@@ -7,9 +7,9 @@ frames go over the sleeve, as do all frames while the link is not up. Devices an
 :mod:`weftnet.router.fast_path.kernel`.
 
 The kernel protects encrypted frames with ESP (:mod:`weftnet.router.fast_path.esp`). That needs
-IPsec in the kernel, IPv4, and a neighbour that uses secretbox, as Weave Net does; any other
-encrypted connection has no link. A connection that becomes encrypted loses its link before the new
-key is installed.
+IPsec in the kernel, IPv4, and an end that asks for it, as Weave Net does; any other encrypted
+connection has no link. A connection that becomes encrypted loses its link before the new key is
+installed.
 
 Ref: native/bpf/fast.bpf.c; docs/protocol/sleeve.md#fast-datapath.
 """
@@ -326,6 +326,8 @@ class FastPath:
             why := self.kernel.esp_manager.refusal(name, neighbour.connection)
         ):
             return why
+        if not neighbour.connection.fast and not _is_unencrypted(neighbour.connection):
+            return "it is encrypted, and one end does not offer ESP"
         if not neighbour.connection.fast:
             return "one end does not offer the fast path"
         # a link with ESP only pauses, since its keys cannot be installed a second time

@@ -138,9 +138,13 @@ class MeshLinks:
     """The sleeve sides by connection number. ``offer`` is this node's value of the cipher feature.
 
     ``not_fast`` and ``paths`` are those of a :class:`~weftnet.contract.ipc.Snapshot`.
+    ``esp``: the user has chosen the ciphers, so secretbox leads to ESP with any neighbour.
     """
 
-    def __init__(self, mesh: Mesh, offer: str, not_fast: str = "", *, paths: bool = False) -> None:
+    def __init__(
+        self, mesh: Mesh, offer: str, not_fast: str = "", *, paths: bool = False, esp: bool = False
+    ) -> None:
+        self._esp = esp
         self._paths = paths
         self._mesh = mesh
         self._revoked: frozenset[bytes] = frozenset()
@@ -240,6 +244,8 @@ class MeshLinks:
             link.fast_heard_us = event.kind == FAST_ACK
         if link is not None and event.overlay == FAST and event.kind == FAST_OFFER:
             link.fast_offer = event.data
+            # a neighbour that has begun ESP, as earlier releases always do, would wait in vain
+            link.fast |= link.cipher is Cipher.SECRETBOX
         if event.overlay != SLEEVE or link is None:
             return None
         if event.kind == HEARTBEAT_ACK:
@@ -268,8 +274,9 @@ class MeshLinks:
             link.cipher = choose(*offers)
             link.key = datagram_key(link.cipher, event.key, event.transcript)
             link.renews_keys = event.renews_keys
-        # the kernel encrypts as Weave Net does; between two Weftnet nodes the router is faster
-        link.fast = FAST in event.overlays and link.cipher is not Cipher.GCM
+        # ESP is AES-GCM, and a Weftnet node offers only secretbox if its CPU lacks AES instructions
+        begins_esp = link.cipher is Cipher.SECRETBOX and (link.bridge_loses or self._esp)
+        link.fast = FAST in event.overlays and (link.cipher is Cipher.NONE or begins_esp)
         return link
 
     # --- from the router -------------------------------------------------------------------------

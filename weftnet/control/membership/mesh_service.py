@@ -134,7 +134,7 @@ class MeshService:
 
     ``to_router`` is for direct paths; see :class:`~weftnet.control.direct_paths.PathOffers`.
     ``ciphers`` are offered to peers, and ``prefix``, the IPv6 prefix of containers, is announced.
-    ``keys``: a member list follows before the start.
+    ``keys``: a member list follows before the start. ``esp``: see :class:`MeshLinks`.
     """
 
     def __init__(
@@ -148,6 +148,7 @@ class MeshService:
         prefix: ipaddress.IPv6Network | None = None,
         *,
         keys: bool = False,
+        esp: bool = False,
     ) -> None:
         if settings.resume and settings.peers:
             raise ConfigError(
@@ -219,7 +220,7 @@ class MeshService:
         self.paths: DirectPathService | None = None
         if to_router is not None and options.discovery and not settings.no_direct_paths:
             self.paths = DirectPathService(self.node, ciphers, to_router)
-        self._links = MeshLinks(self.node, ciphers, self._not_fast, paths=bool(self.paths))
+        self._links = MeshLinks(self.node, ciphers, self._not_fast, paths=bool(self.paths), esp=esp)
         #: None if the node sends no frames over TCP.
         self.streams = None if settings.no_tcp_fallback else StreamService(self.node)
         if self.streams is not None:

@@ -79,9 +79,12 @@ def open_mesh(
         raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
     store = held.enter_context(open_state(options.db_prefix, adoption))
     name = identity.assign_name(store, given, options.bridge, fresh)
-    ciphers = os.environ.get(CIPHERS_VARIABLE) or offer()
+    chosen = os.environ.get(CIPHERS_VARIABLE, "")
+    ciphers, esp = chosen or offer(), bool(chosen)
     keys = uses_host_keys(options)
-    mesh = MeshService(options, name, password, store, to_router, ciphers, plan.prefix, keys=keys)
+    mesh = MeshService(
+        options, name, password, store, to_router, ciphers, plan.prefix, keys=keys, esp=esp
+    )
     save_bridge(store, options.bridge)
     store.set_new(is_new=False)
     return mesh, store
