@@ -57,7 +57,7 @@ from weftnet.native.datapath import Datapath
 from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import open_port
 from weftnet.router.connections.connections import SleeveConnections
-from weftnet.router.connections.recursion import watch_routes
+from weftnet.router.connections.host_routes import watch_routes
 from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.connections.underlay import overlay_mtu, uplinks
 from weftnet.router.control_link import ControlLink

@@ -20,7 +20,7 @@ from typing import Final
 import anyio
 import msgspec
 
-from weftnet.base.errors import NetlinkError, UnderlayError
+from weftnet.base.errors import UnderlayError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
@@ -39,14 +39,12 @@ from weftnet.contract.overlays import ECHO, FAST, HEARTBEAT_ACK, MTU_ACK, LinkSt
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.renewal import EXPIRED, Renewal
 from weftnet.crypto.sealed import put_records
-from weftnet.linux.event_socket import watch_route_events
-from weftnet.linux.routes import ADDRESS_GROUP, is_local, route
+from weftnet.linux.routes import find_route, is_local
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.options.common import DEFAULT_PORT
 from weftnet.router.connections.forwarder import (
     SILENT_S,
-    SLOW_HEARTBEAT_S,
     Action,
     Established,
     Failed,
@@ -90,6 +88,8 @@ class SleeveConnection(msgspec.Struct):
     bridge_mtu: int = 0
     #: Our address for this neighbour; "" for the kernel's choice.
     source: str = ""
+    #: We have dialled, from the address that the kernel chose.
+    follows_route: bool = False
     #: The source of the last heartbeat, if that was outside the trusted subnets.
     untrusted: str = ""
     #: None for unencrypted datagrams, and if the key was refused.
@@ -281,6 +281,9 @@ class SleeveConnections:
             connection.bridge_mtu,
             self._host or connection.source,
         )
+        if connection.outbound and connection.addr and connection.source:
+            chosen = self._chosen_source(connection, connection.addr)
+            sleeve.follows_route = chosen == connection.source
         if name in self._table.keys_refused:
             forwarder.fail("the session key was used before")
         elif connection.key:
@@ -341,8 +344,12 @@ class SleeveConnections:
         elif not event.by_stream:
             self.streams.udp_heartbeat(name, now)
 
-    def check_own_addresses(self) -> None:
-        """Send from another address while the host lacks a connection's own, and announce that."""
+    def follow_routes(self) -> None:
+        """Send from the address that the kernel chooses now, where that is needed, and announce it.
+
+        An acceptor keeps the address that was dialled for as long as the host has it, since the
+        dialer's NAT or firewall may admit no other.
+        """
         if self._host:
             return
         neighbours = self._table.neighbours
@@ -351,14 +358,23 @@ class SleeveConnections:
         for name, sleeve in list(self._connections.items()):
             connection = neighbours[name].connection
             source = connection.source
-            if source in lost and sleeve.forwarder.addr:
-                source = _substitute(connection, sleeve.forwarder.addr) or sleeve.source
+            if source and sleeve.forwarder.addr and (sleeve.follows_route or source in lost):
+                source = self._chosen_source(connection, sleeve.forwarder.addr) or sleeve.source
             if source != sleeve.source:
                 sleeve.source, now = source, time.monotonic()
                 self._datapath.set_source(sleeve.index, source, only=bool(connection.trusted))
                 sleeve.forwarder.announce()
+                sleeve.forwarder.reprobe(now, test=False)
                 self._run_actions(name, sleeve, now)
                 self._notify(name)
+
+    def _chosen_source(self, connection: Connection, addr: str) -> str:
+        """Return the kernel's choice of a source for an address, if the connection may use it."""
+        path = find_route(addr)
+        if path is None or not connection.trusts(path.source):
+            return ""
+        is_new = path.source != connection.source
+        return "" if is_new and self._table.is_recursive(addr, path.source) else path.source
 
     def refresh_kernel_mtu(self, index: int) -> bool:
         """Read the kernel's path MTU for a forwarder; return False if it is a static link's."""
@@ -451,10 +467,8 @@ class SleeveConnections:
     # --- time ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Call each forwarder at its deadline, and watch the host's addresses, until cancelled."""
+        """Call each forwarder at its deadline, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            follow = self.check_own_addresses
-            tasks.start_soon(watch_route_events, ADDRESS_GROUP, follow, SLOW_HEARTBEAT_S)
             tasks.start_soon(self.streams.run)
             await self._timers.run()
 
@@ -564,15 +578,6 @@ class SleeveConnections:
             log.debug("path MTU unknown", extra=kv(peer=PeerName(name), err=str(err)))
         else:
             forwarder.handle_kernel_mtu(kernel_bytes, now)
-
-
-def _substitute(connection: Connection, addr: str) -> str:
-    """Return the source that the kernel chooses for an address, if the connection may use it."""
-    try:
-        source = route(addr).source
-    except NetlinkError:
-        return ""
-    return source if connection.trusts(source) else ""
 
 
 def _same(sleeve: SleeveConnection, neighbour: Neighbour | None) -> bool:

@@ -5,7 +5,8 @@
        └──────an error, or silence──▶ lost
 
 Control opens a stream and passes its socket. The stream then belongs to the neighbour, not to one
-connection, so frames go on while either control restarts.
+connection, so frames go on while either control restarts. A connection between other addresses
+shows that a route has changed, and ends the stream.
 
 Source of truth: docs/protocol/streams.md.
 """
@@ -76,9 +77,13 @@ class Forwarders(Protocol):
 
 
 class _Stream(msgspec.Struct):
-    """An open stream to the IP address ``addr``. ``index`` is that of the forwarder."""
+    """An open stream to the IP address ``addr``. ``index`` is that of the forwarder.
+
+    ``ends`` are our address and the neighbour's on the mesh connection.
+    """
 
     conn: int
+    ends: tuple[str, str]
     index: int
     addr: str
     responded_at: float
@@ -146,7 +151,7 @@ class Streams:
                 log.warning("TCP stream refused", extra=kv(peer=PeerName(name), addr=addr))
                 return
         log.warning("UDP is silent; frames go over TCP", extra=kv(peer=PeerName(name), addr=addr))
-        self._begin(name, _Stream(conn, index, addr, now), now)
+        self._begin(name, _Stream(conn, _ends(neighbour.connection), index, addr, now), now)
 
     def update(self, now: float, *, whole: bool) -> None:
         """Follow a change of the connections. ``whole``: control may have missed events."""
@@ -159,9 +164,10 @@ class Streams:
                 and stream.phase is Phase.SENDING
                 and self._allows(neighbour.connection, stream.addr)
                 and not self._native.error(stream.index)
+                and not _has_moved(stream.ends, _ends(neighbour.connection))
             ):
-                conn = neighbour.connection.conn
-                self._begin(name, _Stream(conn, stream.index, stream.addr, now), now)
+                conn, ends = neighbour.connection.conn, _ends(neighbour.connection)
+                self._begin(name, _Stream(conn, ends, stream.index, stream.addr, now), now)
             else:
                 self._native.close(self._streams.pop(name).index)
         for name, connection in self._table.applied.connections.items() if whole else ():
@@ -258,3 +264,11 @@ class Streams:
         if (stream := self._streams.get(name)) is not None:
             state = STREAM_OPEN if stream.phase is Phase.SENDING else STREAM_CLOSED
         self._emit(OverlayMessage(name, conn, state, overlay=TCP))
+
+
+def _ends(connection: Connection) -> tuple[str, str]:
+    return connection.source, connection.remote
+
+
+def _has_moved(before: tuple[str, str], after: tuple[str, str]) -> bool:
+    return any(old and new and old != new for old, new in zip(before, after, strict=True))

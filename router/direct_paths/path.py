@@ -248,6 +248,11 @@ class Path:
             self._request_at = now
         self.flags = flags
 
+    def announce(self, now: float) -> None:
+        """Send a request out of turn, by which the peer learns our new address."""
+        self._request_at = now
+        self.read_kernel_mtu(now)
+
     def read_kernel_mtu(self, now: float) -> None:
         """Follow the kernel's path MTU, which may have changed."""
         if self.state is State.UP and (kernel_bytes := self._measure(self.remote)[0]):

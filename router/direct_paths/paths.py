@@ -344,6 +344,17 @@ class DirectPaths:
             entry.path.read_kernel_mtu(now)
             self._flush(entry, now)
 
+    def follow_routes(self) -> None:
+        """Send from the address that the kernel chooses now, and announce it."""
+        now = time.monotonic()
+        for entry in [each for each in self.opened.values() if each.source]:
+            source = self._source(entry.terms, entry.path.remote[0])
+            if source not in ("", entry.source):
+                entry.source = source
+                self._datapath.set_source(entry.forwarder, source, only=bool(entry.terms.trusted))
+                entry.path.announce(now)
+                self._flush(entry, now)
+
     async def _request_paths(self) -> None:
         wanted = os.eventfd(0)
         self._native.watch(wanted)

@@ -10,6 +10,7 @@ import os
 import re
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -19,10 +20,14 @@ import anyio.to_thread
 from tests.kernel.esp import Talk, by_esp, unencrypted
 from tests.kernel.hosts import status
 from tests.kernel.traffic import Datagrams, tcp_arrives
+from tests.netns.mesh.uplinks import Uplinks
+from tests.netns.support import Pinging
 from weftnet.base import timer_scale
+from weftnet.base.ip import Family
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
+from weftnet.mesh.transport import DEAD_HOST_S
 
 ESP_S: Final = float(os.environ.get("WEFT_ESP_S", "0"))
 _PATIENCE_S: Final = 300.0
@@ -44,12 +49,12 @@ async def _start(lab: Lab, **how: Any) -> None:
 
 
 async def _shows(host: Host, text: str) -> str:
-    """Wait until the host's connections show a text; return them."""
+    """Wait until the host's connections match a pattern; return them."""
     limit, found = time.monotonic() + _PATIENCE_S, ""
     while True:
         with suppress(CommandError):  # the node is not ready while its router starts
             found = await status(host, "/connections")
-        if text in found:
+        if re.search(text, found):
             return found
         assert time.monotonic() < limit, found
         await anyio.sleep(0.5)
@@ -154,3 +159,58 @@ async def renewed_keys() -> str:
         assert [flow.lost() for flow in flows] == [0, 0]
         assert sealed >= sent, f"only {sealed} of {sent} datagrams went by ESP"
     return f"{sent} datagrams by ESP under {len(seen)} keys, none lost"
+
+
+async def changed_route() -> str:
+    """Give a host with ESP a better default route, and take that away again."""
+    gaps = []
+    async with Lab(2, underlay="both", underlay_offloads=False) as lab:
+        mover, peer = lab.hosts
+        uplinks = Uplinks(lab, mover, Family.IPV4)
+        await mover.run("ethtool", "-K", "eth1", "tx", "off", timeout_s=60.0)
+        lab.switch.sysctl({"net/ipv4/conf/all/rp_filter": 1})
+        for host, peers in ((mover, []), (peer, [mover.address])):
+            how: dict[str, Any] = {"password": "correct horse battery", "cipher": "secretbox"}
+            await host.start_weft(peers=peers, ready_timeout_s=_PATIENCE_S, **how)
+        await lab.wait_connected(_PATIENCE_S)
+        await _shows(peer, " fastdp ")
+        one, other = lab.containers
+        for change, uplink in ((uplinks.add_route, "eth1"), (uplinks.remove_route, "eth0")):
+            with mover.capture(uplink) as capture, Talk(one, other) as talk:
+                async with Pinging(one, other) as ping:
+                    change("eth1")
+                    address = re.escape(uplinks.address(uplink))
+                    await _shows(peer, rf"{address}:\d+ +established encrypted +fastdp ")
+                    await _shows(mover, " fastdp ")
+                    talk.until_received(other.ipv4, 100)
+                packets = capture.take()
+            assert unencrypted(packets) == []
+            assert by_esp(packets) >= 100
+            gaps.append(ping.longest_gap_s)
+    assert max(gaps) < DEAD_HOST_S / 2, gaps
+    return f"longest gaps: {gaps[0]:.2f} s and {gaps[1]:.2f} s"
+
+
+async def without_aes_instructions(code: Path | None = None) -> None:
+    """Start two nodes that offer only secretbox, and a third that asks for ESP."""
+    async with Lab(3) as lab:
+        *small, third = lab.hosts
+        third.code = code
+        played = "import weftnet.crypto.ciphers as ciphers\nciphers.offer = lambda: 'secretbox'\n"
+        (third.run_path / "sitecustomize.py").write_text(played)
+        for host in lab.hosts:
+            is_small = host in small
+            with patch.dict(os.environ, {"PYTHONPATH": f"/run/{third.name}"} if is_small else {}):
+                await host.start_weft(
+                    peers=lab.targets(host),
+                    password="correct horse battery",
+                    cipher=None if is_small else "secretbox",
+                    ready_timeout_s=_PATIENCE_S,
+                )
+        await lab.wait_connected(_PATIENCE_S)
+        for host, other in (small, small[::-1]):
+            await _shows(host, f" fastdp {third.peer_name}")
+            await _shows(third, f" fastdp {host.peer_name}")
+            await _shows(host, f" sleeve {other.peer_name}.*one end does not offer ESP")
+            assert other.address not in (await host.run("ip", "xfrm", "state")).stdout
+            assert "ESP" not in "".join(host.alarms(last=20))

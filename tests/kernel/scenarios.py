@@ -372,6 +372,18 @@ async def nodes_that_renew_their_esp_keys(_: Hosts) -> None:
 
 
 @_scenario
+async def esp_follows_the_route(_: Hosts) -> None:
+    """Check that a new connection brings new associations, and nothing leaves unencrypted."""
+    print(await fast_path.changed_route(), flush=True)
+
+
+@_scenario
+async def nodes_without_aes_instructions(_: Hosts) -> None:
+    """Check that they use ESP only with a neighbour that asks for it."""
+    await fast_path.without_aes_instructions()
+
+
+@_scenario
 async def programs_load_with_the_capabilities_of_the_routers_unit(hosts: Hosts) -> None:
     """Check with this kernel's verifier, which refuses more than later ones."""
     await hosts.lab.new_node("unit").run(*load_command(), env=weft_environment(), timeout_s=400.0)

@@ -62,7 +62,8 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     address is to be learned from its first heartbeat. ``uid`` is the connection UID in heartbeats;
     ``outbound`` is True if this node dialled. ``source`` is our own address that the neighbour
     dialled, or that we dialled from. Datagrams leave from this address, since firewalls and NAT on
-    the path may let nothing else through ("": from any).
+    the path may let nothing else through ("": from any). The router leaves it when the host's
+    routes change.
 
     ``mtu`` is the upper limit that control sets for the overlay MTU (largest inner IP packet,
     bytes); with 0 the router finds the MTU itself. ``stack_frag`` says that the underlay is known
@@ -94,6 +95,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     ``echoes``: the neighbour answers echo requests.
     ``streams``: both ends offer frames over TCP. ``standby``: UDP is blocked, and frames reach the
     neighbour by another connection's stream, so this one waits for UDP without a time-out.
+    ``remote`` is the neighbour's address on the TCP connection; "" from an earlier release.
     """
 
     peer: NameBytes
@@ -121,6 +123,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     renews_keys: bool = False
     streams: bool = False
     standby: bool = False
+    remote: str = ""
 
     @property
     def family(self) -> Family:

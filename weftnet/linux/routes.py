@@ -32,11 +32,12 @@ _RTN_LOCAL: Final = 2
 
 
 class Path(msgspec.Struct, frozen=True):
-    """The source address and the interface by which packets leave; ``local``: for this host."""
+    """The source address, interface and gateway of packets; ``local``: they are for this host."""
 
     source: str
     interface: int
     local: bool = False
+    gateway: bytes = b""
 
 
 def route(target: str, source: str = "") -> Path:
@@ -59,15 +60,22 @@ def route(target: str, source: str = "") -> Path:
         source or unpack(found.get(_RTA_PREFSRC, bytes(family.bits // 8))),
         struct.unpack("=I", found.get(_RTA_OIF, bytes(4)))[0],
         _HEAD.unpack_from(message, HEADER.size)[5] == _RTN_LOCAL,
+        bytes(found.get(_RTA_GATEWAY, b"")),
     )
+
+
+def find_route(target: str, source: str = "") -> Path | None:
+    """Return the path as :func:`route` does; None if there is none."""
+    try:
+        return route(target, source)
+    except NetlinkError:
+        return None
 
 
 def is_local(address: str) -> bool:
     """Return whether an address is one of this host's."""
-    try:
-        return route(address).local
-    except NetlinkError:
-        return False
+    path = find_route(address)
+    return path is not None and path.local
 
 
 class KernelRoute(msgspec.Struct, frozen=True):

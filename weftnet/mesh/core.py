@@ -337,6 +337,15 @@ class MeshCore:
             connection.silent_at = now
             self._timers.set_by(ident, now)
 
+    def move(self, ident: int) -> None:
+        """Replace a connection by one on the present route, if that can be made."""
+        if (connection := self._connections.get(ident)) is not None and connection.registered:
+            self._outgoing.move(connection)
+
+    def retry(self, addr: str, now: float) -> None:
+        """End the back-off of a target."""
+        self._outgoing.retry([addr], now)
+
     def overlay_failed(self, ident: int, reason: str, now: float) -> None:
         """Close a connection on which no overlay works."""
         if (connection := self._connections.get(ident)) is not None:
@@ -430,13 +439,14 @@ class MeshCore:
         self.local.add(connection)
         connection.confirm(now)
         connection.silent_at = now + SILENT_S
+        connection.is_second = False
         if connection.is_upgrade:
             connection.is_upgrade = False
             self._outgoing.upgrade_ended(now)
         if connection.restarted_peer or not reachable:
             self.gossip.send_everything_down(connection, but_topology=has_topology)
         if connection.target is not None:
-            self.dialer.connected(connection.target)
+            self.dialer.connected(connection.target, connection.conn_id)
         self._changes.recalculate_soon(now)
         self._changes.connection_added(now, peer.name)
         self._outgoing.evaluate_soon(now)
@@ -551,7 +561,7 @@ class MeshCore:
             notice = CloseNotice.of(closure).encode(self.options.name, peer.name)
         is_notable = not (
             connection.registered
-            or connection.is_upgrade
+            or connection.is_second
             or closure.is_redundant
             or self.dialer.failed_before(connection.target, closure.text)
         )
@@ -573,8 +583,9 @@ class MeshCore:
                 self._events.append(events.ConnectionGone(ident, peer.name, closure))
             else:
                 self._changes.collect_soon(now)
-        if connection.is_upgrade:  # the target's connection is still there
+        if connection.is_upgrade:
             self._outgoing.upgrade_ended(now)
+        if connection.is_second:  # the target's connection is still there
             return
         if policy.failure and closure.reason is not CloseReason.OURSELF:
             self.dialer.terminations += 1

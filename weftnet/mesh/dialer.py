@@ -100,12 +100,21 @@ class DialerConnection(NamedTuple):
 class Attempt(NamedTuple):
     """A request to dial ``addr`` now; behind ``configured`` targets there may be unknown peers.
 
-    ``is_upgrade``: ``addr`` is connected already, but without host keys.
+    ``is_upgrade``: ``addr`` is connected already, but without host keys. ``is_move``: it is
+    connected already, but by an outdated route. ``conn_id`` is that of the connection which the
+    new one takes the place of, if the other end still has it.
     """
 
     addr: str
     configured: bool
     is_upgrade: bool = False
+    is_move: bool = False
+    conn_id: int | None = None
+
+    @property
+    def is_second(self) -> bool:
+        """True if a connection exists, which stays when the attempt fails."""
+        return self.is_upgrade or self.is_move
 
 
 class ThinTargets(NamedTuple):
@@ -287,12 +296,12 @@ class Dialer:
         if (target := self.targets.get(addr)) is not None:
             target.peer = peer
 
-    def connected(self, addr: str) -> None:
+    def connected(self, addr: str, conn_id: int | None = None) -> None:
         """Record that the connection dialled at ``addr`` has been added."""
         self.reached |= {peer.text for peer in self.configured.values() if addr in self.addrs(peer)}
         if (target := self.targets.get(addr)) is not None:
             target.state = TargetState.CONNECTED
-            target.progress = Progress.ADDED
+            target.progress, target.conn_id = Progress.ADDED, conn_id
 
     def ended(
         self, addr: str | None, reason: str | None, now: float, redial: Redial = Redial.BACK_OFF
@@ -540,7 +549,7 @@ class Dialer:
             if due <= now:
                 target.state = TargetState.ATTEMPTING
                 target.tried_at, target.progress = now, Progress.DIALLED
-                attempts.append(Attempt(addr, addr in configured))
+                attempts.append(Attempt(addr, addr in configured, conn_id=target.conn_id))
             elif earliest is None or due < earliest:
                 earliest = due
         return attempts, earliest

@@ -92,7 +92,7 @@ class HostKeys:
     def closed(self, connection: Connection, closure: Closure) -> bool:
         """Handle the end of a connection; return True if its target is to be dialled at once."""
         self._retries.pop(connection.ident, None)
-        if connection.is_upgrade or (addr := connection.target) is None or not self.roster:
+        if connection.is_second or (addr := connection.target) is None or not self.roster:
             return False
         is_refused = closure.reason is CloseReason.NOT_A_MEMBER and not connection.registered
         if is_refused:

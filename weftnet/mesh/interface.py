@@ -179,6 +179,16 @@ class Mesh:
         self._core.forget(texts, self.now())
         self._flush()
 
+    def move(self, conn: int) -> None:
+        """Replace a connection by one on the present route, if that can be made."""
+        self._core.move(conn)
+        self._flush()
+
+    def retry(self, addr: str) -> None:
+        """Dial a target (``IP:port``) without waiting for its back-off."""
+        self._core.retry(addr, self.now())
+        self._flush()
+
     def configured(self) -> list[ConfiguredPeer]:
         """Return the configured peers, with their present addresses."""
         return list(self._core.dialer.configured.values())

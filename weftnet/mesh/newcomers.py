@@ -105,7 +105,7 @@ class Newcomers:
             if refused.reason is CloseReason.OURSELF:
                 # the other end is ours too, and would only see an end of the stream
                 for other in list(self._core.connections.values()):
-                    if other.conn_id == features.conn_id:
+                    if other.conn_id == features.conn_id and not other.registered:
                         self._core.close(other, refused, now)
                 self._out.append(events.OurselfDialled())
             return

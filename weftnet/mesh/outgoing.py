@@ -13,12 +13,13 @@ import math
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from weftnet.base.ip import join_host_port
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.dialer import Attempt, ConfiguredPeer, Dialer, DialerConnection
-from weftnet.mesh.endpoints import family_of
+from weftnet.mesh.endpoints import family_of, host_of
 from weftnet.mesh.host_keys import UPGRADE_INTERVAL_S, HostKeys
 from weftnet.mesh.thin.thin_mesh import ThinMesh
 from weftnet.mesh.timers import CoreTimers, Due
@@ -101,7 +102,7 @@ class OutgoingConnections:
         An attempt that the other family has overtaken is closed before the peer learns who we are.
         """
         attempt = self._attempts.pop(ident, None)
-        if attempt is None or attempt.is_upgrade or self._dialer.answered(attempt.addr):
+        if attempt is None or attempt.is_second or self._dialer.answered(attempt.addr):
             return attempt
         self._out.append(events.Close(ident, "the other family answered first"))
         self.evaluate_soon(now)
@@ -113,7 +114,7 @@ class OutgoingConnections:
             return
         if attempt.is_upgrade:
             self.upgrade_ended(now)
-        else:
+        elif not attempt.is_move:
             self._dialer.attempt_failed(attempt.addr, reason, now)
             self._thin.dial_failed(attempt.addr, now)
             self.evaluate_soon(now)
@@ -206,6 +207,14 @@ class OutgoingConnections:
             self._dial(found)
         elif found < math.inf:
             self._timers.set_by(Due.UPGRADE, found)
+
+    def move(self, connection: Connection) -> None:
+        """Dial a neighbour again, also one that has dialled us, while its connection stays open."""
+        assert connection.peer is not None
+        record = self._dialer.records.get(connection.peer.name)
+        port = (record and record.info.port) or self._dialer.port
+        addr = connection.target or join_host_port(host_of(connection.addr), port)
+        self._dial(Attempt(addr, configured=False, is_move=True, conn_id=connection.conn_id))
 
     def _dial(self, attempt: Attempt) -> None:
         ident = next(self._numbers)

@@ -86,6 +86,8 @@ class Target(msgspec.Struct):
     progress: Progress = Progress.DIALLED
     #: The peer that last introduced itself here.
     peer: PeerName | None = None
+    #: Our connection ID of the last connection that was added.
+    conn_id: int | None = None
     #: The same peer's addresses of the other family.
     rivals: tuple[str, ...] = ()
 

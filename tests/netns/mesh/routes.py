@@ -23,4 +23,4 @@ async def until_route(one: Host, other: Host, *routes: str, overlay: str = "") -
 
 async def drop(host: Host, rule: str) -> None:
     chain = f"chain in {{ type filter hook input priority -10; {rule} drop; }}"
-    await host.run("nft", f"table ip test {{ {chain}; }}")
+    await host.run("nft", f"table inet test {{ {chain}; }}")

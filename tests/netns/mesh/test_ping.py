@@ -57,7 +57,7 @@ async def dropping(host: Host, rule: str) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        await host.run("nft", "delete table ip test")
+        await host.run("nft", "delete table inet test")
 
 
 @pytest.fixture(scope="module")

@@ -59,7 +59,7 @@ async def test_frames_get_around_blocked_udp() -> None:
         assert f'weft_peer_silent{{nickname="h3",peer="{three.peer_name}"}} 1' in metrics
         assert 'weft_warnings{code="link-silent",severity="warning"} 1' in metrics
         for host in (two, three, four):
-            await host.run("nft", "delete table ip test")
+            await host.run("nft", "delete table inet test")
         assert await lab.converged(overlay="fastdp") < 15
 
 

@@ -144,3 +144,20 @@ def test_a_connection_on_standby_waits_for_udp_with_slow_heartbeats() -> None:
         forwarder.timeout(now)
     assert forwarder.state is State.PENDING
     assert sum(isinstance(each, SendSpecial) for each in forwarder.take_actions()) == 100
+
+
+@pytest.mark.parametrize(
+    ("source", "remote", "continues"),
+    [
+        ("192.0.2.1", "192.0.2.2", True),
+        ("198.51.100.1", "192.0.2.2", False),
+        ("192.0.2.1", "198.51.100.2", False),
+    ],
+)
+def test_a_connection_between_other_addresses_ends_the_stream(
+    node: Node, source: str, remote: str, continues: bool
+) -> None:
+    node.connect(replace(NEXT, source="192.0.2.1", remote="192.0.2.2"))
+    assert P1 in node.streams, "an earlier release has named no addresses"
+    node.connect(replace(NEXT, conn=3, key=bytes(range(1, 33)), source=source, remote=remote))
+    assert (P1 in node.streams) == continues

@@ -223,3 +223,32 @@ def test_no_family_is_blamed_while_our_own_router_is_down() -> None:
     net.planners[dialer].has_router, net.blocks = False, lambda _: True
     net.run(20)
     assert set(dialer.links) == before
+
+
+@pytest.mark.parametrize("mover", [1, 2], ids=["acceptor", "dialer"])
+def test_a_connection_on_another_route_gets_its_stream_at_once(mover: int) -> None:
+    net = StreamNet(2, lambda _: True)
+    net.until_routed()
+    net.run(5)
+    (conn,) = net.hosts[mover].added
+    net.hosts[mover].mesh.move(conn)
+    net.run(0.01)
+    for own in net.planners.values():
+        own.plan()  # while the routes are still those of the old connection
+    net.run(planner.STREAMED_GRACE_S + 2 * STEP_S)
+    assert (net.opened, net.pairs()) == (2, [{1, 2}])
+
+
+@pytest.mark.parametrize("both_ways", [False, True])
+def test_udp_has_to_pass_both_ways_to_delay_that_stream(both_ways: bool) -> None:
+    net = StreamNet(2, lambda _: True)
+    net.until_routed()
+    net.run(5)
+    dialer = net.hosts[2]
+    dialer.mesh.move(*dialer.added)
+    net.run(0.01)
+    dialer.mesh.overlay_established(*dialer.added)
+    if both_ways:
+        net.planners[dialer].handle_heartbeat(*dialer.added)
+    net.run(planner.STREAMED_GRACE_S + 2 * STEP_S)
+    assert net.opened == (1 if both_ways else 2)

@@ -90,6 +90,7 @@ class Link:
     state: LinkState = LinkState.UNKNOWN
     streams: bool = False
     standby: bool = False
+    remote: str = ""
 
     @property
     def survives_router(self) -> bool:
@@ -122,6 +123,7 @@ class Link:
             echoes=self.echoes,
             streams=self.streams,
             standby=self.standby,
+            remote=self.remote,
         )
 
 
@@ -257,7 +259,7 @@ class MeshLinks:
         host, port = split_addr(event.addr) or ("", 0)
         link = Link(event.conn, event.peer, event.nick, event.outbound, event.uid)
         link.echoes = ECHO in dict(event.features)
-        link.source = event.source
+        link.source, link.remote = event.source, host
         link.streams = all(STREAMS in dict(end.features) for end in (event, self._mesh.options))
         link.bridge_loses = FEATURE not in dict(event.features)
         link.overlaps = OVERLAP in dict(event.features)

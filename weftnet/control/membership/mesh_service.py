@@ -60,6 +60,7 @@ from weftnet.control.membership.mesh_warnings import (
     unreached,
 )
 from weftnet.control.membership.own_addresses import OwnAddresses
+from weftnet.control.membership.own_routes import OwnRoutes
 from weftnet.control.password import Password
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.control.streams.service import StreamService
@@ -207,6 +208,8 @@ class MeshService:
         self.configured = ConfiguredPeers(self.node, settings, store, self._emit_topology)
         self.connect, self.forget = self.configured.connect, self.configured.forget
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
+        #: None with ``--host``, which is the source whatever the routes say.
+        self._own_routes = None if self.node.host else OwnRoutes(self.node)
         self._established = Trigger()
         self._peer_views = PeerViews()
         self._silent = SilentNeighbours(settings.port)
@@ -285,6 +288,8 @@ class MeshService:
             await tasks.start(self.node.run)
             await self.own_addresses.update()
             tasks.start_soon(self.own_addresses.run)
+            if self._own_routes is not None:
+                tasks.start_soon(self._own_routes.run)
             tasks.start_soon(self._publish_changes)
             if self.streams is not None:
                 tasks.start_soon(self.streams.run)
@@ -408,7 +413,7 @@ class MeshService:
     def _notify_services(self, event: events.Event) -> None:
         self._silent.handle(event, self.node.now())
         self.signals.mesh_event.emit(event)
-        for service in (self.paths, self.streams):
+        for service in (self.paths, self.streams, self._own_routes):
             if service is not None:
                 service.handle_mesh_event(event)
 
@@ -497,9 +502,9 @@ class MeshService:
             self._router_seen = True
             return
         event = message.event
+        if isinstance(event, OverlayMessage) and self.streams is not None:
+            self.streams.handle_router_message(event)
         if isinstance(event, OverlayMessage) and event.overlay == TCP:
-            if self.streams is not None:
-                self.streams.handle_stream_state(event)
             return
         if self.paths is not None:
             self.paths.handle_router_event(event)

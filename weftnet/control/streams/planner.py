@@ -40,6 +40,8 @@ from weftnet.mesh.topology.changes import UPDATE_DEFERRAL_S
 
 #: UDP has this long on a new connection, although it has failed on the previous one.
 GRACE_S: Final = SILENT_S / 5
+#: The same after a connection with a stream, which a new route may have ended: two heartbeats.
+STREAMED_GRACE_S: Final = 0.8
 #: Time limits from a request to its ticket, and from the ticket to a route.
 REQUEST_S: Final = 3.0
 TICKET_S: Final = 8.0
@@ -69,6 +71,10 @@ class Link:
     retry_at: float
     backoff: Backoff
     has_stream: bool = False
+    #: Before that, a route to the peer is left over from the previous connection.
+    is_established: bool = False
+    #: A heartbeat of the neighbour has arrived.
+    is_heard: bool = False
     #: UDP has worked, so the mesh has not tried the other family.
     had_udp: bool = False
     replace_until: float = -math.inf
@@ -99,6 +105,8 @@ class StreamPlanner:
         #: By peer: since when UDP does not work, and when its last connection ended.
         self._blocked_since: dict[PeerName, float] = {}
         self._gone_at: dict[PeerName, float] = {}
+        #: Those of them whose frames took a stream last.
+        self._streamed: set[PeerName] = set()
         self._published: tuple[bytes, ...] = ()
 
     @property
@@ -114,17 +122,16 @@ class StreamPlanner:
         match event:
             case events.ConnectionAdded(conn=conn, peer=peer) if STREAMS in dict(event.features):
                 backoff = Backoff(*RETRY_S, self._rng)
+                grace_s = STREAMED_GRACE_S if peer in self._streamed else GRACE_S
                 self._links[conn] = Link(
-                    conn, peer, event.addr, event.source, event.outbound, now + GRACE_S, backoff
+                    conn, peer, event.addr, event.source, event.outbound, now + grace_s, backoff
                 )
                 self._forget_gone(now)
                 self._gone_at.pop(peer, None)
                 self._blocked_since.setdefault(peer, now)
             case events.ConnectionEstablished(conn=conn) if conn in self._links:
-                link = self._links[conn]
-                if not link.has_stream and link.attempt_until is None:
-                    # UDP works, but the route waits for the neighbour's record
-                    link.retry_at = max(link.retry_at, now + 2 * UPDATE_DEFERRAL_S)
+                self._links[conn].is_established = True
+                self._await_route(self._links[conn])
             case events.ConnectionGone(conn=conn, peer=peer) if conn in self._links:
                 del self._links[conn]
                 self._gone_at[peer] = now
@@ -149,11 +156,26 @@ class StreamPlanner:
         if state == STREAM_OPEN:
             self._blocked_since[link.peer] = now - SILENT_S
             link.had_udp = False
+            self._streamed.add(link.peer)
+        elif state == STREAM_CLOSED:
+            self._streamed.discard(link.peer)
         if state in (STREAM_OPEN, STREAM_CLOSED):
             link.replace_until = -math.inf
         elif state == STREAM_LOST and link.has_stream:
             link.replace_until = now + REPLACE_S
         link.has_stream, link.retire_at = state == STREAM_OPEN, math.inf
+
+    def handle_heartbeat(self, conn: int) -> None:
+        """Handle the router's message that a neighbour's heartbeat has arrived."""
+        if (link := self._links.get(conn)) is not None and not link.is_heard:
+            link.is_heard = True
+            self._await_route(link)
+
+    def _await_route(self, link: Link) -> None:
+        """Request no stream while UDP works, but the route waits for the neighbour's record."""
+        works = link.is_established and (link.is_heard or link.peer not in self._streamed)
+        if works and not link.has_stream and link.attempt_until is None:
+            link.retry_at = max(link.retry_at, self._mesh.now() + 2 * UPDATE_DEFERRAL_S)
 
     def redeem(self, ticket: bytes) -> Link | None:
         """Return the connection for which a ticket was issued, only once; else None."""
@@ -200,6 +222,7 @@ class StreamPlanner:
     def _forget_gone(self, now: float) -> None:
         for peer in [peer for peer, at in self._gone_at.items() if now > at + _REMEMBERED_S]:
             del self._gone_at[peer]
+            self._streamed.discard(peer)
             self._blocked_since.pop(peer, None)
 
     # --- the plan --------------------------------------------------------------------------------
@@ -232,12 +255,14 @@ class StreamPlanner:
     def _without_udp(self, now: float) -> Iterator[Link]:
         hop_to = self._mesh.routes.frame_hop
         for link in self._links.values():
-            if link.has_stream or now < link.replace_until or hop_to(link.peer) != link.peer:
+            is_direct = link.is_established and hop_to(link.peer) == link.peer
+            if link.has_stream or now < link.replace_until or not is_direct:
                 self._blocked_since.setdefault(link.peer, now)
                 yield link
             elif self._blocked_since.pop(link.peer, None) is not None:
                 _end_attempt(link)
                 link.had_udp = True
+                self._streamed.discard(link.peer)
 
     def _check_attempt(self, link: Link, now: float) -> None:
         if link.attempt_until is None:

@@ -18,6 +18,7 @@ from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import OverlayMessage
+from weftnet.contract.overlays import HEARTBEAT_ACK, SLEEVE, TCP
 from weftnet.control.streams.planner import Link, StreamPlanner
 from weftnet.mesh import events
 from weftnet.mesh.node import MeshNode, dial_stream
@@ -48,10 +49,13 @@ class StreamService:
         if self.planner.handle_mesh_event(event):
             self._plan_in(0 if isinstance(event, events.OverlayControl) else _TOPOLOGY_PAUSE_S)
 
-    def handle_stream_state(self, message: OverlayMessage) -> None:
-        """Handle the router's message about a stream."""
-        self.planner.handle_stream_state(message.conn, message.kind)
-        self._plan_in(0)
+    def handle_router_message(self, message: OverlayMessage) -> None:
+        """Handle the router's messages about a stream or a heartbeat, and ignore all others."""
+        if message.overlay == TCP:
+            self.planner.handle_stream_state(message.conn, message.kind)
+            self._plan_in(0)
+        elif (message.overlay, message.kind) == (SLEEVE, HEARTBEAT_ACK):
+            self.planner.handle_heartbeat(message.conn)
 
     def set_router(self, *, takes_streams: bool) -> None:
         """Note that a router has come or gone."""

@@ -5,7 +5,8 @@ ends keep the one with the lower UID. Minutes later this rule would be wrong: th
 connection that we still have, or was restarted, or is another router with the same name. So before
 a new connection is refused, the old one has to respond to a heartbeat. The response is the kernel's
 acknowledgement, which every peer gives. If none comes in time, the new connection stays. Received
-data is no response: a kernel retransmits the last bytes of a process that has died.
+data is no response: a kernel retransmits the last bytes of a process that has died. A dialer
+that repeats the old connection's ID has given that one up, so no probe is needed.
 
 The limit. At the limit, a new peer first learns which other peers it can connect to: it is a guest
 for a short time and gets the topology, while its own messages are ignored. If it comes back and no
@@ -82,6 +83,8 @@ class Admission:
         existing = self._local.get(new.peer.name)
         if existing is None:
             return self._check_limit(new.peer.name, now)
+        if new.succeeds(existing):
+            return Decision(evict=(existing, Closure(CloseReason.SUCCEEDED)))
         result = self._local.compare(new)
         is_duplicate = not new.is_of_same_process(existing)
         if is_duplicate or result.refused is not None:

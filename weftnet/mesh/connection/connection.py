@@ -82,8 +82,8 @@ class Connection:
     """The state of one connection. ``addr`` is the remote ``IP:port``.
 
     ``target`` is the address that was dialled, None for inbound. ``accept_new``: the peer may be
-    one that we do not know yet. ``trusts``: ``addr`` lies in a trusted subnet. ``is_upgrade``: it
-    is to replace a connection without host keys.
+    one that we do not know yet. ``trusts``: ``addr`` lies in a trusted subnet. ``is_second``: it
+    is to replace an open connection; with ``is_upgrade``, one without host keys.
     """
 
     def __init__(
@@ -99,6 +99,7 @@ class Connection:
         conn_id: int,
         trusts: bool,
         is_upgrade: bool = False,
+        is_second: bool = False,
     ) -> None:
         self.ident = ident
         self.addr = addr
@@ -107,6 +108,7 @@ class Connection:
         self.conn_id = conn_id
         self.trusts = trusts
         self.is_upgrade = is_upgrade
+        self.is_second = is_second
         self.opened_at = now
         self.state = ConnectionState.HANDSHAKING
         self.queue = SendQueue(ourself)
@@ -206,6 +208,16 @@ class Connection:
         """Return True if both connections lead to the same process of the same router."""
         ours, theirs = self.features, other.features
         return ours is not None and theirs is not None and ours.uid == theirs.uid
+
+    def succeeds(self, old: Connection) -> bool:
+        """Return True if the dialer has given up ``old``, which it says by the same ID."""
+        if not self.is_of_same_process(old) or old.peer_key not in (b"", self.peer_key):
+            return False
+        assert self.features is not None
+        assert old.features is not None
+        if self.outbound:
+            return self.conn_id == old.conn_id
+        return self.features.conn_id == old.features.conn_id
 
     def identify(self, peer: Peer, features: Features) -> None:
         """Set the peer, and agree on the overlays, after its introduction."""

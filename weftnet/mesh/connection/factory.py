@@ -38,6 +38,8 @@ class ConnectionFactory:
         """Make a connection to ``addr`` (``IP:port``); ``attempt`` is None for an inbound one."""
         options = self._keys.options
         conn_id = self._rng.getrandbits(64)
+        if attempt is not None and attempt.conn_id is not None:
+            conn_id = attempt.conn_id
         trusts = self._trusts(addr)
         required = {IPV6: "true"} if family_of(addr) is Family.IPV6 else {}
         features = Features(
@@ -77,6 +79,7 @@ class ConnectionFactory:
             conn_id=conn_id,
             trusts=trusts,
             is_upgrade=attempt is not None and attempt.is_upgrade,
+            is_second=attempt is not None and attempt.is_second,
         )
 
     def _overlays(self, *, sealed: bool) -> tuple[str, ...]:
