@@ -139,7 +139,8 @@ def test_a_connection_stays_if_neither_family_passes_datagrams(ipv6_syn_s: float
     two.connect(1)
     net.run(300)
     assert [each.state for each in one.mesh.connections()] == ["pending"]
-    assert len(one.seen(events.ConnectionAdded)) <= 3
+    # the random UIDs decide whether a duplicate is added before it is closed
+    assert sum(not each.closure.is_redundant for each in one.seen(events.ConnectionGone)) <= 2
 
 
 def test_a_peer_that_refuses_is_not_dialled_in_a_tight_loop() -> None:
