@@ -61,11 +61,12 @@ typedef struct wn_frame {
     uint8_t *data;
     uint32_t len;
     uint16_t src_peer;
-    uint16_t dst_peer; /* WN_PEER_BROADCAST: flood */
-    uint16_t from;     /* forwarder that received it; WN_FORWARDER_NONE: captured here */
-    uint16_t drop;     /* WN_DROP_NONE or counter index */
-    uint16_t to;       /* forwarder to which it was sent last, or for which it is a copy; or WN_FORWARDER_NONE */
-    uint8_t is_copy;   /* of a frame for several neighbours; see wn_batch.copies */
+    uint16_t dst_peer;   /* WN_PEER_BROADCAST: flood */
+    uint16_t from;       /* forwarder that received it; WN_FORWARDER_NONE: captured here */
+    uint16_t drop;       /* WN_DROP_NONE or counter index */
+    uint16_t to;         /* forwarder to which it was sent last, or for which it is a copy; or WN_FORWARDER_NONE */
+    uint8_t is_copy;     /* of a frame for several neighbours; see wn_batch.copies */
+    uint8_t is_verified; /* received: its checksums are known to be right */
     uint8_t deliver;
     uint8_t flood;
     uint8_t relay;

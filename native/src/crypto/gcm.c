@@ -47,6 +47,9 @@ static void make_manager(void)
     if (!made)
         return;
     init_mb_mgr_auto(made, &arch);
+    /* without VAES, as on Skylake, the library's code for AVX-512 takes a third longer than that for AVX2 */
+    if (arch == IMB_ARCH_AVX512 && !(made->features & IMB_FEATURE_VAES))
+        init_mb_mgr_avx2(made);
     if (imb_get_errno(made) == 0 && arch >= IMB_ARCH_SSE)
         manager = made;
     else

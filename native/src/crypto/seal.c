@@ -96,9 +96,6 @@ static bool seal_datagrams(const sealer *s, wn_session *session, const wn_msg *m
     while (left > 0) {
         uint32_t len = left < msg->gso_size ? left : msg->gso_size;
         if (session->cipher == WN_CIPHER_GCM && sequence >> WN_WINDOW_BITS != epoch) {
-            if (boxes.n && !run(s, session, &boxes))
-                return false;
-            boxes.n = 0;
             epoch = sequence >> WN_WINDOW_BITS;
             subkey(s, session, df, epoch);
         }
@@ -109,7 +106,8 @@ static bool seal_datagrams(const sealer *s, wn_session *session, const wn_msg *m
         take(&from, out + WN_BOX_AT, len - WN_NAME_LEN);
         boxes.data[boxes.n] = out;
         boxes.len[boxes.n++] = len + WN_SEAL_LEN;
-        if (boxes.n == WN_BATCH_BOXES) {
+        /* GCM takes one datagram at a time anyway, and the CPU prefetches the next one meanwhile */
+        if (boxes.n == WN_BATCH_BOXES || session->cipher == WN_CIPHER_GCM) {
             if (!run(s, session, &boxes))
                 return false;
             boxes.n = 0;

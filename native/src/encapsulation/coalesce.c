@@ -33,8 +33,10 @@ typedef struct group {
     bool closed;
 } group;
 
-static bool checksum_right(const wn_frame *frame, const wn_view *view)
+bool wn_checksums_right(const wn_frame *frame, const wn_view *view)
 {
+    if (frame->is_verified)
+        return true;
     const uint8_t *ip = frame->data + view->l3_off;
     uint32_t l4_len = view->ip_len - (view->l4_off - view->l3_off);
     uint32_t sum = 0;
@@ -128,13 +130,13 @@ static void open_group(group *g, wn_frame *frame, const wn_view *view)
 static bool join(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view)
 {
     if (!g->verified) {
-        if (!checksum_right(g->first, &g->view)) {
+        if (!wn_checksums_right(g->first, &g->view)) {
             g->closed = true;
             return false;
         }
         g->verified = true;
     }
-    if (!checksum_right(frame, view))
+    if (!wn_checksums_right(frame, view))
         return false;
     if (view->l4_proto == IPPROTO_TCP)
         g->first->data[g->view.l4_off + 13] |= frame->data[view->l4_off + 13] & TCP_PSH;

@@ -26,6 +26,8 @@ void wn_pack_finish(wn_datapath *dp, wn_batch *batch);
 
 /* coalesce.c. Return the number of the WN_JOIN_ bit for a super-frame's kind. */
 int wn_join_kind(const wn_vnet *vnet);
+/* Return true if the checksums of a frame with WN_VIEW_L4 are right. */
+bool wn_checksums_right(const wn_frame *frame, const wn_view *view);
 /* Restore the headers of the first frame of a super-frame; those of the other frames were not changed. */
 void wn_split(wn_frame *first, const wn_vnet *vnet);
 

@@ -4,6 +4,7 @@
  * borrowed from the pool. A run ends where coalesce.c would end a super-frame, so that a pause between two runs costs
  * no further write.
  */
+#include "encapsulation/stages.h"
 #include "packets/bytes.h"
 #include "queues.h"
 
@@ -226,12 +227,12 @@ static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, w
     return &run->next;
 }
 
-static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, const wn_frame *frames, uint32_t n_frames)
+static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, wn_frame *frames, uint32_t n_frames)
 {
     wn_run *runs = NULL, **end = &runs;
     draft d;
     d.n_frames = 0;
-    for (const wn_frame *frame = frames; frame < frames + n_frames; frame++) {
+    for (wn_frame *frame = frames; frame < frames + n_frames; frame++) {
         wn_view view;
         if (!goes_on(frame))
             continue;
@@ -241,6 +242,10 @@ static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, const wn_frame 
             end = emit(queues, batch, &d, end);
             d.n_frames = 0;
         }
+        /* A frame that continues a run is likely to be coalesced. It is in the cache now, and not when its turn comes.
+         */
+        if (d.n_frames && frame->deliver && (view.flags & WN_VIEW_L4))
+            frame->is_verified = wn_checksums_right(frame, &view);
         add(&d, frame, &view, flow);
     }
     if (d.n_frames)

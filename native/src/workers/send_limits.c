@@ -70,7 +70,8 @@ void wn_send_limits_sent(wn_workers *workers, const wn_run *job, uint64_t now_ns
             wn_queues_throttle(workers->queues, run->link, limit->bytes);
         }
         limit->unchecked += run->cost;
-        if (limit->unchecked < CHECK_BYTES && limit->unchecked < limit->bytes / 4)
+        const bool has_next = run->next && run->next->forwarder == run->forwarder;
+        if (has_next || (limit->unchecked < CHECK_BYTES && limit->unchecked < limit->bytes / 4))
             continue;
         limit->unchecked = 0;
         if (run->link)
