@@ -15,10 +15,12 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.native.io.streams import tcp_pair
 from tests.waiting import until
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, Tables
+from weftnet.native.streams import StreamTable
 from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 from weftnet.router.pipeline.workers import Workers
@@ -194,6 +196,36 @@ async def test_frames_keep_their_order(nodes: tuple[Node, Node]) -> None:
         for each in frames:
             a.port.bridge.send(VNET + each)
         assert [b.port.next_frame() for _ in frames] == frames
+
+
+async def test_a_flood_waits_for_a_stalled_stream_and_not_for_other_neighbours(
+    nodes: tuple[Node, Node],
+) -> None:
+    (a, b), third, (near, far) = nodes, bytes.fromhex("ce0300000003"), tcp_pair()
+    a.datapath.set_forwarder(1, 2, third, "", 0)
+    a.datapath.set_mtu(1, 60_000)
+    tables = Tables(3, 0, 2)
+    for peer, name in enumerate((*NAMES, third)):
+        tables.set_peer(peer, name)
+    for peer in (1, 2):
+        tables.set_neighbour(peer, peer - 1)
+        tables.set_unicast(peer, peer - 1)
+    tables.set_broadcast(0, [1, 0])
+    a.datapath.swap(tables)
+    streams = StreamTable(a.datapath)
+    near.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 50_000)
+    assert streams.open(1, near)
+    streams.use(1, sends=True)
+
+    frames = [
+        frame(number.to_bytes(2) * 25_000) for number in range(60)
+    ]  # more than a stream holds
+    for each in frames:
+        a.port.bridge.send(VNET + each)
+        assert b.port.next_frame() == each
+    with far, far.makefile("rb") as stream:
+        datagrams = [stream.read(int.from_bytes(stream.read(2))) for _ in frames]
+    assert [each[-len(frames[0]) :] for each in datagrams] == frames
 
 
 async def test_a_burst_after_lone_frames_is_read_in_batches(nodes: tuple[Node, Node]) -> None:
