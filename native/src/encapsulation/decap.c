@@ -251,8 +251,11 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
     }
     frame->deliver = 1;
     /* a peer that sends unicast by a relay has given up its link to us, if there is one */
-    if (src != d->sender && !(frame->data[0] & 1))
-        wn_link_suspect(d->dp, wn_forwarder_of(d->dp, src));
+    if (src != d->sender && !(frame->data[0] & 1)) {
+        const uint16_t own = wn_forwarder_of(d->dp, src);
+        wn_link_suspect(d->dp, own);
+        wn_path_bypassed(d->dp, own);
+    }
 }
 
 /* Look up the MAC addresses of all frames of the batch that are addressed to us. */

@@ -31,13 +31,22 @@ uint16_t wn_present_hop(const wn_datapath *dp, uint16_t peer)
     return wn_is_path(own) && takes_frames(&dp->forwarders[own]) ? own : dp->tables->peers[peer].via;
 }
 
+/* A lossy path that closed as idle would be opened again at once, without its verdict. */
+void wn_path_bypassed(wn_datapath *dp, uint16_t own)
+{
+    if (wn_is_path(own) && dp->forwarders[own].path.up && !takes_frames(&dp->forwarders[own]))
+        wn_path_used(&dp->forwarders[own], WN_PATH_SENT);
+}
+
 uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32_t now_s)
 {
     const uint16_t own = wn_forwarder_of(dp, peer);
     if (own == WN_FORWARDER_NONE)
         wn_path_want(dp, peer, now_s);
-    if (!wn_is_path(own) || !takes_frames(&dp->forwarders[own]))
+    if (!wn_is_path(own) || !takes_frames(&dp->forwarders[own])) {
+        wn_path_bypassed(dp, own);
         return dp->tables->peers[peer].via;
+    }
     wn_path_used(&dp->forwarders[own], frame_len > WN_LONG_FRAME_LEN ? WN_PATH_SENT | WN_PATH_LARGE : WN_PATH_SENT);
     return own;
 }

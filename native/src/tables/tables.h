@@ -42,6 +42,8 @@ static inline uint16_t wn_forwarder_of(const wn_datapath *dp, uint16_t peer)
 
 /* These four are called with the read lock. Return the forwarder for a frame of ours to a peer. */
 uint16_t wn_first_hop(wn_datapath *dp, uint16_t peer, uint32_t frame_len, uint32_t now_s);
+/* Note a relayed frame from or for the peer whose forwarder is `own`: it keeps a path open that is given up. */
+void wn_path_bypassed(wn_datapath *dp, uint16_t own);
 /* Return the same, but neither request a direct path nor count one as used. */
 uint16_t wn_present_hop(const wn_datapath *dp, uint16_t peer);
 /* Report that a peer without a forwarder needs a path. */

@@ -17,9 +17,12 @@ from tests.native.world import (
     name_of,
     record,
 )
-from weftnet.native import paths
+from tests.router.fakes import FakeSocket
+from weftnet.crypto.sealed import SealedBox
+from weftnet.native import lib, paths
 from weftnet.native.paths import PathTable, Use
 from weftnet.router.direct_paths.path import Kind, Message
+from weftnet.router.liveness import Liveness
 
 
 @pytest.fixture
@@ -75,6 +78,20 @@ def test_only_our_own_frames_take_a_path_that_is_up(world, table):
     assert (table.poll(), table.poll()) == ({2: Use(sent=True, received=False)}, {})
     (message,) = world.receive(datagram(1, record(3, 2, frame_of(30, 20)))).messages
     assert message.forwarder == forwarder_of(1)
+
+
+def test_relayed_frames_keep_a_path_open_that_is_given_up(world, table):
+    open_path(world)
+    table.set(2, up=True)
+    liveness = Liveness(world.datapath, FakeSocket(), SealedBox(world.datapath))
+    liveness.watch(paths.forwarder_of(2), 99)
+    for tick in range(1, 30):
+        lib.wn_echoes_set_clock(world.datapath.c, tick * 100_000)
+        liveness.tick()
+    assert first_hop(world) == forwarder_of(1)
+    assert list(table.poll()) == [2]
+    world.receive(datagram(1, record(2, 0, frame_of(20, 1))))
+    assert (list(table.poll()), table.poll()) == ([2], {})
 
 
 def test_a_frame_from_a_path_is_neither_flooded_nor_relayed(world, table):
