@@ -430,7 +430,8 @@ class FastPath:
 
     def _run_actions(self, name: bytes, entry: _Entry) -> None:
         echoes = self._echoes(entry)
-        entry.link.set_idle(echoes.is_idle and not echoes.state.is_given_up, time.monotonic())
+        is_suspect = echoes.state.is_given_up and entry.link.state is FastState.UP
+        entry.link.set_idle(echoes.is_idle and not is_suspect, time.monotonic())
         self._program_kernel(name, entry)  # first, since heartbeats are addressed by its entry
         for action in entry.link.take_actions():
             match action:
@@ -448,7 +449,9 @@ class FastPath:
         if entry.link.mtu and entry.connection.bridge_loses:
             self._connections.limit(name, entry.link.mtu)
         is_up = entry.link.state is FastState.UP and not self._is_on_stream(name)
-        uid = entry.link.uid if is_up and entry.connection.echoes else None
+        # also on hold, or one heartbeat would bring back a link that echoes have given up
+        is_watched = is_up or entry.link.state is FastState.ON_HOLD
+        uid = entry.link.uid if is_watched and entry.connection.echoes else None
         self._connections.liveness.watch(entry.forwarder, uid, FAST)
         if is_up and sleeve is not None and not self._echoes(entry).state.is_given_up:
             mtu = min(entry.link.mtu, self._path_mtu(entry, sleeve))

@@ -18,7 +18,7 @@ While both ends have no frames, a link that is up needs no heartbeats, and its t
 still.
 
 These timers notice an old router's silence, and the loss of long packets. Any other fault is found
-much sooner by echoes (:mod:`weftnet.router.liveness`), which watch a link while it is up.
+much sooner by echoes (:mod:`weftnet.router.liveness`), which watch a link once it has been up.
 
 Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
 """

@@ -437,6 +437,7 @@ def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     page.section("Traffic is slow").replay(run)
 
     drop(second, "udp dport 6784", "meta length > 1400")
+    first.start("ping -c 3 -M dont -s 1400 10.40.0.1")  # only long frames have the MTU probed
     shows(first, "weft status connections", "mtu=13")
     page.section("Large packets vanish").replay(run)
     page.section("Packets are lost").replay(run)
