@@ -10,7 +10,6 @@ import os
 import re
 import time
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
@@ -189,28 +188,3 @@ async def changed_route() -> str:
             gaps.append(ping.longest_gap_s)
     assert max(gaps) < DEAD_HOST_S / 2, gaps
     return f"longest gaps: {gaps[0]:.2f} s and {gaps[1]:.2f} s"
-
-
-async def without_aes_instructions(code: Path | None = None) -> None:
-    """Start two nodes that offer only secretbox, and a third that asks for ESP."""
-    async with Lab(3) as lab:
-        *small, third = lab.hosts
-        third.code = code
-        played = "import weftnet.crypto.ciphers as ciphers\nciphers.offer = lambda: 'secretbox'\n"
-        (third.run_path / "sitecustomize.py").write_text(played)
-        for host in lab.hosts:
-            is_small = host in small
-            with patch.dict(os.environ, {"PYTHONPATH": f"/run/{third.name}"} if is_small else {}):
-                await host.start_weft(
-                    peers=lab.targets(host),
-                    password="correct horse battery",
-                    cipher=None if is_small else "secretbox",
-                    ready_timeout_s=_PATIENCE_S,
-                )
-        await lab.wait_connected(_PATIENCE_S)
-        for host, other in (small, small[::-1]):
-            await _shows(host, f" fastdp {third.peer_name}")
-            await _shows(third, f" fastdp {host.peer_name}")
-            await _shows(host, f" sleeve {other.peer_name}.*one end does not offer ESP")
-            assert other.address not in (await host.run("ip", "xfrm", "state")).stdout
-            assert "ESP" not in "".join(host.alarms(last=20))

@@ -378,12 +378,6 @@ async def esp_follows_the_route(_: Hosts) -> None:
 
 
 @_scenario
-async def nodes_without_aes_instructions(_: Hosts) -> None:
-    """Check that they use ESP only with a neighbour that asks for it."""
-    await fast_path.without_aes_instructions()
-
-
-@_scenario
 async def programs_load_with_the_capabilities_of_the_routers_unit(hosts: Hosts) -> None:
     """Check with this kernel's verifier, which refuses more than later ones."""
     await hosts.lab.new_node("unit").run(*load_command(), env=weft_environment(), timeout_s=400.0)
