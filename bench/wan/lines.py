@@ -85,6 +85,10 @@ def _unpinned_vxlan(lab: Lab) -> tuple[Container, Container]:
 
 
 async def _send(pair: Pair, bursts: Bursts, seconds: float) -> float:
+    if bursts.count > 1:
+        # The neighbour's entry may have expired while other labs started, and the kernel keeps only
+        # a part of a burst while it waits for ARP.
+        await pair.client.ping(pair.server, count=1, wait_s=5)
     return await bursts.send(pair.client, pair.server, pair.server.ipv4, seconds)
 
 
