@@ -2,8 +2,10 @@
  *
  * It differs from the RFC where several workers and super-frames need that:
  *   - A flow is in one job at a time. So flows are forwarded in parallel, and each stays in order.
- *   - A flow whose queue has drained keeps its credit, and goes ahead again while that lasts. In the RFC it would wait
- *     behind all bulk flows if its next request comes within one round, which is milliseconds with super-frames.
+ *   - A bulk flow's quantum is a whole job. Its receiver then gets several super-frames at once, and wakes up and
+ *     acknowledges less often. But a round takes milliseconds, so flows that use less than their share must not wait
+ *     for it. Each has an allowance, which grows by the share that it leaves unused. It is sparse while it lacks less
+ *     than SPARSE_BYTES of that, and light until it has used it up.
  *   - While CoDel drops and the sender goes on, a run that has waited for a whole interval is dropped as well. This
  *     bounds the queue of a sender that ignores loss.
  *   - Only TCP is known to repair a drop. Another flow loses nothing until it overloads its link: its queue reaches a
@@ -15,7 +17,8 @@
 
 #include "queues.h"
 
-#define QUANTUM 16384
+#define SPARSE_BYTES (16 * 1024)
+#define ALLOWANCE (128 * 1024)
 #define TARGET_NS 5000000u
 #define INTERVAL_NS 100000000u
 #define BURST_NS 1000000000u
@@ -36,20 +39,17 @@ static wn_flow_queue *pop(wn_flow_list *list)
     return flow;
 }
 
-static void schedule(wn_queues *queues, wn_flow_queue *flow)
-{
-    push(flow->is_bulk ? &queues->bulk : &queues->sparse, flow);
-}
+static void schedule(wn_queues *queues, wn_flow_queue *flow) { push(&queues->lists[flow->list], flow); }
 
-static void set_bulk(wn_queues *queues, wn_flow_queue *flow, bool is_bulk)
+static void set_list(wn_queues *queues, wn_flow_queue *flow, uint8_t list)
 {
-    queues->n_bulk += (uint32_t)is_bulk - flow->is_bulk;
-    flow->is_bulk = is_bulk;
+    queues->n_bulk += (uint32_t)(list != WN_SPARSE) - (flow->list != WN_SPARSE);
+    flow->list = list;
 }
 
 static void deactivate(wn_queues *queues, wn_flow_queue *flow)
 {
-    set_bulk(queues, flow, false);
+    set_list(queues, flow, WN_SPARSE);
     flow->is_active = false;
 }
 
@@ -74,7 +74,21 @@ static wn_run *remove_run(wn_queues *queues, wn_flow_queue *flow, wn_run **at)
 
 static uint32_t job_bytes(const wn_queues *queues, const wn_flow_queue *flow)
 {
-    return WN_JOB_BYTES - queues->links[flow->link].withheld;
+    const uint32_t limit = queues->links[flow->link].job_bytes;
+    return queues->links[flow->link].is_limited && limit < queues->job_bytes ? limit : queues->job_bytes;
+}
+
+/* Give a flow its list and its credit for the next turn. */
+static void grant_turn(wn_queues *queues, wn_flow_queue *flow)
+{
+    const int32_t cost = (int32_t)flow->head->cost, as_sparse = flow->allowance - (ALLOWANCE - SPARSE_BYTES);
+    set_list(queues, flow, as_sparse >= cost ? WN_SPARSE : flow->allowance >= cost ? WN_LIGHT : WN_BULK);
+    if (flow->list != WN_BULK) {
+        flow->credit = flow->list == WN_SPARSE ? as_sparse : flow->allowance;
+    } else {
+        const uint32_t quantum = job_bytes(queues, flow);
+        flow->credit += quantum > SPARSE_BYTES ? (int32_t)quantum : SPARSE_BYTES;
+    }
 }
 
 wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed)
@@ -85,7 +99,8 @@ wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed)
     queues->dp = dp;
     queues->limit = queues->pool.limit = limit;
     queues->seed = seed;
-    queues->served = (uint64_t)WN_FLOWS * QUANTUM; /* so every flow begins with credit */
+    queues->job_bytes = WN_JOB_MIN;
+    queues->served = (uint64_t)WN_FLOWS * ALLOWANCE; /* so every flow begins with its allowance */
     pthread_mutex_init(&queues->pool.lock, NULL);
     return queues;
 }
@@ -107,7 +122,7 @@ size_t wn_queues_bytes(const wn_queues *queues) { return queues->bytes; }
 
 /* ---- adding --------------------------------------------------------------------------------------------------- */
 
-/* Give a flow whose queue was empty the credit of the rounds that it has missed, and its place in a list. */
+/* Give a flow whose queue was empty the share that it has missed, and its place in a list. */
 static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
 {
     if (flow->hash != run->hash) {
@@ -117,11 +132,12 @@ static void activate(wn_queues *queues, wn_flow_queue *flow, const wn_run *run)
     /* a window of TCP moves as a burst, so a queue that is empty for a moment has drained only if all have */
     if (run->queued_ns > flow->served_ns + INTERVAL_NS || queues->emptied_ns >= flow->served_ns)
         flow->codel = (wn_codel){0};
-    const uint64_t missed = queues->n_bulk ? (queues->served - flow->credited_at) / queues->n_bulk : UINT32_MAX;
-    flow->credit = missed < (uint64_t)(QUANTUM - flow->credit) ? flow->credit + (int32_t)missed : QUANTUM;
-    flow->credited_at = queues->served;
+    const uint64_t missed = queues->n_bulk ? (queues->served - flow->allowed_at) / queues->n_bulk : UINT32_MAX;
+    flow->allowance = missed < (uint64_t)(ALLOWANCE - flow->allowance) ? flow->allowance + (int32_t)missed : ALLOWANCE;
+    flow->allowed_at = queues->served;
+    flow->credit = 0;
     flow->is_active = true;
-    set_bulk(queues, flow, flow->credit < (int32_t)run->cost);
+    grant_turn(queues, flow);
     schedule(queues, flow);
 }
 
@@ -241,7 +257,7 @@ static uint16_t control_delay(wn_queues *queues, wn_flow_queue *flow, wn_run *ru
 {
     const uint64_t waited_ns = now_ns > run->queued_ns ? now_ns - run->queued_ns : 0;
     const bool may_drop = run->is_tcp || flow->backlog.is_overloading;
-    const bool is_above_target = flow->is_bulk && queues->bytes && waited_ns >= TARGET_NS;
+    const bool is_above_target = flow->list != WN_SPARSE && queues->bytes && waited_ns >= TARGET_NS;
     const bool signals = must_signal(&flow->codel, is_above_target && (may_drop || run->is_ect), now_ns);
     if (!flow->codel.is_dropping)
         return WN_DROP_NONE;
@@ -287,25 +303,30 @@ static bool has_room(const wn_queues *queues, const job *to, const wn_flow_queue
                          to->frames + flow->head->n_frames <= JOB_FRAMES_MAX);
 }
 
-static void grant_quantum(wn_queues *queues, wn_flow_queue *flow)
+static void charge(wn_queues *queues, wn_flow_queue *flow, uint32_t cost)
 {
-    flow->credit += QUANTUM;
-    flow->credited_at = queues->served;
-    set_bulk(queues, flow, true);
+    flow->credit -= (int32_t)cost;
+    if (flow->list == WN_BULK) { /* it has had its share until now */
+        flow->allowance = 0;
+        flow->allowed_at = queues->served + cost;
+    } else {
+        flow->allowance -= (int32_t)cost;
+    }
+    queues->served += flow->list != WN_SPARSE ? cost : 0;
 }
 
 /* Add runs of a flow to a job while it has credit, or while no other flow waits. */
 static void serve(wn_queues *queues, wn_flow_queue *flow, job *to, uint64_t now_ns)
 {
-    while (flow->head && has_room(queues, to, flow) && (flow->credit > 0 || !wn_queues_have_job(queues))) {
+    const bool is_alone = !wn_queues_have_sparse(queues) && !wn_queues_have_bulk(queues);
+    while (flow->head && has_room(queues, to, flow) && (flow->credit > 0 || is_alone)) {
         while (flow->credit <= 0)
-            grant_quantum(queues, flow);
+            grant_turn(queues, flow);
         wn_run *run = dequeue(queues, flow, now_ns);
         if (!run)
             continue;
-        flow->credit -= (int32_t)run->cost;
+        charge(queues, flow, run->cost);
         flow->is_in_job = true;
-        queues->served += flow->is_bulk ? run->cost : 0;
         to->cost += run->cost;
         to->frames += run->n_frames;
         *to->end = run;
@@ -315,26 +336,34 @@ static void serve(wn_queues *queues, wn_flow_queue *flow, job *to, uint64_t now_
         end_turn(queues, flow);
 }
 
-wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
+/* Add the flows of a list to a job, until that is full. */
+static void serve_list(wn_queues *queues, wn_flow_list *list, job *to, uint64_t now_ns)
 {
-    job taken = {.end = &taken.runs};
-    bool is_sparse = false;
-    while (queues->sparse.head || (queues->bulk.head && !is_sparse)) {
-        wn_flow_list *list = queues->sparse.head ? &queues->sparse : &queues->bulk;
-        wn_flow_queue *flow = list->head;
+    for (wn_flow_queue *flow; (flow = list->head);) {
         if (!flow->head) {
             deactivate(queues, pop(list));
         } else if (!job_bytes(queues, flow)) {
             push(&queues->links[flow->link].waiting, pop(list));
         } else if (flow->credit <= 0) {
-            grant_quantum(queues, pop(list));
+            grant_turn(queues, pop(list));
             schedule(queues, flow);
-        } else if (has_room(queues, &taken, flow)) {
-            serve(queues, pop(list), &taken, now_ns);
-            is_sparse = taken.runs && list == &queues->sparse;
+        } else if (has_room(queues, to, flow)) {
+            serve(queues, pop(list), to, now_ns);
         } else {
             break;
         }
+    }
+}
+
+wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
+{
+    job taken = {.end = &taken.runs};
+    /* light and bulk flows take turns, since new flows are light, and there may be no end of them */
+    while (!taken.runs && (wn_queues_have_sparse(queues) || wn_queues_have_bulk(queues))) {
+        if (!wn_queues_have_sparse(queues))
+            queues->was_light = queues->lists[WN_LIGHT].head && !(queues->was_light && queues->lists[WN_BULK].head);
+        const int list = wn_queues_have_sparse(queues) ? WN_SPARSE : queues->was_light ? WN_LIGHT : WN_BULK;
+        serve_list(queues, &queues->lists[list], &taken, now_ns);
     }
     return taken.runs;
 }
@@ -357,7 +386,8 @@ void wn_queues_throttle(wn_queues *queues, uint16_t link, uint32_t bytes)
 {
     if (link == 0 || link >= WN_LINKS)
         return;
-    queues->links[link].withheld = bytes < WN_JOB_BYTES ? WN_JOB_BYTES - bytes : 0;
+    queues->links[link].is_limited = true;
+    queues->links[link].job_bytes = bytes;
     while (bytes && queues->links[link].waiting.head)
         schedule(queues, pop(&queues->links[link].waiting));
 }

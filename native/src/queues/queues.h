@@ -8,11 +8,16 @@
 #define WN_KNOWN_DATAGRAMS 4096u
 #define WN_HELD_DATAGRAMS 32u
 #define WN_RUN_BUFFERS 4u
+/* A run keeps a buffer in which it has so many bytes. */
+#define WN_KEEP_BYTES (WN_DGRAM_SLOT / WN_RUN_BUFFERS)
 /* A link is numbered by its forwarder plus 1; flows with the link 0 are never throttled. */
 #define WN_LINKS (WN_FORWARDERS_MAX + 1u)
-/* A job has room for two super-frames. It bounds the time for which a sparse flow waits for a worker. */
-#define WN_JOB_BYTES (160u * 1024u)
+/* The bounds of wn_queues.job_bytes. The shorter job has room for two super-frames. */
+#define WN_JOB_MIN (160u * 1024u)
+#define WN_JOB_MAX (512u * 1024u)
 
+/* The lists of flows that wait for a job. */
+enum { WN_SPARSE, WN_LIGHT, WN_BULK, WN_LISTS };
 enum { WN_RUN_WHOLE, WN_RUN_FIRST_FRAGMENT, WN_RUN_LATER_FRAGMENT };
 
 /* The part of an IP datagram that a frame or a run has. */
@@ -65,15 +70,16 @@ typedef struct wn_flow_queue {
     wn_run *head;
     wn_run *tail;
     struct wn_flow_queue *next;
-    uint64_t credited_at; /* wn_queues.served when it last got credit */
+    uint64_t allowed_at; /* wn_queues.served when its allowance last grew */
     uint64_t served_ns;
     uint32_t hash;
     uint32_t bytes;
-    int32_t credit;
+    int32_t credit;    /* for its turn */
+    int32_t allowance; /* what it has left unused of a fair share */
     uint16_t link;
     bool is_active; /* it is in a list or in a job */
     bool is_in_job;
-    bool is_bulk;
+    uint8_t list; /* WN_SPARSE while it is not active */
     wn_codel codel;
     wn_backlog backlog;
 } wn_flow_queue;
@@ -102,11 +108,12 @@ struct wn_queues {
     uint64_t seed;
     size_t limit;
     size_t bytes;
-    uint64_t served;     /* cost of all bulk runs that were taken */
+    uint64_t served;     /* cost of all runs that were taken from light and bulk flows */
     uint64_t emptied_ns; /* when the last run of all was taken */
-    uint32_t n_bulk;
-    wn_flow_list sparse;
-    wn_flow_list bulk;
+    uint32_t n_bulk;     /* light and bulk flows */
+    uint32_t job_bytes;
+    bool was_light; /* the last job that was not sparse had light flows */
+    wn_flow_list lists[WN_LISTS];
     wn_pool pool;
     struct {
         uint32_t n_held; /* ever; the oldest makes room for the next */
@@ -115,7 +122,8 @@ struct wn_queues {
     } fragments;
     wn_flow_queue flows[WN_FLOWS];
     struct {
-        uint32_t withheld; /* bytes by which its jobs are shorter than WN_JOB_BYTES; all: its flows wait */
+        bool is_limited;
+        uint32_t job_bytes; /* if it is limited; 0: its flows wait */
         wn_flow_list waiting;
     } links[WN_LINKS];
 };
@@ -138,6 +146,11 @@ void wn_fragments_discard(wn_queues *queues);
 /* Count and free a run. The later fragments of its datagram are to follow it. */
 void wn_run_drop(wn_queues *queues, wn_run *run, uint16_t counter);
 
-static inline bool wn_queues_have_job(const wn_queues *queues) { return queues->sparse.head || queues->bulk.head; }
+static inline bool wn_queues_have_sparse(const wn_queues *queues) { return queues->lists[WN_SPARSE].head; }
+
+static inline bool wn_queues_have_bulk(const wn_queues *queues)
+{
+    return queues->lists[WN_LIGHT].head || queues->lists[WN_BULK].head;
+}
 
 #endif

@@ -9,8 +9,6 @@
 #include "queues.h"
 
 #define RUN_FRAMES_MAX 256u
-/* A run keeps a buffer in which it has so many bytes. */
-#define KEEP_BYTES (WN_DGRAM_SLOT / WN_RUN_BUFFERS)
 #define IP_MAX 65535u
 /* Short frames cost more time than their bytes say. */
 #define FRAME_COST 128u
@@ -179,7 +177,7 @@ static uint32_t keep_buffers(const draft *d, const wn_batch *batch, wn_run *run)
         bytes += room_for(d->frames[i]);
         if (i + 1 < d->n_frames && d->frames[i + 1]->buffer == buffer)
             continue;
-        if (buffer && bytes >= KEEP_BYTES) {
+        if (buffer && bytes >= WN_KEEP_BYTES) {
             wn_pool_share(run->buffers[n_kept++] = batch->buffers[buffer - 1]);
             kept += bytes;
         }

@@ -37,14 +37,29 @@ static bool measure(wn_workers *workers, uint16_t link, uint64_t now_ns)
     return is_stream || now_ns >= workers->limits.off_until_ns;
 }
 
-static void check_shared(wn_workers *workers, const wn_run *run, uint64_t now_ns)
+static wn_send_limit *limit_of(wn_workers *workers, uint16_t link)
+{
+    wn_send_limit *limit = &workers->limits.links[link];
+    if (!limit->bytes) {
+        limit->bytes = link ? LIMIT_MIN : SHARED_BYTES;
+        wn_queues_throttle(workers->queues, link, limit->bytes);
+    }
+    return limit;
+}
+
+static void check_shared(wn_workers *workers, wn_run *run, uint64_t now_ns)
 {
     const wn_sockets *shared = &workers->set.sockets;
     const bool has_pair = __atomic_load_n(&workers->dp->forwarders[run->forwarder].own_pair, __ATOMIC_ACQUIRE);
-    if (!has_pair && now_ns >= workers->limits.off_until_ns &&
-        wn_socket_waiting(shared->df[run->family]) + wn_socket_waiting(shared->frag[run->family]) > SHARED_BYTES &&
-        wn_peer_socket_give(workers->dp, run->forwarder, run->family, shared) != WN_PEER_SOCKET_GIVEN)
+    if (has_pair || now_ns < workers->limits.off_until_ns ||
+        wn_socket_waiting(shared->df[run->family]) + wn_socket_waiting(shared->frag[run->family]) <= SHARED_BYTES)
+        return;
+    if (wn_peer_socket_give(workers->dp, run->forwarder, run->family, shared) != WN_PEER_SOCKET_GIVEN) {
         workers->limits.off_until_ns = now_ns + OFF_NS;
+        return;
+    }
+    run->link = (uint16_t)(run->forwarder + 1); /* already the flow's next job is a short one */
+    limit_of(workers, run->link);
 }
 
 static void check_own(wn_workers *workers, uint16_t link, uint64_t now_ns)
@@ -59,16 +74,12 @@ static void check_own(wn_workers *workers, uint16_t link, uint64_t now_ns)
     wn_queues_throttle(workers->queues, link, 0);
 }
 
-void wn_send_limits_sent(wn_workers *workers, const wn_run *job, uint64_t now_ns)
+void wn_send_limits_sent(wn_workers *workers, wn_run *job, uint64_t now_ns)
 {
-    for (const wn_run *run = job; run && !workers->is_stopping; run = run->next) {
+    for (wn_run *run = job; run && !workers->is_stopping; run = run->next) {
         if (run->forwarder == WN_FORWARDER_NONE)
             continue;
-        wn_send_limit *limit = &workers->limits.links[run->link];
-        if (!limit->bytes) {
-            limit->bytes = run->link ? LIMIT_MIN : SHARED_BYTES;
-            wn_queues_throttle(workers->queues, run->link, limit->bytes);
-        }
+        wn_send_limit *limit = limit_of(workers, run->link);
         limit->unchecked += run->cost;
         const bool has_next = run->next && run->next->forwarder == run->forwarder;
         if (has_next || (limit->unchecked < CHECK_BYTES && limit->unchecked < limit->bytes / 4))

@@ -7,7 +7,7 @@
 #include "workers.h"
 
 /* A read takes about so many bytes. They stay in the cache, and other workers get their share of one socket. */
-#define READ_BYTES (256u * 1024u)
+#define READ_BYTES (512u * 1024u)
 #define READ_MIN 4u
 #define READ_MAX 256u
 /* A port that is readable again within this time is read in whole batches. Otherwise one frame is read, since a
@@ -95,7 +95,9 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
     for (uint32_t i = 0; i < batch->n_dgrams; i++)
         bytes += batch->dgrams[i].len;
     uint32_t most = READ_BYTES / (bytes / (uint32_t)got + 1);
-    from->is_bulk = most <= WN_BUFFERS;
+    from->is_bulk = bytes / (uint32_t)got >= WN_KEEP_BYTES;
+    if (from->is_bulk && most > WN_BUFFERS)
+        most = WN_BUFFERS;
     if (got == 1 && batch->is_drained) /* each slot that is offered delays a lone datagram */
         most = READ_MIN;
     from->most = most < READ_MIN ? READ_MIN : most > READ_MAX ? READ_MAX : most;

@@ -38,6 +38,8 @@
 #define JOB_DUE_NS 2000000u
 /* The number of long jobs is adapted when each has had so much time. */
 #define ADAPT_NS 20000000u
+/* A job takes about so much CPU time. Longer ones cost less for each byte, but a sparse flow may wait for one. */
+#define JOB_NS 700000u
 #define FLOOD_PAUSE_NS 50000
 #define SEND_LIMIT_TICK_MS 1
 /* The memory of a burst is freed when there was no frame for so long. */
@@ -81,7 +83,8 @@ static wn_source *next_source(wn_workers *workers)
 static bool has_job(const wn_workers *workers)
 {
     const wn_queues *queues = workers->queues;
-    return queues->sparse.head || (queues->bulk.head && workers->jobs.running < workers->jobs.allowed);
+    return wn_queues_have_sparse(queues) ||
+           (wn_queues_have_bulk(queues) && workers->jobs.running < workers->jobs.allowed);
 }
 
 /* When the queues are full, frames are read only for others to be dropped. That lets sparse flows through, but has to
@@ -91,19 +94,24 @@ static bool may_read(const wn_worker *self, uint64_t now_ns)
     const wn_queues *queues = self->all->queues;
     if (!has_job(self->all))
         return true;
-    return !queues->sparse.head && now_ns < self->all->forwarded_ns + JOB_DUE_NS &&
+    return !wn_queues_have_sparse(queues) && now_ns < self->all->forwarded_ns + JOB_DUE_NS &&
            (queues->bytes < queues->limit / 4 * 3 || self->reading_ns < READING_MAX_NS);
 }
 
-/* Parallel jobs gain nothing on a host without a free CPU. They only take it from those who consume the frames, and
+/* Adapt the length of jobs to the CPU, and their number to the host.
+ *
+ * Parallel jobs gain nothing on a host without a free CPU. They only take it from those who consume the frames, and
  * the backlog moves to where no flow goes ahead. So fewer run while they are preempted for much of their time. */
-static void adapt_jobs(wn_workers *workers, uint64_t elapsed_ns, uint64_t cpu_ns)
+static void adapt_jobs(wn_workers *workers, uint32_t cost, uint64_t elapsed_ns, uint64_t cpu_ns)
 {
     wn_long_jobs *jobs = &workers->jobs;
+    jobs->cost += cost;
     jobs->elapsed_ns += elapsed_ns;
     jobs->cpu_ns += cpu_ns;
     if (jobs->elapsed_ns < (uint64_t)ADAPT_NS * jobs->peak)
         return;
+    const uint64_t bytes = jobs->cost * JOB_NS / (jobs->cpu_ns + 1);
+    workers->queues->job_bytes = bytes < WN_JOB_MIN ? WN_JOB_MIN : bytes > WN_JOB_MAX ? WN_JOB_MAX : (uint32_t)bytes;
     if (jobs->cpu_ns < jobs->elapsed_ns / 4 * 3)
         jobs->allowed = jobs->peak > 1 ? jobs->peak * 3 / 4 : 1;
     else if (jobs->cpu_ns > jobs->elapsed_ns / 10 * 9 && jobs->allowed < WN_WORKERS_MAX)
@@ -216,7 +224,7 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     jobs->running -= is_long;
     workers->forwarded_ns = end_ns;
     if (is_long)
-        adapt_jobs(workers, end_ns - start_ns, cpu_ns);
+        adapt_jobs(workers, cost, end_ns - start_ns, cpu_ns);
     wn_send_limits_sent(workers, job, end_ns);
     wn_queues_add(workers->queues, copies, end_ns);
     wn_queues_finish(workers->queues, job);
@@ -274,8 +282,8 @@ static void wait_for_work(wn_worker *self)
 static bool must_poll(const wn_workers *workers, const wn_source *next, uint64_t now_ns)
 {
     const wn_queues *queues = workers->queues;
-    return !queues->sparse.head && !workers->n_waiting && now_ns > workers->polled_ns + POLL_NS &&
-           (queues->bulk.head || next->reader.standing_ns > POLL_NS);
+    return !wn_queues_have_sparse(queues) && !workers->n_waiting && now_ns > workers->polled_ns + POLL_NS &&
+           (wn_queues_have_bulk(queues) || next->reader.standing_ns > POLL_NS);
 }
 
 static bool must_park(const wn_workers *workers, bool has_step, uint64_t now_ns)

@@ -67,6 +67,7 @@ typedef struct wn_long_jobs {
     uint32_t running;
     uint32_t peak;
     uint32_t allowed;
+    uint64_t cost;
     uint64_t elapsed_ns;
     uint64_t cpu_ns;
 } wn_long_jobs;
@@ -118,7 +119,7 @@ wn_run *wn_step_classify(wn_worker *self, uint64_t now_ns);
 wn_run *wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns);
 
 /* send_limits.c, with the lock. Account for a job that was sent. */
-void wn_send_limits_sent(wn_workers *workers, const wn_run *job, uint64_t now_ns);
+void wn_send_limits_sent(wn_workers *workers, wn_run *job, uint64_t now_ns);
 /* Let the flows of links that have drained go on; those of all links when the workers stop. */
 void wn_send_limits_poll(wn_workers *workers, uint64_t now_ns);
 
