@@ -6,6 +6,7 @@
  *     acknowledges less often. But a round takes milliseconds, so flows that use less than their share must not wait
  *     for it. Each has an allowance, which grows by the share that it leaves unused. It is sparse while it lacks less
  *     than SPARSE_BYTES of that, and light until it has used it up.
+ *   - Jobs are short while some flow is interactive: it sends only short messages, which may have to wait for a job.
  *   - While CoDel drops and the sender goes on, a run that has waited for a whole interval is dropped as well. This
  *     bounds the queue of a sender that ignores loss.
  *   - Only TCP is known to repair a drop. Another flow loses nothing until it overloads its link: its queue reaches a
@@ -21,6 +22,7 @@
 #define ALLOWANCE (128 * 1024)
 #define TARGET_NS 5000000u
 #define INTERVAL_NS 100000000u
+#define INTERACTIVE_NS 300000000u
 #define BURST_NS 1000000000u
 /* Leaves room in the batch for the ICMP errors that the frames cause. */
 #define JOB_FRAMES_MAX (WN_FRAMES / 2)
@@ -74,8 +76,9 @@ static wn_run *remove_run(wn_queues *queues, wn_flow_queue *flow, wn_run **at)
 
 static uint32_t job_bytes(const wn_queues *queues, const wn_flow_queue *flow)
 {
+    const uint32_t most = queues->is_interactive ? WN_JOB_MIN : queues->job_bytes;
     const uint32_t limit = queues->links[flow->link].job_bytes;
-    return queues->links[flow->link].is_limited && limit < queues->job_bytes ? limit : queues->job_bytes;
+    return queues->links[flow->link].is_limited && limit < most ? limit : most;
 }
 
 /* Give a flow its list and its credit for the next turn. */
@@ -191,6 +194,10 @@ static void enqueue(wn_queues *queues, wn_run *run, uint64_t now_ns)
         flow->backlog.peak = flow->bytes;
         flow->backlog.is_overloading |= now_ns > flow->backlog.since_ns + BURST_NS;
     }
+    if (run->cost > SPARSE_BYTES)
+        flow->long_run_ns = now_ns;
+    else if (!run->is_ack && now_ns > flow->long_run_ns + INTERACTIVE_NS)
+        queues->interactive_until_ns = now_ns + INTERACTIVE_NS;
     if (!flow->is_active)
         activate(queues, flow, run);
 }
@@ -358,6 +365,7 @@ static void serve_list(wn_queues *queues, wn_flow_list *list, job *to, uint64_t 
 wn_run *wn_queues_take(wn_queues *queues, uint64_t now_ns)
 {
     job taken = {.end = &taken.runs};
+    queues->is_interactive = now_ns < queues->interactive_until_ns;
     /* light and bulk flows take turns, since new flows are light, and there may be no end of them */
     while (!taken.runs && (wn_queues_have_sparse(queues) || wn_queues_have_bulk(queues))) {
         if (!wn_queues_have_sparse(queues))

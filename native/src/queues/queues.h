@@ -45,6 +45,7 @@ struct wn_run {
     bool is_received;
     bool may_be_cut; /* see wn_runs_suspect */
     bool is_tcp;
+    bool is_ack;    /* a TCP segment without data, or an echo response: no program waits for it */
     bool is_ect;    /* its first packet is of a transport that reacts to ECN (RFC 3168) */
     bool is_marked; /* that packet is to get the mark CE */
     wn_frame frames[];
@@ -72,6 +73,7 @@ typedef struct wn_flow_queue {
     struct wn_flow_queue *next;
     uint64_t allowed_at; /* wn_queues.served when its allowance last grew */
     uint64_t served_ns;
+    uint64_t long_run_ns; /* when it last got a run that is too long for a sparse flow */
     uint32_t hash;
     uint32_t bytes;
     int32_t credit;    /* for its turn */
@@ -108,11 +110,13 @@ struct wn_queues {
     uint64_t seed;
     size_t limit;
     size_t bytes;
-    uint64_t served;     /* cost of all runs that were taken from light and bulk flows */
-    uint64_t emptied_ns; /* when the last run of all was taken */
-    uint32_t n_bulk;     /* light and bulk flows */
-    uint32_t job_bytes;
-    bool was_light; /* the last job that was not sparse had light flows */
+    uint64_t served;               /* cost of all runs that were taken from light and bulk flows */
+    uint64_t emptied_ns;           /* when the last run of all was taken */
+    uint64_t interactive_until_ns; /* a flow of short messages has had a frame lately */
+    uint32_t n_bulk;               /* light and bulk flows */
+    uint32_t job_bytes;            /* without interactive flows */
+    bool is_interactive;           /* when the last job was taken */
+    bool was_light;                /* the last job that was not sparse had light flows */
     wn_flow_list lists[WN_LISTS];
     wn_pool pool;
     struct {

@@ -134,6 +134,7 @@ typedef struct draft {
     uint32_t ip_len; /* of the super-frame that they may become */
     identity flow;
     bool is_tcp;
+    bool is_ack;
     bool is_ect;
     bool is_complete;
 } draft;
@@ -156,6 +157,7 @@ static void add(draft *d, const wn_frame *frame, const wn_view *view, identity f
         d->ip_len = view->payload_off - view->l3_off;
         d->flow = flow;
         d->is_tcp = view->l4_proto == IPPROTO_TCP;
+        d->is_ack = frame->echo || (d->is_tcp && view->payload_off == view->l3_off + view->ip_len);
         d->is_ect = ecn_of(frame, view) != 0;
     }
     d->flow.fragment.end = flow.fragment.end;
@@ -203,6 +205,7 @@ static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, w
                    .forwarder = WN_FORWARDER_NONE,
                    .is_received = !d->frames[0]->headroom,
                    .is_tcp = d->is_tcp,
+                   .is_ack = d->is_ack,
                    .is_ect = d->is_ect};
     wn_run *run = wn_pool_allocate(&queues->pool, d->bytes - keep_buffers(d, batch, &head));
     if (!run) {

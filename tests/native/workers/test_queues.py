@@ -99,7 +99,7 @@ def test_a_sparse_flow_goes_ahead_of_bulk_with_each_request_and_alone() -> None:
 
 def test_a_response_of_100_kb_does_not_wait_for_a_round_of_bulk_flows() -> None:
     queues = with_bulk(16, frames=8)
-    for _ in range(20):  # until they have used their allowances
+    for _ in range(30):  # until they have used their allowances
         queues.serve()
     response = [packet(1, 0, 300), packet(1, 1, SUPER), packet(1, 2, 40_000)]
     for frame in response:
@@ -111,11 +111,11 @@ def test_new_flows_without_end_leave_bulk_flows_every_other_job() -> None:
     queues = with_bulk(1, frames=40)
     for _ in range(3):
         queues.serve()
-    served: Tally[bool] = Tally()
+    was_bulk = []
     for first in range(1000, 1060, 3):
         queues.add(*(packet(flow, 0, SUPER) for flow in range(first, first + 3)))
-        served.update(tag(frame)[0] == 100 for frame in queues.serve())
-    assert served[True] == served[False] == 20
+        was_bulk.append(tag(queues.serve()[0])[0] == 100)
+    assert was_bulk == [False, True] * 10
 
 
 def test_a_flow_that_never_pauses_cannot_starve_bulk_by_staying_short() -> None:
