@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from tests.api.served import Served
 from tests.api.test_released_status import RELEASED
-from tests.api.views import NOW_S, THEM, every_kind_of_peer, forwarder, live, member, node
+from tests.api.views import NOW_S, THEM, every_kind_of_peer, forwarder, live, member, node, target
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.base.names import PeerName
 from weftnet.cli.commands import node as commands
 from weftnet.cli.connection_table import connection_table
 from weftnet.cli.terminal import display_width
-from weftnet.contract.status import ConnectionRecord, PeerPath, Route
+from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerPath, PeerRecord, Route
 
 TABLE = r"""HOST                ADDRESS    STATE        PATH       ENCRYPTION   RTT       LOSS  MTU
 host2               10.95.0.2  established  UDP        aes-256-gcm  0.42 ms   -     1414
@@ -30,7 +30,7 @@ host4               10.95.0.4  established  UDP        secretbox    -         - 
     interface without checksum offload?
 \x1b[2Jhost5\u202e  10.95.0.5  pending      via host2  none         -         -     -
     TCP is connected, but UDP does not pass
-host6               10.95.0.6  established  TCP        none         53 ms     -     1438
+host6               10.95.0.6  established  TCP        none         53 ms     -     -
     UDP does not pass, so frames go over TCP, which is slower
 host7               10.95.0.7  established  UDP        none         -         -     1438
     PMTU below "1438"\x0a
@@ -77,6 +77,38 @@ def test_a_narrow_terminal_gets_labelled_values_in_place_of_columns() -> None:
         "    lossy: no detour",
     ]
     assert max(map(len, shown(every_kind_of_peer(), 60).splitlines())) <= 60
+
+
+def test_a_link_that_is_left_for_its_loss_is_not_called_pending() -> None:
+    left = live(state="pending", rtt_ms=2.0, loss=0.3, degraded="lossy: frames take a detour")
+    relayed = PeerPath(str(THEM), "host2", Route.RELAYED, "host1")
+    _, row, reason = connection_table([left], [relayed], 100, NOW_S).splitlines()
+    assert " ".join(row.split()) == "host2 10.95.0.2 lossy via host1 none 2.0 ms 30% -"
+    assert reason == "    lossy: frames take a detour"
+
+
+def test_tcp_has_one_reason_and_no_mtu() -> None:
+    reason = "frames go over TCP: is UDP port 6783 blocked?"
+    view = node(forwarders=(forwarder(overlay="tcp", mtu=65449, degraded=reason),))
+    _, row, *reasons = shown(view).splitlines()
+    assert (row.split()[-1], reasons) == ("-", [f"    {reason}"])
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_target_joins_the_row_of_the_only_peer_at_its_address(is_shared: bool) -> None:
+    view = every_kind_of_peer()
+    ours, relay, *others = view.membership.peers
+    behind: list[PeerRecord] = [each for each in others if each.nick in ("host9", "host10")]
+    links = [LinkRecord(each.name, each.nick, "10.95.0.9:41000", False, True) for each in behind]
+    relay = replace(relay, connections=tuple(links[: 1 + is_shared]))
+    failed = target("failed", "timed out", 12.0)
+    view = replace(view, membership=member(peers=(ours, relay, *others), connections=(failed,)))
+    text = " ".join(shown(view).split())
+    joined = (
+        "host9 10.95.0.9 relayed via host2 - - - - both ends are behind a NAT "
+        "no connection: timed out; next attempt in 12 s"
+    )
+    assert (joined in text, "- 10.95.0.9 failed" in text) == (not is_shared, is_shared)
 
 
 def test_nicknames_neither_shift_the_columns_nor_pass_for_another_host() -> None:

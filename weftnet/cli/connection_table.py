@@ -13,7 +13,7 @@ from weftnet.api.views.printable import printable
 from weftnet.base.text import milliseconds
 from weftnet.cli.terminal import display_width, highlight, table
 from weftnet.contract.overlays import FAST, SLEEVE, TCP
-from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, Route
+from weftnet.contract.status import LOSSY, OVER_TCP, ConnectionRecord, DirectPath, PeerPath, Route
 from weftnet.options.common import DEFAULT_PORT
 
 _TITLES: Final = ("HOST", "ADDRESS", "STATE", "PATH", "ENCRYPTION", "RTT", "LOSS", "MTU")
@@ -68,10 +68,13 @@ def _wrap(text: str, width: int, indent: str) -> list[str]:
 def _rows(
     connections: Sequence[ConnectionRecord], paths: Sequence[PeerPath], now_s: float
 ) -> Iterator[_Row]:
-    """Yield the neighbours, the targets without a connection, and then the other peers."""
+    """Yield the neighbours, the targets of no known peer, and then the other peers."""
     routes = {each.name: each for each in paths}
     nicks = {each.name: each.nick or "" for each in connections if each.name}
     hosts = _host_names(nicks | {each.name: each.nick for each in paths})
+
+    others = routes.keys() - nicks.keys()
+    dialled: dict[str, list[tuple[str, ConnectionRecord]]] = {}
 
     def relay(route: PeerPath | None) -> str:
         return f"via {hosts.get(route.via, route.via)}" if route and route.via else ""
@@ -79,7 +82,11 @@ def _rows(
     for each in connections:
         # an inbound connection has an ephemeral port
         usual = f":{DEFAULT_PORT}" if each.outbound else f":{each.address.rpartition(':')[2]}"
-        head = [hosts.get(each.name or "", ""), each.address.removesuffix(usual), each.state]
+        address = each.address.removesuffix(usual)
+        if each.likely_name and each.likely_name in others:
+            dialled.setdefault(each.likely_name, []).append((address, each))
+            continue
+        head = [hosts.get(each.name or "", ""), address, "lossy" if _is_left(each) else each.state]
         if each.name is None:
             yield [*head, *[""] * 5], _target_faults(each, now_s)
             continue
@@ -93,7 +100,16 @@ def _rows(
         else:
             address, cells = "", [relay(route), *[""] * 4]
             faults = [route.reason] if route.reason and route.route is not Route.IDLE else []
+        for dialled_at, target in dialled.get(route.name, ()):
+            address = address or dialled_at
+            failed = "no connection" if address == dialled_at else f"no connection to {dialled_at}"
+            faults += (f"{failed}: {fault}" for fault in _target_faults(target, now_s))
         yield [hosts[route.name], address, route.route, *cells], faults
+
+
+def _is_left(link: ConnectionRecord) -> bool:
+    """Return whether a connection is pending only because routes avoid its loss."""
+    return link.state == "pending" and LOSSY in (link.degraded or "")
 
 
 def _host_names(nicks: dict[str, str]) -> dict[str, str]:
@@ -114,14 +130,17 @@ def _measurements(link: ConnectionRecord | DirectPath) -> _Row:
     encryption = (link.cipher if link.encrypted else "") or "none"
     loss = "" if link.loss is None else f"{link.loss:.0%}"
     faults = [link.degraded] if link.degraded else []
+    rtt = f"{milliseconds(link.rtt_ms)} ms" if link.rtt_ms else ""
     if isinstance(link, ConnectionRecord) and link.state != "established":
-        return ["", encryption, "", loss, ""], faults or ["TCP is connected, but UDP does not pass"]
-    if link.overlay == TCP:
-        faults.append("UDP does not pass, so frames go over TCP, which is slower")
-    elif link.not_fast and link.cipher != "aes-256-gcm" and not link.not_fast.startswith(_CHOSEN):
+        cells = ["", encryption, rtt if _is_left(link) else "", loss, ""]
+        return cells, faults or ["TCP is connected, but UDP does not pass"]
+    if link.overlay == TCP:  # a stream takes packets of any length
+        if OVER_TCP not in (link.degraded or ""):
+            faults.append(f"UDP does not pass, so {OVER_TCP}, which is slower")
+        return [_PATHS[TCP], encryption, rtt, loss, ""], faults
+    if link.not_fast and link.cipher != "aes-256-gcm" and not link.not_fast.startswith(_CHOSEN):
         faults.append(f"no fast path: {link.not_fast}")
     path = _PATHS.get(link.overlay or "", link.overlay or "")
-    rtt = f"{milliseconds(link.rtt_ms)} ms" if link.rtt_ms else ""
     return [path, encryption, rtt, loss, str(link.mtu or "")], faults
 
 

@@ -20,7 +20,7 @@ _GREEN, _YELLOW, _RED, _BOLD = "32", "33", "31", "1"
 _MARKS: Final = (
     (re.compile(r"^ *Warning: .*$", re.MULTILINE), _YELLOW),
     (re.compile(r"(?<=Router: )ready\b|\bestablished\b|^ok\b", re.MULTILINE), _GREEN),
-    (re.compile(r"\b(?:pending|connecting|retrying)\b|^warn\b", re.MULTILINE), _YELLOW),
+    (re.compile(r"\b(?:pending|lossy(?!:)|connecting|retrying)\b|^warn\b", re.MULTILINE), _YELLOW),
     (re.compile(r"\bfailed\b|\bunreachable!|^fail\b", re.MULTILINE), _RED),
 )
 _COLOURS: Final = re.compile(r"\x1b\[\d+m")

@@ -19,6 +19,9 @@ LOSS_REMEDY: Final = (
     "look for an overloaded or faulty line, or a limit on UDP, between the hosts; "
     "'ping' or 'mtr' to the host's address shows where"
 )
+#: The beginnings of two of the reasons in ``degraded``.
+LOSSY: Final = "lossy: "
+OVER_TCP: Final = "frames go over TCP"
 #: The keys that are not the field's name in Pascal case.
 _KEYS: Final = {
     "ack_ms": "AckMilliseconds",
@@ -112,6 +115,8 @@ class ConnectionRecord(_Record, frozen=True):
     ack_ms: float | None = None
     #: Messages are encrypted and datagrams are not, since both ends trust the other's subnet.
     trusted: bool | None = None
+    #: For a target: the name of the only peer that other peers know at its IP address.
+    likely_name: str | None = None
 
     @classmethod
     def of_peer(

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.template import OpenMap
+from weftnet.base.ip import split_host_port
 from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.offloads import degradation
 from weftnet.contract.status import ConnectionRecord, DirectPath, ForwarderRecord, PeerPath, Route
@@ -59,7 +60,28 @@ def own_connections(view: NodeView) -> list[ConnectionRecord]:
             key_renewal=None if each.key_age_s is None else bool(each.key_renewal),
         )
 
-    return [complete(one, one.name) if one.name else one for one in view.membership.connections]
+    own = view.membership.connections
+    names = {} if all(each.name for each in own) else _names_by_ip(view)
+    return [
+        complete(one, one.name)
+        if one.name
+        else replace(one, likely_name=names.get(_ip(one.address)))
+        for one in own
+    ]
+
+
+def _ip(address: str) -> str:
+    return split_host_port(address)[0]
+
+
+def _names_by_ip(view: NodeView) -> dict[str, str | None]:
+    """Return the peer at each IP address of the topology; None where peers share one."""
+    names: dict[str, str | None] = {}
+    for peer in view.membership.peers:
+        for link in peer.connections:
+            if names.setdefault(ip := _ip(link.address), link.name) != link.name:
+                names[ip] = None
+    return names
 
 
 def _measured(report: ForwarderReport) -> dict[str, Any]:
