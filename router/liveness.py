@@ -10,6 +10,7 @@ Source of truth: docs/protocol/echoes.md.
 from __future__ import annotations
 
 import asyncio
+import math
 import select
 import time
 from collections.abc import Set
@@ -36,7 +37,7 @@ class LinkStatus(NamedTuple):
     """A link's state, how often it was given up in all and recently, its round-trip time and loss.
 
     ``is_left``: the link is held down for its loss alone. ``is_idle``: both ends have said that
-    they have no frames for each other.
+    they have no frames for each other. ``quiet_s``: the time since the last response.
     """
 
     state: LinkState
@@ -47,6 +48,7 @@ class LinkStatus(NamedTuple):
     is_lossy: bool
     is_left: bool
     is_idle: bool
+    quiet_s: float = math.inf
 
 
 class Liveness:
@@ -119,6 +121,7 @@ class Liveness:
             bool(found.is_lossy),
             bool(found.is_left),
             bool(found.is_idle),
+            math.inf if found.quiet_ms < 0 else found.quiet_ms / 1000,
         )
 
     def take_long(self, forwarder: int) -> bool:

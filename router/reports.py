@@ -12,6 +12,7 @@ from weftnet.base.ip import join_host_port
 from weftnet.contract.counters import Counter
 from weftnet.contract.ipc import ForwarderReport, MacReport, Peer
 from weftnet.contract.overlays import FAST, TCP, LinkState
+from weftnet.contract.status import LOSSY
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, ForwarderStats
 from weftnet.native.fast import FastCounts
@@ -20,12 +21,14 @@ from weftnet.router.connections.keys import ForwarderKeys
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
-from weftnet.router.liveness import Liveness
+from weftnet.router.liveness import LinkStatus, Liveness
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.udp import SleeveSocket
 
-#: How long status shows the wrong address from which a neighbour's frames came.
+#: How long status shows the wrong address from which a neighbour's frames came, and how much
+#: later an echo response from the right address ends that.
 _WRONG_ADDR_SHOWN_S: Final = 60.0
+_WRONG_ADDR_OVER_S: Final = 10.0
 _GIVEN_UP: Final = {
     LinkState.SILENT: "silent: echo requests get no response",
     LinkState.HELD: "held down: it responds again after a silence",
@@ -80,7 +83,8 @@ def forwarder_reports(
     cache: FlowCache | None,
 ) -> tuple[ForwarderReport, ...]:
     """Return the report on each neighbour's datagrams, by router and kernel together."""
-    now = time.monotonic()
+    now, liveness = time.monotonic(), connections.liveness
+    detoured = {each.dst for each in table.applied.unicast if each.via != each.dst}
     out = []
     for name, neighbour in table.neighbours.items():
         stats = datapath.forwarder_stats(neighbour.forwarder)
@@ -89,16 +93,21 @@ def forwarder_reports(
         sleeve = connections.get(name)
         if sleeve is not None:
             report = _with_sleeve(report, sleeve, now)
-            report = _with_echoes(report, connections.liveness, sleeve.index)
-        if (
-            not report.degraded
-            and stats.wrong_addr
-            and now - stats.wrong_addr_s < _WRONG_ADDR_SHOWN_S
+            report = _with_echoes(report, liveness, sleeve.index, is_detoured=name in detoured)
+        if not report.degraded and _is_misaddressed(
+            stats, liveness.status(neighbour.forwarder), now
         ):
             reason = f"its frames are dropped: they come from the wrong address, {stats.wrong_addr}"
             report = msgspec.structs.replace(report, degraded=reason)
         out.append(report)
     return tuple(out)
+
+
+def _is_misaddressed(stats: ForwarderStats, echoes: LinkStatus, now: float) -> bool:
+    """Return whether a neighbour's frames may still come from an address that is not its own."""
+    ago_s = now - stats.wrong_addr_s
+    is_over = ago_s >= min(_WRONG_ADDR_SHOWN_S, echoes.quiet_s + _WRONG_ADDR_OVER_S)
+    return stats.wrong_addr not in ("", stats.addr) and not is_over
 
 
 def path_reports(
@@ -175,21 +184,24 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
     )
 
 
-def _with_echoes(report: ForwarderReport, liveness: Liveness, forwarder: int) -> ForwarderReport:
+def _with_echoes(
+    report: ForwarderReport, liveness: Liveness, forwarder: int, *, is_detoured: bool = False
+) -> ForwarderReport:
     sleeve, vxlan = liveness.status(forwarder), liveness.status(forwarder, FAST)
     used = vxlan if report.overlay == FAST else sleeve
-    verdict = _GIVEN_UP.get(sleeve.state)
-    if sleeve.is_left:
-        verdict = "lossy: frames take a detour"
-    elif used.is_lossy and not verdict:
-        verdict = "lossy: no better route is known"
+    # a very lossy link is often silent for a moment, which is no other fault
+    is_silent = sleeve.state.is_given_up and not sleeve.is_lossy
+    is_lossy = not is_silent and (used.is_lossy or sleeve.state.is_given_up)
+    verdict = _GIVEN_UP[sleeve.state] if is_silent else ""
+    if is_lossy:
+        verdict = LOSSY + ("frames take a detour" if is_detoured else "no better route is known")
     return msgspec.structs.replace(
         report,
-        loss=used.loss,
-        lossy=sleeve.is_left or used.is_lossy,
+        loss=sleeve.loss if used.loss is None else used.loss,  # idle VXLAN has few echoes
+        lossy=is_lossy,
         echoes=bool(sleeve.rtt_us),
         rtt_us=sleeve.rtt_us or report.rtt_us,
-        silent=sleeve.state.is_given_up and not sleeve.is_left,
+        silent=is_silent,
         silences=max(sleeve.silences, vxlan.silences),  # most faults hit both
         flaps=max(sleeve.flaps, vxlan.flaps),
         degraded="; ".join(filter(None, (report.degraded, verdict))),

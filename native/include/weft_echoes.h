@@ -38,6 +38,7 @@ typedef struct wn_link_status {
     uint32_t flaps;        /* the recent ones of them */
     uint32_t rtt_us;       /* median of the sleeve's last echoes; 0: there was none */
     int32_t loss_permille; /* of the recent echoes; -1: there were too few */
+    int32_t quiet_ms;      /* since the last response; -1: there was none */
     uint8_t is_lossy;
     uint8_t is_left; /* for its loss alone; the state is then WN_LINK_HELD */
     uint8_t is_idle; /* both ends have said that neither of the forwarder's links has frames */

@@ -272,6 +272,7 @@ class SleeveConnections:
             # neighbours' probes then arrive together too, if the hosts' clocks agree
             tick_origin=wall_clock_origin(),
             take_long=partial(self.liveness.take_long, neighbour.forwarder),
+            quiet_s=lambda: self.liveness.status(neighbour.forwarder).quiet_s,
         )
         sleeve = self._connections[name] = SleeveConnection(
             connection.conn,

@@ -2,22 +2,22 @@
 
     waiting ──heartbeat shows its address──▶ pending ──ours is acknowledged──▶ established
        │                                        │                                  │
-       └───────────────60 s without a valid heartbeat, or the key is refused───────┴──▶ failed
+       └─────60 s without a heartbeat or echo response, or the key is refused──────┴──▶ failed
 
 The end that accepted the TCP connection learns the neighbour's UDP address from its first
 heartbeat.
 
 Heartbeats go every half second until the neighbour has acknowledged one over TCP, then every ten
-seconds. Only a heartbeat with the connection's UID may change an address, be acknowledged, or keep
-the connection alive. The first one is acknowledged. If fast heartbeats go on, the neighbour has
+seconds. Only a heartbeat with the connection's UID may change an address, be acknowledged, or count
+as a sign of life. The first one is acknowledged. If fast heartbeats go on, the neighbour has
 missed the acknowledgement, and it is repeated.
 
 A slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP gives the
 round-trip time. This probe and the repeated test of fragments wait until long frames are sent, as
 RFC 8899 allows.
 
-Heartbeats decide whether the connection stays. Whether frames take it is decided much sooner by
-echoes (:mod:`weftnet.router.liveness`), unless the neighbour is an old router.
+The connection stays while heartbeats or echo responses arrive. Whether frames take it is decided
+much sooner by echoes (:mod:`weftnet.router.liveness`), unless the neighbour is an old router.
 
 While a TCP stream takes the place of UDP (:mod:`weftnet.router.connections.streams`), no address
 is needed, and nothing is tested.
@@ -31,6 +31,7 @@ docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#mtu-of-a-p
 from __future__ import annotations
 
 import enum
+import math
 import statistics
 from collections import deque
 from collections.abc import Callable
@@ -42,6 +43,7 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.timer_scale import scaled
 from weftnet.base.timers import last_tick
 from weftnet.contract.overlays import FRAGMENTS_ACK, HEARTBEAT_ACK, MTU_ACK
+from weftnet.contract.status import OVER_TCP
 from weftnet.native import lib
 from weftnet.options.common import DEFAULT_PORT
 from weftnet.router.connections.path_mtu import PACKET_MAX, PathMtu, too_small
@@ -131,7 +133,7 @@ class Forwarder:
     ``own_port`` is the UDP port that the neighbour sends to. ``unreached_before``: datagrams of the
     previous connection did not get through, so :meth:`degraded` gives a reason at once.
     ``tick_origin`` is the time of any tick (:data:`TICK_S`). ``take_long`` returns whether long
-    frames were sent since its last call.
+    frames were sent since its last call, and ``quiet_s`` the time since the last echo response.
     """
 
     def __init__(
@@ -148,6 +150,7 @@ class Forwarder:
         unreached_before: bool = False,
         tick_origin: float = 0.0,
         take_long: Callable[[], bool] = lambda: True,
+        quiet_s: Callable[[], float] = lambda: math.inf,
     ) -> None:
         self.uid = uid
         self.addr, self.port = addr, port
@@ -165,6 +168,7 @@ class Forwarder:
         self._own_port = own_port
         self._tick_origin = tick_origin
         self._take_long = take_long
+        self._quiet_s = quiet_s
         #: No long frame was sent before the last heartbeat, nor is one known since.
         self._is_unused = False
         self._is_frag_test_waiting = False
@@ -217,7 +221,7 @@ class Forwarder:
         if self.state is State.FAILED:
             return "datagrams do not get through"
         if self.on_stream and self._heard_on_stream:  # a hung router is as silent there as over UDP
-            return f"frames go over TCP: is UDP port {self.port or self._own_port} blocked?"
+            return f"{OVER_TCP}: is UDP port {self.port or self._own_port} blocked?"
         if self.state is not State.ESTABLISHED:
             if now - self._began_at < ACK_WAIT_S:
                 return ""
@@ -227,7 +231,7 @@ class Forwarder:
         if heard_ago_s is None and now - self._began_at > SILENT_S:
             # the neighbour receives our heartbeats, but its own side stays pending
             return f"no heartbeat received: is UDP port {self._own_port} blocked one way?"
-        if heard_ago_s is not None and heard_ago_s > SILENT_S:
+        if heard_ago_s is not None and min(heard_ago_s, self._quiet_s()) > SILENT_S:
             return f"no heartbeat for {heard_ago_s:.0f} s"
         if reason := too_small(self.path.kernel_bytes, self.path.overhead):
             return reason
@@ -357,6 +361,8 @@ class Forwarder:
             return
         if self.standby:
             self._expires_at = now + TIMEOUT_S
+        if now >= self._expires_at:  # a lossy link may lose all six heartbeats
+            self._expires_at = max(self._expires_at, now - self._quiet_s() + TIMEOUT_S)
         if now >= self._expires_at:
             self.fail(f"no heartbeat for {TIMEOUT_S:.0f} s")
             return

@@ -48,7 +48,8 @@ class Host:
         peers = tuple(Peer(name_of(each), "") for each in others)
         connections = tuple(Connection(each.name, "127.0.0.1", 6783, conn=1) for each in peers)
         floods = (BroadcastRoute(name, (name_of(1),)),) if number == 0 else ()
-        apply(table, Snapshot(1, name, "", peers, connections, (), floods), 0.0)
+        for count in range(1, len(others) + 1):  # else the hash seed orders the forwarders
+            apply(table, Snapshot(count, name, "", peers, connections[:count], (), floods), 0.0)
         self._forwarders = {each: table.neighbours[name_of(each)].forwarder for each in others}
         self._numbers = {index: each for each, index in self._forwarders.items()}
         self.liveness = Liveness(self.datapath, FakeSocket(self._send), SealedBox(self.datapath))
@@ -159,7 +160,7 @@ class Mesh:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-@pytest.mark.parametrize(("loss", "within_s"), [(0.2, 40), (0.4, 16), (0.6, 16)])
+@pytest.mark.parametrize(("loss", "within_s"), [(0.2, 25), (0.4, 16), (0.6, 16)])
 def test_a_lossy_link_is_left_once_and_taken_back_once(
     seed: int, loss: float, within_s: float
 ) -> None:
@@ -174,6 +175,15 @@ def test_a_lossy_link_is_left_once_and_taken_back_once(
     mesh.run(30)
     assert (mesh.hosts[0].to(1).loss, mesh.hosts[0].to(1).is_lossy) == (0, False)
     assert loss > 0.2 or mesh.moves == [2, 2, 0]  # higher loss is at times a silence
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_the_end_that_is_sure_first_decides_for_both(seed: int) -> None:
+    mesh = Mesh(seed)
+    mesh.lose(0.2, (0, 1))
+    while not (mesh.hosts[0].to(1).is_lossy or mesh.hosts[1].to(0).is_lossy):
+        mesh.run(0.1)
+    assert mesh.until(LinkState.HELD) < 9  # the other end's witness may still have to prove clean
 
 
 @pytest.mark.slow

@@ -511,7 +511,7 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     #: ``rtt_us`` is that of echoes, and so of frames. Otherwise it includes both ends' event loops,
     #: and on a connection an acknowledgement over TCP.
     echoes: bool = False
-    #: The sleeve is given up now; how often it or VXLAN was, in all and recently.
+    #: The sleeve is given up now, and not lossy; how often it or VXLAN was, in all and recently.
     silent: bool = False
     silences: int = 0
     flaps: int = 0

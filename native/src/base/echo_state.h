@@ -42,6 +42,7 @@ typedef struct wn_loss {
     uint32_t points;  /* the evidence that the link is lossy */
     uint32_t credit;  /* the evidence that it is clean */
     uint64_t losing_since_ms;
+    bool is_suspect; /* it may soon be lossy, or is */
     bool is_lossy;
 } wn_loss;
 
@@ -56,7 +57,7 @@ typedef struct wn_link {
     bool watched;
     bool given_up; /* atomic; silent or held */
     bool is_left;  /* it is lossy, and has a better detour */
-    uint64_t rx_frames, receiving_until_ms, missed_until_ms, detour_until_ms;
+    uint64_t rx_frames, receiving_until_ms, missed_until_ms, detour_until_ms, responded_ms;
     wn_detector detector;
     wn_loss loss;
 } wn_link;

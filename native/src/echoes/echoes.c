@@ -49,8 +49,8 @@
 #define BASE_CREEP_US 100u
 /* A response that takes this much longer than the recent ones has waited for a host. */
 #define LATE_US 200000u
-/* Witnesses are measured from this sum of a link on (loss.c), so that they are ready at its verdict. */
-#define WITNESS_POINTS 32u
+/* A very lossy link is often silent for a moment. After this long without a response it is down instead. */
+#define DOWN_AFTER_MS 20000u
 /* With this loss a witness would not prove clean, so it gets no additional requests. */
 #define HOPELESS_PERMILLE 125
 /* How long a reason to leave a lossy link holds. Requests that renew it are lost too. */
@@ -348,17 +348,16 @@ static void count_loss(const ticker *t, const wn_liveness *live, wn_link *link, 
     if (is_late || t->overload_ms || t->now_ms < live->paused_until_ms || link->detector.state == WN_LINK_SILENT)
         blame = WN_BLAME_PAUSE;
     wn_loss_tick(loss, seen->responses, blame, wn_detector_wait_ms(&link->detector), t->now_ms);
-    if (!link->is_left && t->now_ms >= live->used_ms + UNUSED_MS) {
-        loss->points = 0;
-        loss->is_lossy = false;
-    }
+    if (seen->responses)
+        link->responded_ms = t->now_ms;
+    if ((!link->is_left && t->now_ms >= live->used_ms + UNUSED_MS) ||
+        (link->detector.state == WN_LINK_SILENT && t->now_ms >= link->responded_ms + DOWN_AFTER_MS))
+        wn_loss_forget(loss);
     if (loss->is_lossy)
         seen->signs |= WN_SIGN_SENT;
-    else if (loss->points && !live->says_idle && link->detector.state != WN_LINK_SILENT)
+    else if (wn_loss_is_open(loss) && !live->says_idle && link->detector.state != WN_LINK_SILENT)
         seen->signs |= WN_SIGN_MEASURE;
 }
-
-static bool needs_detour(const wn_link *link) { return link->loss.is_lossy || link->loss.points >= WITNESS_POINTS; }
 
 /* Have a sleeve measured that may become the detour of another link, or of its own VXLAN. Older credit is void. */
 static void prove_sleeve(wn_liveness *live, activity *seen, bool is_wanted)
@@ -369,7 +368,7 @@ static void prove_sleeve(wn_liveness *live, activity *seen, bool is_wanted)
         return;
     }
     seen->signs |= WN_SIGN_SENT;
-    if (link->detector.state == WN_LINK_ALIVE && !needs_detour(link) && !wn_loss_is_clean(&link->loss) &&
+    if (link->detector.state == WN_LINK_ALIVE && !link->loss.is_suspect && !wn_loss_is_clean(&link->loss) &&
         wn_loss_permille(&link->loss) < HOPELESS_PERMILLE)
         seen->signs |= WN_SIGN_MEASURE;
 }
@@ -399,10 +398,14 @@ static void judge_loss(ticker *t, uint16_t forwarder, activity seen[WN_OVERLAYS]
     const uint32_t tag = __atomic_exchange_n(&live->witness, 0, __ATOMIC_RELAXED);
     for (int overlay = 0; overlay < WN_OVERLAYS; overlay++)
         count_loss(t, live, &live->links[overlay], &seen[overlay], is_late);
-    prove_sleeve(live, &seen[WN_BY_SLEEVE], needs_detour(vxlan) || is_witness(&t->dp->echoes, forwarder));
+    if (tag) /* only an end that finds the link lossy names a witness */
+        wn_loss_concur(&sleeve->loss);
+    if (sleeve->is_left)
+        wn_loss_concur(&vxlan->loss);
+    prove_sleeve(live, &seen[WN_BY_SLEEVE], vxlan->loss.is_suspect || is_witness(&t->dp->echoes, forwarder));
     leave_if_lossy(sleeve, wn_witness_agrees(t->dp, forwarder, tag), t->now_ms);
     leave_if_lossy(vxlan, sleeve->is_left || wn_loss_is_clean(&sleeve->loss), t->now_ms);
-    t->needs_witnesses |= needs_detour(sleeve);
+    t->needs_witnesses |= sleeve->loss.is_suspect;
 }
 
 static uint32_t state_of(const wn_link *link)
@@ -509,6 +512,7 @@ int wn_link_unwatch(wn_datapath *dp, uint16_t forwarder, int overlay)
     wn_liveness *live = &dp->forwarders[forwarder].liveness;
     wn_link *link = &live->links[overlay];
     link->watched = link->is_left = false;
+    link->responded_ms = 0;
     link->loss = (wn_loss){0};
     link->detector = (wn_detector){.silences = link->detector.silences};
     __atomic_store_n(&link->given_up, false, __ATOMIC_RELAXED);
@@ -574,11 +578,14 @@ int wn_link_get_status(const wn_datapath *dp, uint16_t forwarder, int overlay, w
     const wn_liveness *live = &dp->forwarders[forwarder].liveness;
     const wn_link *link = &live->links[overlay];
     const wn_detector *d = &link->detector;
+    const bool is_down = d->state == WN_LINK_SILENT && !link->loss.is_lossy;
+    const uint64_t quiet_ms = clock_us(dp) / 1000 - link->responded_ms;
     *out = (wn_link_status){.state = state_of(link),
                             .silences = d->silences,
                             .flaps = d->flaps,
                             .rtt_us = median_us(live),
-                            .loss_permille = d->state == WN_LINK_SILENT ? 1000 : wn_loss_permille(&link->loss),
+                            .loss_permille = is_down ? 1000 : wn_loss_permille(&link->loss),
+                            .quiet_ms = link->responded_ms && quiet_ms <= INT32_MAX ? (int32_t)quiet_ms : -1,
                             .is_lossy = link->loss.is_lossy,
                             .is_left = state_of(link) != d->state,
                             .is_idle = live->is_idle};

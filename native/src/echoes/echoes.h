@@ -23,6 +23,12 @@ typedef enum wn_blame { WN_BLAME_LINK, WN_BLAME_LOAD, WN_BLAME_PAUSE } wn_blame;
 void wn_loss_asked(wn_loss *loss, uint64_t now_ms);
 /* Count the responses since the previous tick, and the requests that have had none for `wait_ms`. */
 void wn_loss_tick(wn_loss *loss, uint32_t responses, wn_blame blame, uint32_t wait_ms, uint64_t now_ms);
+/* Take over the peer's verdict that the link is lossy, if our own count suggests it too. */
+void wn_loss_concur(wn_loss *loss);
+/* Drop the verdict and the evidence for it. */
+void wn_loss_forget(wn_loss *loss);
+/* Return true if the verdict is open, so that more requests are needed. */
+bool wn_loss_is_open(const wn_loss *loss);
 /* Return true if the link has proved to lose little, since its credit was last set to 0. */
 bool wn_loss_is_clean(const wn_loss *loss);
 /* Return the lost share of the recent echoes; -1 if there were too few. */

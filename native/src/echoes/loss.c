@@ -12,9 +12,15 @@
 
 #define LOST_POINTS 7u
 /* The sum at which a link is lossy, if it has been above zero for LOSSY_AFTER_MS; and its limit. */
-#define LOSSY_POINTS 64u
+#define LOSSY_POINTS 56u
 #define LOSSY_AFTER_MS 10000u
 #define POINTS_MAX 80u
+/* From this sum on, or with so many lost echoes in its history, a link is suspect. Its witnesses are then measured, to
+ * be ready at the verdict. */
+#define SUSPECT_POINTS 28u
+#define SUSPECT_LOST 8
+/* A bit for each of the last echoes among which two lost ones keep the verdict open, also at a sum of zero. */
+#define RECENT_MASK 0xffffffu
 /* The opposite sum, at which a link is clean; and its limit. */
 #define CLEAN_CREDIT 64u
 #define CREDIT_MAX 96u
@@ -30,15 +36,23 @@ static void sample(wn_loss *loss, bool is_lost)
     loss->samples = least(loss->samples + 1, SAMPLES_MAX);
 }
 
+static bool has_lost_many(const wn_loss *loss) { return __builtin_popcountll(loss->history) >= SUSPECT_LOST; }
+
+static void set_lossy(wn_loss *loss)
+{
+    if (!loss->is_lossy)
+        loss->points = POINTS_MAX;
+    loss->is_lossy = true;
+}
+
 static void count_lost(wn_loss *loss, uint64_t now_ms)
 {
     if (!loss->points)
         loss->losing_since_ms = now_ms;
     loss->points = least(loss->points + LOST_POINTS, POINTS_MAX);
-    if (loss->points >= LOSSY_POINTS && now_ms >= loss->losing_since_ms + LOSSY_AFTER_MS && !loss->is_lossy) {
-        loss->is_lossy = true;
-        loss->points = POINTS_MAX;
-    }
+    loss->is_suspect |= loss->points >= SUSPECT_POINTS || has_lost_many(loss);
+    if (loss->points >= LOSSY_POINTS && now_ms >= loss->losing_since_ms + LOSSY_AFTER_MS)
+        set_lossy(loss);
 }
 
 static void count_response(wn_loss *loss)
@@ -55,6 +69,7 @@ static void count_response(wn_loss *loss)
     loss->points -= least(1, loss->points);
     loss->credit = least(loss->credit + 1, CREDIT_MAX);
     loss->is_lossy &= loss->points > 0;
+    loss->is_suspect &= loss->points > 0 || has_lost_many(loss);
 }
 
 void wn_loss_asked(wn_loss *loss, uint64_t now_ms)
@@ -86,6 +101,24 @@ void wn_loss_tick(wn_loss *loss, uint32_t responses, wn_blame blame, uint32_t wa
     for (; loss->settled != loss->asked; loss->settled++, loss->overdue++)
         if ((uint32_t)now_ms - loss->asked_ms[loss->settled % WN_ECHOES_IN_FLIGHT] < wait_ms)
             break;
+}
+
+/* Both ends measure the same round trip, so the one that is sure first decides. */
+void wn_loss_concur(wn_loss *loss)
+{
+    if (loss->is_suspect)
+        set_lossy(loss);
+}
+
+void wn_loss_forget(wn_loss *loss)
+{
+    loss->points = 0;
+    loss->is_suspect = loss->is_lossy = false;
+}
+
+bool wn_loss_is_open(const wn_loss *loss)
+{
+    return !loss->is_lossy && (loss->points || __builtin_popcountll(loss->history & RECENT_MASK) >= 2);
 }
 
 bool wn_loss_is_clean(const wn_loss *loss) { return !loss->is_lossy && loss->credit >= CLEAN_CREDIT; }

@@ -86,7 +86,7 @@ def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
     if lossy := sorted(
         format_peer(PeerName(each.peer), each.nick) + (f" ({each.loss:.0%})" if each.loss else "")
         for each in links
-        if each.lossy and not each.silent
+        if each.lossy
     ):
         yield NodeWarning(
             WarningCode.LINK_LOSSY,

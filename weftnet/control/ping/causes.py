@@ -73,7 +73,7 @@ def detour(network: Network, peer: PeerName) -> str:
 
 def lossy(network: Network, peer: PeerName) -> Cause | None:
     """Explain a link that the router has found lossy; None for any other."""
-    if (link := network.links.get(peer)) is None or not link.lossy or link.silent:
+    if (link := network.links.get(peer)) is None or not link.lossy:
         return None
     share = f"{link.loss:.0%} of its" if link.loss else "many"
     text = f"the link to {network.label(peer)} loses {share} packets"
