@@ -56,7 +56,7 @@ def test_a_peer_that_never_renews_is_connected_anew(silent: int) -> None:
     broken = renewal_of(hosts[silent])
     broken.agreed = broken.initiates = False
     net.run(LIFETIME_S + 120)
-    assert [each.closure.text for each in hosts[1 - silent].seen(events.ConnectionGone)] == [
-        EXPIRED
-    ]
+    closures = [each.closure for each in hosts[1 - silent].seen(events.ConnectionGone)]
+    # both ends dial again, and the random UIDs decide whether a duplicate is added first
+    assert [each.text for each in closures if not each.is_redundant] == [EXPIRED]
     assert [renewal_of(host).current.number for host in hosts] == [1, 1]
