@@ -60,8 +60,9 @@ static identity identify(const wn_frame *frame, const wn_view *view, uint64_t se
     for (uint32_t at = 8; view->ip_version == 6 && at < 40; at += 8)
         hash = mix(hash, wn_load_u64(ip + at));
     const bool is_later = (view->flags & WN_VIEW_LATER) != 0;
+    /* a neighbour's first copy may be a later fragment, whose first one was sent at once */
     const bool has_ports = (view->l4_proto == IPPROTO_TCP || view->l4_proto == IPPROTO_UDP) && !is_later &&
-                           view->l4_off + 4 <= view->l3_off + view->ip_len;
+                           !frame->is_copy && view->l4_off + 4 <= view->l3_off + view->ip_len;
     identity found = {.hash = finish(mix(hash, (uint64_t)view->l4_proto << 32 | (has_ports ? wn_get32(l4) : 0)))};
     if (view->flags & WN_VIEW_FRAGMENT)
         found.fragment = fragment_of(ip, l4, view, hash);
