@@ -9,7 +9,7 @@
  */
 #include "queues.h"
 
-/* Twice the longest datagram, since the cost has an allowance for each frame. */
+/* Twice the longest datagram, since each frame costs more than its bytes. */
 #define HELD_COST_MAX (128u * 1024u)
 
 static wn_datagram *entry_of(wn_queues *queues, const wn_run *run)
@@ -87,19 +87,19 @@ wn_run *wn_fragments_admit(wn_queues *queues, wn_run *run)
 {
     wn_held *held = find_held(queues, run);
     if (run->fragment.part == WN_RUN_FIRST_FRAGMENT) {
-        if (!held && run->may_be_cut)
+        if (!held && run->may_have_gaps)
             held = &queues->fragments.held[queues->fragments.n_held++ % WN_HELD_DATAGRAMS];
         if (held)
             discard(queues, held);
         remember(queues, run, WN_DROP_NONE);
-        return run->may_be_cut ? hold(queues, held, run) : run;
+        return run->may_have_gaps ? hold(queues, held, run) : run;
     }
     const wn_datagram *entry = find(queues, run);
     if (entry)
         run->hash = entry->flow;
     if (held)
         return hold(queues, held, run);
-    if (entry ? entry->drop == WN_DROP_NONE : !run->may_be_cut)
+    if (entry ? entry->drop == WN_DROP_NONE : !run->may_have_gaps)
         return run;
     wn_run_drop(queues, run, entry ? entry->drop : WN_C_DROP_OVERLOAD);
     return NULL;

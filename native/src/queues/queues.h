@@ -35,15 +35,15 @@ struct wn_run {
     uint64_t queued_ns;
     wn_fragment fragment;
     uint32_t hash;  /* of its flow */
-    uint32_t cost;  /* bytes, and an allowance for each frame */
+    uint32_t cost;  /* bytes, and a fixed cost for each frame */
     uint16_t first; /* frames before this one were dropped */
     uint16_t n_frames;
     uint16_t loaded_at; /* the index of its first frame in the batch; see wn_runs_load */
     uint16_t forwarder; /* to which it was sent last; WN_FORWARDER_NONE: to none */
-    uint16_t link;      /* see wn_runs_set_link */
+    uint16_t link;      /* by which it left; see WN_LINKS */
     uint8_t family;     /* of that forwarder */
     bool is_received;
-    bool may_be_cut; /* see wn_runs_suspect */
+    bool may_have_gaps; /* see wn_runs_suspect */
     bool is_tcp;
     bool is_ack;    /* a TCP segment without data, or an echo response: no program waits for it */
     bool is_ect;    /* its first packet is of a transport that reacts to ECN (RFC 3168) */

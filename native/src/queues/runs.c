@@ -268,7 +268,7 @@ wn_run *wn_runs_of_copies(wn_queues *queues, const wn_batch *batch)
 void wn_runs_suspect(wn_run *runs)
 {
     for (wn_run *run = runs; run; run = run->next)
-        run->may_be_cut = true;
+        run->may_have_gaps = true;
 }
 
 /* ---- into a batch ------------------------------------------------------------------------------------------- */

@@ -24,7 +24,7 @@
 #define SHORT_LEN 512u
 /* Fragments count as suspect for so long after shedding, which goes on and off many times a second. */
 #define SUSPECT_NS 1000000000u
-/* A TAP queues 1,000 frames, so these are read in a row before the gap of an overflow. The datagram that the gap cuts
+/* A TAP queues 1,000 frames, so these are read in a row before the gap of an overflow. The datagram with the gap
  * begins a little earlier. */
 #define SUSPECT_FRAMES 900u
 
