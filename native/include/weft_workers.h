@@ -18,6 +18,7 @@ typedef struct wn_run wn_run;
 
 /* Make queues that hold `limit` bytes in all and count their drops in `dp`. `seed` varies the hash of flows. */
 wn_queues *wn_queues_new(wn_datapath *dp, size_t limit, uint64_t seed);
+/* Free the queues. `dp` must still exist: the fragments that they hold are counted as dropped. */
 void wn_queues_free(wn_queues *queues);
 /* Put the frames of a batch into runs: captured ones before wn_lookup, received ones after wn_decap. */
 wn_run *wn_runs_copy(wn_queues *queues, const wn_batch *batch);

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import struct
+import weakref
 from collections import Counter as Tally
 from collections import defaultdict
 from itertools import pairwise
@@ -43,7 +44,9 @@ def tag(frame: bytes) -> tuple[int, int]:
 class Queues:
     def __init__(self, limit: int = 8 << 20) -> None:
         self.datapath = Datapath()
-        self.c = ffi.gc(lib.wn_queues_new(self.datapath.c, limit, 1), lib.wn_queues_free)
+        self.c = lib.wn_queues_new(self.datapath.c, limit, 1)
+        # The datapath has to outlive the queues, and ffi.gc frees in no order.
+        weakref.finalize(self, lambda c, _datapath: lib.wn_queues_free(c), self.c, self.datapath)
         self.now_ns = 1000 * MS
         self._batch = Batch()
 
