@@ -62,8 +62,13 @@ class Pair(Net):
 
 @pytest.mark.parametrize("mover", [1, 2], ids=["acceptor", "dialer"])
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_connection_is_replaced_once_if_its_source_is_outdated(mover: int, change: str) -> None:
+@pytest.mark.parametrize("with_outage", [False, True])
+def test_a_connection_is_replaced_once_if_its_source_is_outdated(
+    mover: int, change: str, with_outage: bool
+) -> None:
     net = Pair(mover)
+    if with_outage:  # as when DHCP removes one address before it adds the next
+        net.change("no route")
     net.change(change)
     net.change(change)
     stays = change in ("same source", "no route") or (mover, change) == (1, "rule by source")
@@ -91,6 +96,17 @@ def test_the_connection_stays_if_the_dialer_is_behind_nat() -> None:
     net.change("second uplink")
     net.run(30)
     assert (net.ends(), net.host.dials, net.host.mesh.targets()) == ([], 1, [])
+
+
+def test_an_acceptor_without_its_address_dials_again_from_each_new_one() -> None:
+    net = Pair(1)
+    net.undialable = {2}
+    net.change("address gone")
+    net.undialable = set()
+    net.paths = {"": Path("203.0.113.1", 4)}
+    net.routes.check()
+    net.run(0.1)
+    assert net.ends() == [CloseReason.SUCCEEDED] * 2
 
 
 def test_weave_net_is_not_dialled_a_second_time() -> None:

@@ -80,8 +80,10 @@ class OwnRoutes:
             if (path, chosen) == (each.path, each.chosen):
                 continue
             # an acceptor keeps the address that was dialled, while that has its own route
-            moves = each.outbound or path != each.path
-            each.path, each.chosen = path, chosen
+            moves = each.outbound or path is None or path != each.path
+            each.chosen = chosen
+            if chosen:  # after an outage, compare with the path from before it
+                each.path = path
             has_other = chosen not in ("", each.source)
             each.is_in_doubt = has_other and conn not in silent
             if has_other and (moves or conn in silent):
