@@ -72,7 +72,7 @@ def test_a_connection_is_replaced_once_if_its_source_is_outdated(
     net.change(change)
     net.change(change)
     stays = change in ("same source", "no route") or (mover, change) == (1, "rule by source")
-    assert net.ends() == ([] if stays else [CloseReason.SUCCEEDED] * 2)
+    assert net.ends() == ([] if stays else [CloseReason.SUPERSEDED] * 2)
     assert net.established()
     assert net.host.mesh.terminations == 0
 
@@ -106,7 +106,7 @@ def test_an_acceptor_without_its_address_dials_again_from_each_new_one() -> None
     net.paths = {"": Path("203.0.113.1", 4)}
     net.routes.check()
     net.run(0.1)
-    assert net.ends() == [CloseReason.SUCCEEDED] * 2
+    assert net.ends() == [CloseReason.SUPERSEDED] * 2
 
 
 def test_weave_net_is_not_dialled_a_second_time() -> None:

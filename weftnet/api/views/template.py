@@ -4,9 +4,10 @@
     {{range .Router.Peers}}…{{else}}…{{end}}   {{if .Ready}}…{{else}}…{{end}}   {{- trims -}}
 
 The data consist of what JSON has: dicts, lists, str, numbers, bool, None. A struct is the dict of
-its JSON. A field that a dict does not have is an error.
-In an :class:`OpenMap` (a map in Weave Net) such a field is None, and so is
-any field of None. A field of a part that is ``printable.Absent`` is an error.
+its JSON. A field that a dict does not have is an error. In an :class:`OpenMap` (a map in Weave Net)
+such a field is None, and so is any field of None. A field of a part that is ``printable.Absent`` is
+an error.
+
 None, false, 0 and what is empty are false; None has length 0. Values print as Go prints them:
 lists ``[a b]``, dicts as its structs ``{value …}``, an OpenMap ``map[key:value …]``, None
 ``<no value>`` and inside of others ``<nil>``. Characters that do not print are escaped in values,

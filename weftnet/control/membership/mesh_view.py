@@ -107,7 +107,10 @@ def _links(
 
 def _connection(own: ConnectionStatus) -> ConnectionRecord:
     return ConnectionRecord.of_peer(
-        *(own.peer, own.nick, own.addr, own.state),
+        own.peer,
+        own.nick,
+        own.addr,
+        own.state,
         outbound=own.outbound,
         overlay=own.overlays[-1] if own.overlays else "",
         encrypted=bool(own.sealed),

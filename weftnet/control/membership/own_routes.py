@@ -27,7 +27,7 @@ _NO_ROUTE: Final = os.strerror(errno.ENETUNREACH).lower()
 
 @dataclass(slots=True)
 class _Routed:
-    """A connection, with its own path and the source that the kernel chose at the last check."""
+    """A connection, with its path at the last check that found a route, and the kernel's source."""
 
     addr: str
     source: str
@@ -80,13 +80,13 @@ class OwnRoutes:
             if (path, chosen) == (each.path, each.chosen):
                 continue
             # an acceptor keeps the address that was dialled, while that has its own route
-            moves = each.outbound or path is None or path != each.path
+            must_move = each.outbound or path is None or path != each.path
             each.chosen = chosen
             if chosen:  # after an outage, compare with the path from before it
                 each.path = path
             has_other = chosen not in ("", each.source)
             each.is_in_doubt = has_other and conn not in silent
-            if has_other and (moves or conn in silent):
+            if has_other and (must_move or conn in silent):
                 self._mesh.move(conn)
 
     def _move_silent(self) -> None:

@@ -83,8 +83,8 @@ class Admission:
         existing = self._local.get(new.peer.name)
         if existing is None:
             return self._check_limit(new.peer.name, now)
-        if new.succeeds(existing):
-            return Decision(evict=(existing, Closure(CloseReason.SUCCEEDED)))
+        if new.supersedes(existing):
+            return Decision(evict=(existing, Closure(CloseReason.SUPERSEDED)))
         result = self._local.compare(new)
         is_duplicate = not new.is_of_same_process(existing)
         if is_duplicate or result.refused is not None:

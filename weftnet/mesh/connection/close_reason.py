@@ -51,7 +51,7 @@ class CloseReason(enum.StrEnum):
     OVERLAY_FAILED = "overlay failed"
     SILENT = "datagrams do not get through; trying the other family of IP"
     REPLACED = "replaced by another connection"
-    SUCCEEDED = "replaced by a connection on another route"
+    SUPERSEDED = "replaced by a connection on another route"
     DUPLICATE = "duplicate connection"
     CONNECTION_LIMIT = "connection limit reached"
     SURPLUS = "not needed in a thin mesh"
@@ -108,7 +108,7 @@ POLICIES: Final = {
     CloseReason.SILENT: ClosePolicy(Redial.SOON, notify=True),
     # the peer's router uses the old connection until the new one works
     CloseReason.REPLACED: ClosePolicy(aborted=True),
-    CloseReason.SUCCEEDED: ClosePolicy(aborted=True, failure=False),
+    CloseReason.SUPERSEDED: ClosePolicy(aborted=True, failure=False),
     CloseReason.DUPLICATE: ClosePolicy(notify=True),
     CloseReason.CONNECTION_LIMIT: ClosePolicy(notify=True),
     # frames use the connection until the routes go round it

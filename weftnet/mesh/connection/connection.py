@@ -209,7 +209,7 @@ class Connection:
         ours, theirs = self.features, other.features
         return ours is not None and theirs is not None and ours.uid == theirs.uid
 
-    def succeeds(self, old: Connection) -> bool:
+    def supersedes(self, old: Connection) -> bool:
         """Return True if the dialer has given up ``old``, which it says by the same ID."""
         if not self.is_of_same_process(old) or old.peer_key not in (b"", self.peer_key):
             return False
