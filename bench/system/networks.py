@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-import httpcore
+import httpcore2
 import msgspec
 
 from bench.system import load
@@ -28,7 +28,7 @@ class NetworksResult(msgspec.Struct):
 
 async def _populate(lab: Lab, host: Host, count: int) -> None:
     """Give each of ``count`` networks a container; by the API, since commands take minutes."""
-    async with httpcore.AsyncConnectionPool(uds=str(host.run_path / "weave.sock")) as api:
+    async with httpcore2.AsyncConnectionPool(uds=str(host.run_path / "weave.sock")) as api:
         for number in range(count):
             guest = lab.new_guest(host, f"idle{host.index}-{number}")
             response = await api.request(

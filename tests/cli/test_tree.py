@@ -24,7 +24,7 @@ from weftnet.cli.entry import main
 main()
 print("imported:", *sys.modules)
 """
-_SLOW = {"anyio", "dataclasses", "httpcore", "logging", "pyroute2", "rich", "sqlite3"}
+_SLOW = {"anyio", "dataclasses", "httpcore2", "logging", "pyroute2", "rich", "sqlite3"}
 
 
 def _imported(*words: str) -> set[str]:

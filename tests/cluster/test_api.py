@@ -25,6 +25,8 @@ from weftnet.cluster.watching import reflect
 
 pytestmark = pytest.mark.anyio
 
+TCP_FIN_WAIT2 = 5
+
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[ApiServer]:
@@ -195,7 +197,9 @@ async def test_a_connection_that_is_reset_at_once_is_an_api_error(server: ApiSer
                 tasks.cancel_scope.cancel()
 
 
-async def test_a_get_is_repeated_if_its_idle_connection_has_just_ended(server: ApiServer) -> None:
+async def test_an_ended_idle_connection_is_replaced_and_only_a_get_is_sent_twice(
+    server: ApiServer,
+) -> None:
     server.add_node("n1")
     live: set[SocketStream] = set()
 
@@ -224,8 +228,16 @@ async def test_a_get_is_repeated_if_its_idle_connection_has_just_ended(server: A
         live.clear()
         with pytest.raises(ApiError):  # the server may have acted on it
             await api.request("POST", f"{NAMESPACES}/default/events", body={})
+        await api.request("GET", "/api/v1/nodes/n1")
+        await (ended := live.pop()).send_eof()
+        raw = ended.extra(SocketAttribute.raw_socket)
+        await until(
+            lambda: raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == TCP_FIN_WAIT2,
+            "the client's kernel has the end before the reuse",
+        )
+        await api.request("POST", f"{NAMESPACES}/default/events", body={})
         tasks.cancel_scope.cancel()
-    assert [method for method, _ in server.requests] == ["GET", "GET"]
+    assert [method for method, _ in server.requests] == ["GET", "GET", "GET", "POST"]
 
 
 @pytest.mark.fake_clock

@@ -1,6 +1,6 @@
 """A small, blocking HTTP/1.1 client, over TCP or a Unix socket.
 
-httpcore and http.client take longer to import than most commands run. This client talks only to a
+httpcore2 and http.client take longer to import than most commands run. This client talks only to a
 node's API and to container runtimes, so it has no TLS, no redirects and no proxies.
 
 Ref: RFC 9112 §6.3 (message body length), §7.1 (chunked transfer coding).

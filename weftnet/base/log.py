@@ -27,7 +27,7 @@ from weftnet.base.names import NICKNAME_LEN_MAX
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("kv", "json")
 #: Libraries whose debug records contain every message that they send or receive.
-_CHATTERING: Final = ("pyroute2", "asyncio", "httpcore")
+_CHATTERING: Final = ("pyroute2", "asyncio", "httpcore2")
 
 _FIELDS: Final = "weft_fields"
 #: Fields with MAC addresses. That of a bridge may equal its peer's name.

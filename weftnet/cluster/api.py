@@ -1,7 +1,7 @@
 """A client of the cluster's API server that uses this pod's service account, or a kubeconfig.
 
 The pod's environment holds the server's address. The token and the server's certificate authority
-are files that the kubelet renews, so each request reads them again. The client uses httpcore
+are files that the kubelet renews, so each request reads them again. The client uses httpcore2
 directly. A client library for Kubernetes would keep every object whole, and
 1,000 nodes have 15 MB of JSON.
 
@@ -25,7 +25,7 @@ from urllib.parse import urlencode
 
 import anyio
 import anyio.lowlevel
-import httpcore
+import httpcore2
 import msgspec
 
 from weftnet.base.errors import ConfigError
@@ -58,11 +58,11 @@ _SOCKET_OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000),
 )
-_DISCONNECTS: Final = (httpcore.NetworkError, httpcore.RemoteProtocolError)
+_DISCONNECTS: Final = (httpcore2.NetworkError, httpcore2.RemoteProtocolError)
 _FAILURES: Final = (
-    httpcore.NetworkError,
-    httpcore.ProtocolError,
-    httpcore.TimeoutException,
+    httpcore2.NetworkError,
+    httpcore2.ProtocolError,
+    httpcore2.TimeoutException,
     zlib.error,
     OSError,  # includes TLS errors and unreadable service account files
 )
@@ -161,53 +161,55 @@ class Server(msgspec.Struct, frozen=True):
 class _Connection:
     """At most one connection to the server, which is opened when a request needs it.
 
-    httpcore's own pool would leave a connection open whose TLS handshake was cancelled.
+    httpcore2's own pool would keep one TLS context, and so miss a renewed certificate authority.
     """
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._plain: httpcore.AsyncNetworkStream | None = None
-        self._http: httpcore.AsyncHTTP11Connection | None = None
+        self._plain: httpcore2.AsyncNetworkStream | None = None
+        self._http: httpcore2.AsyncHTTP11Connection | None = None
 
     @property
     def is_reusable(self) -> bool:
-        """Whether the connection is open and can take another request."""
+        """Whether the connection can take another request, unless the server has ended it."""
         return self._http is not None and self._http.is_available() and not self._http.has_expired()
 
     @asynccontextmanager
     async def stream(
         self, method: str, url: str, headers: dict[bytes | str, bytes | str], content: bytes
-    ) -> AsyncIterator[httpcore.Response]:
+    ) -> AsyncIterator[httpcore2.Response]:
         """Send a request and yield its response.
 
-        A server or a load balancer may end an idle connection at the moment of its reuse. A GET
-        is then sent once more, on a new connection (RFC 9112, section 9.3.1).
+        A server or a load balancer may have ended an idle connection; a new one is opened then.
+        If it does so at the moment of the reuse, only a GET is sent once more (RFC 9112, section
+        9.3.1).
         """
         async with AsyncExitStack() as stack:
 
-            async def send(http: httpcore.AsyncHTTP11Connection) -> httpcore.Response:
+            async def send(http: httpcore2.AsyncHTTP11Connection) -> httpcore2.Response:
                 exchange = http.stream(method, url, headers=headers, content=content)
                 return await stack.enter_async_context(exchange)
 
             response = None
             if self._http is not None and self.is_reusable:
-                with suppress(*(_DISCONNECTS if method == "GET" else ())):
+                retried = _DISCONNECTS if method == "GET" else ()
+                with suppress(httpcore2.ConnectionNotAvailable, *retried):
                     response = await send(self._http)
             yield response or await send(await self._connect())
 
-    async def _connect(self) -> httpcore.AsyncHTTP11Connection:
+    async def _connect(self) -> httpcore2.AsyncHTTP11Connection:
         await self.aclose()
         server = self._server
         trusted, name = server.tls_context(), server.given and server.given.server_name
         try:
-            self._plain = await httpcore.AnyIOBackend().connect_tcp(
+            self._plain = await httpcore2.AnyIOBackend().connect_tcp(
                 server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
             )
-        except AttributeError as err:  # httpcore sets options on a socket that uvloop has dropped
-            raise httpcore.ConnectError("connection reset by peer") from err
+        except AttributeError as err:  # httpcore2 sets options on a socket that uvloop has dropped
+            raise httpcore2.ConnectError("connection reset by peer") from err
         tls = await self._plain.start_tls(trusted, name or server.host, timeout=_CONNECT_S)
-        origin = httpcore.Origin(b"https", server.host.encode("ascii"), server.port)
-        self._http = httpcore.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
+        origin = httpcore2.Origin(b"https", server.host.encode("ascii"), server.port)
+        self._http = httpcore2.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
         return self._http
 
     async def aclose(self) -> None:
@@ -319,7 +321,7 @@ class Api:
             opening.deadline = math.inf
             yield self._lines(response)
 
-    async def _lines(self, response: httpcore.Response) -> AsyncIterator[bytes]:
+    async def _lines(self, response: httpcore2.Response) -> AsyncIterator[bytes]:
         """Split a stream into lines; drop an unfinished last line."""
         rest, parts = b"", _body(response)
         while True:
@@ -352,7 +354,7 @@ class Api:
         query: Mapping[str, str] | None,
         content: bytes,
         content_type: str,
-    ) -> AsyncIterator[httpcore.Response]:
+    ) -> AsyncIterator[httpcore2.Response]:
         """Send a request and yield the response if its status is 2xx."""
         target = f"{path}?{urlencode(query)}" if query else path
         try:
@@ -395,7 +397,7 @@ class Api:
     def _error(self, reason: str) -> ApiError:
         return ApiError(f"API server {self.server.authority}: {reason}")
 
-    def _status_error(self, response: httpcore.Response, body: bytes) -> ApiError:
+    def _status_error(self, response: httpcore2.Response, body: bytes) -> ApiError:
         try:
             reason = msgspec.json.decode(body, type=_Status).message
         except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
@@ -415,7 +417,7 @@ class _Status(msgspec.Struct):
     message: str = ""
 
 
-async def _body(response: httpcore.Response) -> AsyncIterator[bytes]:
+async def _body(response: httpcore2.Response) -> AsyncIterator[bytes]:
     """Yield the pieces of a body, decompressed."""
     headers = {name.lower(): value for name, value in response.headers}
     is_gzip = headers.get(b"content-encoding") == b"gzip"
@@ -435,7 +437,7 @@ async def _body(response: httpcore.Response) -> AsyncIterator[bytes]:
                 await anyio.lowlevel.checkpoint()
 
 
-async def _read(response: httpcore.Response) -> bytes:
+async def _read(response: httpcore2.Response) -> bytes:
     """Read a body to its end.
 
     Raises:

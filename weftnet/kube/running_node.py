@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
-import httpcore
+import httpcore2
 import msgspec
 
 from weftnet.api.http_addr import UnixAddr, parse_http_addrs
@@ -90,8 +90,8 @@ async def read_report(http_addr: str) -> Report | None:
     """Return the report of the router at one of these addresses; None if none responds."""
     for addr in parse_http_addrs(http_addr):
         path, host = (str(addr), "localhost") if isinstance(addr, UnixAddr) else (None, str(addr))
-        failures = (httpcore.NetworkError, httpcore.ProtocolError, msgspec.DecodeError)
-        async with httpcore.AsyncConnectionPool(uds=path) as pool:
+        failures = (httpcore2.NetworkError, httpcore2.ProtocolError, msgspec.DecodeError)
+        async with httpcore2.AsyncConnectionPool(uds=path) as pool:
             with anyio.move_on_after(_TIMEOUT_S), suppress(*failures):
                 headers = [("Accept", "application/json")]
                 response = await pool.request("GET", f"http://{host}/report", headers=headers)

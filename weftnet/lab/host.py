@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import anyio
-import httpcore
+import httpcore2
 import msgspec
 
 from weftnet.base.importing import code_directory
@@ -333,14 +333,14 @@ class Host(Machine):
 
     async def _get_json(self, path: str) -> bytes:
         # a control process that replaces another may not listen yet
-        api = httpcore.AsyncConnectionPool(uds=str(self.run_path / "weave.sock"), retries=4)
+        api = httpcore2.AsyncConnectionPool(uds=str(self.run_path / "weave.sock"), retries=4)
         try:
             with anyio.fail_after(_REPORT_TIMEOUT_S):
                 async with api:
                     response = await api.request(
                         "GET", f"http://localhost{path}", headers={"Accept": "application/json"}
                     )
-        except (TimeoutError, httpcore.NetworkError, httpcore.ProtocolError) as err:
+        except (TimeoutError, httpcore2.NetworkError, httpcore2.ProtocolError) as err:
             raise CommandError(f"{self.name}: no report: {err!r}") from err
         if response.status != HTTPStatus.OK:
             raise CommandError(f"{self.name}: no report: {response.status} {response.content!r}")

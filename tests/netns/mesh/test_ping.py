@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from urllib.parse import urlencode
 
-import httpcore
+import httpcore2
 import pytest
 
 from tests.netns.containers.names import new_container
@@ -28,7 +28,7 @@ PING_BY_VXLAN = "udp dport 6784 @th,128,48 0x027765667401"
 
 async def ping_all(host: Host, **fields: object) -> dict[str, dict]:
     url = f"http://weft/ping?{urlencode({'interval': 0.05, **fields})}"
-    async with httpcore.AsyncConnectionPool(uds=str(host.run_path / "weave.sock")) as api:
+    async with httpcore2.AsyncConnectionPool(uds=str(host.run_path / "weave.sock")) as api:
         lines = map(json.loads, (await api.request("POST", url)).content.splitlines())
     return {each["Target"]: each for each in lines if each["Type"] == "result"}
 
