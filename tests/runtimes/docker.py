@@ -107,6 +107,8 @@ class Docker:
     def __init__(self, host: Host, options: Sequence[str] = ()) -> None:
         self.host = host
         self.options = list(options)
+        #: The command that runs dockerd, if any.
+        self.wrapper: Sequence[str] = ()
         #: The daemon's socket, as seen from outside the lab.
         self.socket = host.run_path / "docker.sock"
         self.environment = {
@@ -126,6 +128,7 @@ class Docker:
         host = self.host
         (host.run_path / "docker.pid").unlink(missing_ok=True)
         self.daemon = host.spawn(
+            *self.wrapper,
             "dockerd",
             "--containerd=/run/containerd/docker.sock",
             "--storage-driver=vfs",

@@ -89,6 +89,14 @@ def test_missing_access_is_named(hosts: Hosts, missing: str) -> None:
     assert line.endswith(f"create it with {missing}")
 
 
+def test_a_snap_is_sent_to_the_package(hosts: Hosts) -> None:
+    root = "-v /:/host:rslave -v /etc:/host/run/hostfs/etc"
+    hosts[0].shell("mkdir -p /var/lib/snapd; ln -s /run/hostfs /var/lib/snapd/hostfs")
+    line = refusal(hosts[0], f"docker run --rm {' '.join(ACCESS[:-1])} {root} {NAME} docker-node")
+    hosts[0].shell("rm -r /var/lib/snapd")
+    assert "Docker is a snap" in line
+
+
 def test_start(hosts: Hosts) -> None:
     first, second = hosts
     another = f"docker run --rm {' '.join(ACCESS)} {NAME} docker-node"

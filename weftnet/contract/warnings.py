@@ -541,6 +541,19 @@ class WarningCode(StrEnum):
             "any other with `-d weave --ipam-driver weave`."
         ),
     )
+    DOCKER_CONTAINER = (
+        "docker-container",
+        _ERROR,
+        (
+            "A container runs on a network of the Docker driver, but the node cannot do its part "
+            "in it. The container may have no name, resolve none of other hosts, and lack routes."
+        ),
+        (
+            "The text of the warning names the cause. dockerd has to serve `/var/run/docker.sock`. "
+            "With a mount namespace of its own, it also needs its default `--pidfile`, or the "
+            "snap's. The node tries again every 30 s."
+        ),
+    )
     DOCKER_DNS = (
         "docker-dns",
         _WARNING,

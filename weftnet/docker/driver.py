@@ -149,7 +149,7 @@ class DockerDriver:
         if self._listen_failure is not None:
             yield self._listen_failure
         if self._sync is not None:
-            yield from self._sync.warnings
+            yield from self._sync.warnings()
         yield from self._networks.warnings()
 
     async def remove_networks(self) -> None:

@@ -81,6 +81,7 @@ class Endpoint(msgspec.Struct, eq=False):
     - ``awaits_placement``: the node has yet to configure its interface.
     - ``is_settled``: Docker has called EndpointOperInfo since Join.
     - ``is_unique``: Docker has described its container, which is no replica.
+    - ``problem``: why the node's work in its container has failed; each comparison repeats it.
     - ``deleted``: exists from DeleteEndpoint on, and is set when the detach is over.
     """
 
@@ -95,6 +96,7 @@ class Endpoint(msgspec.Struct, eq=False):
     awaits_placement: bool = False
     is_settled: bool = False
     is_unique: bool = False
+    problem: str = ""
     deleted: anyio.Event | None = None
 
     @property

@@ -15,7 +15,8 @@ from __future__ import annotations
 import errno
 import re
 import string
-from collections.abc import Awaitable, Callable, Container
+import time
+from collections.abc import Awaitable, Callable, Container, Iterator
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_interface
 from typing import Final
 
@@ -23,9 +24,10 @@ import anyio
 from anyio.abc import TaskGroup
 from msgspec.structs import replace
 
-from weftnet.base.errors import ClaimConflictError, ConfigError
+from weftnet.base.errors import ClaimConflictError, ConfigError, WeftError
 from weftnet.base.ip import Family, Interface
 from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.timer_scale import scaled
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
@@ -33,6 +35,7 @@ from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description, Membership
 from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import NamedNetwork, is_replica
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
 from weftnet.docker.messages import (
     WAIT_S,
@@ -48,6 +51,7 @@ from weftnet.docker.routes import overlap
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.settings import Network, check_endpoint_options
 from weftnet.linux import link_requests as req
+from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link, read_link
 
@@ -58,6 +62,13 @@ _OFFERED: Final = re.compile("vethwg[0-9a-z]{9}")
 _ISOLATED_PREFIX: Final = "eth"
 #: The route type 1 has no gateway.
 _MULTICAST: Final = {"Destination": str(req.MULTICAST), "RouteType": 1}
+#: Time that Docker has to describe the container of a new endpoint, also while it starts many.
+_DESCRIBED_S: Final = scaled(120.0)
+_UNDESCRIBED: Final = "Docker's API has not described it; dockerd has to serve /var/run/docker.sock"
+_UNREADABLE: Final = (
+    "a dockerd with a mount namespace of its own needs its default --pidfile, and the node "
+    "CAP_SYS_PTRACE"
+)
 #: Gives the host an address in a network, from a range if there is one.
 JoinHost = Callable[[NamedNetwork, IPv4Network | None], Awaitable[IPv4Address]]
 
@@ -101,6 +112,27 @@ class Endpoints:
     def find(self, port: str) -> Attachment | None:
         """Return the attachment with this host end."""
         return next((each for each in self._registry.records if each.host_ifname == port), None)
+
+    def has_problem(self, port: str) -> bool:
+        """Return whether the node's work in the container behind this host end has failed."""
+        return (endpoint := self._table.get(port)) is not None and bool(endpoint.problem)
+
+    def warnings(self, *, is_connected: bool) -> Iterator[NodeWarning]:
+        """Yield an error if containers run without their names or routes."""
+        failed, now = [], time.time()
+        for record in filter(is_endpoint, self._registry.records):
+            endpoint = self._table.get(record.host_ifname)
+            # one that Docker lists without a container is only a leftover
+            may_run = not is_connected or (endpoint is not None and endpoint.sandbox)
+            if endpoint is not None and endpoint.problem:
+                failed.append((record, endpoint.problem))
+            elif may_run and not record.netns and now - record.made_at_s > _DESCRIBED_S:
+                failed.append((record, _UNDESCRIBED))
+        for record, problem in failed[:1]:
+            more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
+            name = record.label or f"at {record.addresses[0].ip}"
+            text = f"Docker's container {name}{more} may lack names and routes: {problem}"
+            yield NodeWarning(WarningCode.DOCKER_CONTAINER, text, subject=record.host_ifname)
 
     async def restore(self) -> None:
         """Serve the endpoints that the node had before its start."""
@@ -344,11 +376,17 @@ class Endpoints:
 
     async def describe(self, container: Description) -> list[str]:
         """Apply Docker's description; return the driver's networks that have an interface there."""
-        ours = [
-            network
-            for network, member in container.networks.items()
-            if member.endpoint and await self._identify(member, container)
-        ]
+        ours = []
+        for network, member in container.networks.items():
+            try:
+                if member.endpoint and await self._identify(member, container):
+                    ours.append(network)
+            except WeftError as err:  # its start is over, so no wait would help
+                endpoint = self._table.get(port_of(member.endpoint))
+                if endpoint is not None and not endpoint.has_left:
+                    is_hidden = isinstance(err, NetnsError | NetnsGoneError)
+                    endpoint.problem = f"{err}; {_UNREADABLE}" if is_hidden else str(err)
+                raise
         self._sandboxes.describe(container)
         return ours
 

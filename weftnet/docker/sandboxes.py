@@ -119,7 +119,9 @@ class Sandboxes:
             self.leave(endpoint)
         sandbox = self._by_path.setdefault(path, _Sandbox(path))
         endpoint.sandbox, sandbox.joined[endpoint] = path, record
-        if is_new:
+        if endpoint.problem:
+            self._soon(partial(self._repair, endpoint), sandbox)
+        elif is_new:
             self._soon(partial(self._finish, endpoint), sandbox)
         return is_new
 
@@ -167,6 +169,7 @@ class Sandboxes:
         had_setup, sandbox = endpoint.has_setup, self._by_path.get(endpoint.sandbox)
         self._table.configure(endpoint, Setup())
         endpoint.sandbox, endpoint.awaits_placement, endpoint.is_settled = "", False, False
+        endpoint.problem = ""
         if sandbox is None:
             return
         del sandbox.joined[endpoint]
@@ -205,7 +208,10 @@ class Sandboxes:
                 await step(sandbox)
             except (WeftError, TimeoutError) as err:
                 if endpoints and endpoints <= sandbox.joined.keys():  # not overtaken by a Leave
-                    fields = kv(netns=sandbox.path, err=str(err) or "Docker has not set it up")
+                    reason = str(err) or "Docker has not set up its interface"
+                    for each in endpoints:
+                        each.problem = str(err) or each.problem or reason
+                    fields = kv(netns=sandbox.path, err=reason)
                     log.warning("cannot configure a container's interface", extra=fields)
 
         self._tasks.start_soon(attempt)
@@ -236,6 +242,12 @@ class Sandboxes:
                         await host.run(host.attacher.finish, netns, port)
         await self._redirect(sandbox)
         await self._table.save()
+
+    async def _repair(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
+        """Repeat all work for an endpoint after a failure."""
+        await self._finish(endpoint, sandbox)
+        await self._reconcile(sandbox)
+        endpoint.problem = ""
 
     async def _await_gateway(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
         """Displace Docker's default route as soon as it appears, unless the start ends without."""

@@ -70,7 +70,7 @@ class EngineSync:
         names: NameService | None,
         tasks: TaskGroup,
     ) -> None:
-        self.warnings: list[NodeWarning] = []
+        self._network_warnings: list[NodeWarning] = []
         self._engine = engine
         self._registry = registry
         self._pools = pools
@@ -99,6 +99,11 @@ class EngineSync:
     def is_connected(self) -> bool:
         """True while Docker's events arrive."""
         return self._is_connected
+
+    def warnings(self) -> list[NodeWarning]:
+        """Return what is wrong with the driver's containers, and with its networks in Docker."""
+        containers = self._endpoints.warnings(is_connected=self._is_connected)
+        return [*containers, *self._network_warnings]
 
     def notify(self, notice: Notice) -> None:
         """Handle an event of Docker, or the start or end of their stream."""
@@ -179,7 +184,7 @@ class EngineSync:
         async with self._changing.hold(DEFAULT_NETWORK):
             is_reset = anyio.current_time() < self._reset_until
             problem = None if is_reset else await self._create_default_network()
-        self.warnings = warnings if problem is None else [problem, *warnings]
+        self._network_warnings = warnings if problem is None else [problem, *warnings]
         if self._is_new:
             names = {each.name for each in networks}
             failed = await self._failed_starts(names)
@@ -195,7 +200,8 @@ class EngineSync:
             container = containers.get(record.host_ifname)
             if container is None or container.startswith("ep-"):
                 continue
-            if self._is_new or container != record.container:
+            has_problem = self._endpoints.has_problem(record.host_ifname)
+            if self._is_new or container != record.container or has_problem:
                 await _logged(self._identify, container)
         await self._endpoints.remove_unclaimed()
 

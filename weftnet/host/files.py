@@ -8,22 +8,35 @@ the directory ``proc``, any other in ``root``, and symbolic links are followed a
 Files of the network namespace, such as ``/proc/sys/net`` and ``/sys/class/net``, need no
 translation: the node runs in the host's network namespace, so its own files show the host's state.
 
-Source of truth: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``).
+dockerd may have a mount namespace of its own, as in Ubuntu's snap. The host then has only an empty
+file where Docker has mounted a container's network namespace, which is opened below dockerd's root.
+
+Source of truth: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``),
+docs/protocol/docker.md#dockers-mount-namespace.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.netns import Netns
 from weftnet.options.common import PROC
 
 #: The limit of symbolic links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
+#: The form of Docker's ``SandboxKey``, below any ``--exec-root``.
+_SANDBOX_KEY: Final = re.compile("/.*/netns/[0-9a-f]{12}")
+#: dockerd's default, and the snap's. Unlike its API, the file is there while it starts containers.
+_DOCKER_PID_FILES: Final = ("/var/run/docker.pid", "/run/snap.docker/docker.pid")
+_PID_LEN_MAX: Final = 16
 
 
 class HostFiles(msgspec.Struct, frozen=True):
@@ -90,13 +103,33 @@ class HostFiles(msgspec.Struct, frozen=True):
         return "/".join([self.root, *done]) or "/"
 
     def netns(self, path: str) -> Netns:
-        """Open the network namespace at this path of the host.
+        """Open the network namespace at this path of the host, or of its dockerd.
 
         Raises:
             ConfigError: as :meth:`path`.
             NetnsError, NetnsGoneError, PlatformError: as :meth:`Netns.open`.
         """
-        return Netns.open(path, at=self.path(path))
+        try:
+            return Netns.open(path, at=self.path(path))
+        except (NetnsError, NetnsGoneError):
+            for root in self._docker_roots() if _SANDBOX_KEY.fullmatch(path) else ():
+                try:
+                    return Netns.open(path, at=HostFiles(root, self.proc).path(path))
+                except (NetnsError, NetnsGoneError):
+                    continue
+                except PlatformError as err:  # to callers, still a namespace that may yet appear
+                    raise NetnsError(
+                        f"{path} is not mounted here, and below {root}: {err}"
+                    ) from err
+            raise
+
+    def _docker_roots(self) -> Iterator[str]:
+        """Yield the root directory of each dockerd."""
+        for path in _DOCKER_PID_FILES:
+            with suppress(OSError, ValueError):
+                process = Path(self.proc, str(int(self.read(path, _PID_LEN_MAX) or b"")))
+                if process.stat().st_uid == 0:  # the id in a stale file may be any user's by now
+                    yield f"{process}/root"
 
     def read(self, path: str, most: int) -> bytes | None:
         """Read the first ``most`` bytes of a file of the host; return None if it does not exist.

@@ -51,8 +51,8 @@ DEFAULT_PATHS: Final = (
     "/var/lib/weave/weavedata.db",
     "/var/lib/weave/weave-netdata.db",
 )
-#: The script ``weave`` keeps the file in a volume without a name.
-_VOLUMES: Final = "/var/lib/docker/volumes"
+#: The script ``weave`` keeps the file in a volume without a name. The second is the snap's.
+_VOLUMES: Final = ("/var/lib/docker/volumes", "/var/snap/docker/common/var-lib-docker/volumes")
 _IN_VOLUME: Final = "*/_data/weavedata.db"
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 _SIZE_MAX: Final = 256 << 20
@@ -245,7 +245,7 @@ def is_weave_state(path: Path) -> bool:
 
 
 def _in_volumes(files: HostFiles) -> list[Path]:
-    paths = sorted(Path(files.path(_VOLUMES)).glob(_IN_VOLUME))
+    paths = sorted(one for each in _VOLUMES for one in Path(files.path(each)).glob(_IN_VOLUME))
     return [path for path in paths if _ANONYMOUS.fullmatch(path.parts[-3]) and is_weave_state(path)]
 
 

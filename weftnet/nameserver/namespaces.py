@@ -56,7 +56,7 @@ from weftnet.nameserver.server import Upstream
 
 log = logging.getLogger(__name__)
 
-#: Time between two checks for the namespace, and for how long they are made.
+#: Time between two checks for the namespace, and for how long they are made without an event.
 _POLL_S: Final = 0.004
 _WAIT_S: Final = 120.0
 #: Limits the work for a container that keeps changing its addresses.
@@ -139,6 +139,7 @@ class NamespaceServers:
             self._set_scope(space)
             space.responder.is_paused = False
             space.described.set()
+            space.changed.set()
 
     def leave(self, port: str) -> None:
         """Stop serving the interface with this host end, and its namespace with the last one."""
@@ -235,7 +236,7 @@ class NamespaceServers:
     async def _serve(self, path: str, space: _Namespace, bridge: str) -> None:
         """Serve until the last attachment leaves; try again after a failure."""
         try:
-            with space.cancel, space.given or await self._wait_for(path) as netns:
+            with space.cancel, space.given or await self._wait_for(path, space) as netns:
                 # after a quick reconnect, the earlier server may still have its table
                 async with self._locks.hold(path):
                     for pause_s in _RETRIES_S:
@@ -248,7 +249,7 @@ class NamespaceServers:
                         await anyio.sleep(pause_s)
                     await self._serve_in(netns, space, bridge)
         except* (WeftError, OSError) as group:
-            space.problem = _reason(group) or f"{path} does not appear"
+            space.problem = _reason(group)
             log.warning("cannot serve DNS in a container", extra=kv(err=space.problem))
         finally:
             space.served.set()
@@ -292,10 +293,11 @@ class NamespaceServers:
                             )
                             await server.enter_async_context(_serving(space, behind, wanted))
 
-    async def _wait_for(self, path: str) -> Netns:
-        with anyio.fail_after(_WAIT_S):
-            while (netns := self._open(path)) is None:  # noqa: ASYNC110 - a mount has no event
-                await anyio.sleep(_POLL_S)
+    async def _wait_for(self, path: str, space: _Namespace) -> Netns:
+        """Wait for a mount, which has no event. The Docker driver reports one that stays away."""
+        polls_until = anyio.current_time() + _WAIT_S
+        while (netns := self._open(path)) is None:
+            await space.changed.wait(_POLL_S if anyio.current_time() < polls_until else None)
         return netns
 
     def _exists(self, path: str) -> bool:

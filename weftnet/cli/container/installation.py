@@ -47,6 +47,8 @@ _SPEC: Final = (
     b"containers on its networks that have a restart policy)\n"
 )
 _SPECS: Final = tuple(f"/etc/docker/plugins/{name}.spec" for name in DRIVERS)
+#: snapd mounts the host's root there for a snap. On the host itself, that directory is empty.
+_SNAPS_HOST: Final = "/var/lib/snapd/hostfs/etc"
 #: NET_ADMIN, NET_RAW, SYS_CHROOT, SYS_PTRACE, SYS_ADMIN
 _CAPABILITIES: Final = sum(1 << bit for bit in (12, 13, 18, 19, 21))
 
@@ -55,6 +57,11 @@ def enter() -> None:
     """Check the container, and link the host's files and programs into it. Raises ConfigError."""
     if not Path("/.dockerenv").exists():
         raise ConfigError("this command is for a container of Docker; on a host, use weft launch")
+    if Path(HOST.path(_SNAPS_HOST)).is_dir():
+        raise ConfigError(
+            f"Docker is a snap, so {HOST_ROOT} is the snap's root and not the host's; remove this "
+            "container, install Weftnet's package on the host, and run 'weft launch --detach'"
+        )
     if missing := _missing_options():
         raise ConfigError(f"the container lacks access to its host; create it with {missing}")
     if not Path(HOST.path(str(DOCKER_SOCKET))).is_socket():
