@@ -54,6 +54,7 @@ nav:
       - guides/docker.md
       - guides/reverse-proxy.md
       - guides/node-container.md
+      - guides/system-containers.md
       - guides/containers.md
       - guides/podman.md
       - guides/cni.md

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from weftnet.base.errors import PlatformError
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath, addr_to_c
 
@@ -58,6 +59,8 @@ def load_error(step: int, code: int) -> PlatformError:
             "permission denied; it needs CAP_BPF, CAP_PERFMON and CAP_NET_ADMIN, or root, "
             "and before Linux 5.11 CAP_SYS_RESOURCE"
         )
+        if in_user_namespace():
+            reason = "not permitted in a user namespace"
     return PlatformError("load", _STEPS[step], reason, code)
 
 

@@ -463,6 +463,15 @@ class WarningCode(StrEnum):
         "Another program keeps removing the node's rules, and the node keeps restoring them.",
         "Find the program with `nft monitor`, and have it flush only its own tables.",
     )
+    USER_NAMESPACE = (
+        "user-namespace",
+        _INFO,
+        (
+            "The node runs in a user namespace, such as an unprivileged container of Proxmox, LXC "
+            "or Incus. It may load no BPF program there, and its rules may rewrite no packet."
+        ),
+        "For the fast path, run the node in a virtual machine, or on the machine itself.",
+    )
     BRIDGE_NETFILTER_MISSING = (
         "bridge-netfilter-missing",
         _ERROR,
@@ -586,6 +595,15 @@ class WarningCode(StrEnum):
             "Stop the other DNS server, choose other addresses with `--dns-listen-address`, or "
             "turn DNS off with `--no-dns`."
         ),
+    )
+    DNS_PORT_BOUND = (
+        "dns-port-bound",
+        _INFO,
+        (
+            "The kernel refuses the rules that redirect port 53, as in a user namespace or without "
+            "`nft_nat`. DNS works, but no other server can have that port on all addresses."
+        ),
+        "Give the other server one address, as in `-p 192.0.2.1:53:53/udp`.",
     )
     DNS_CLIENT_LIMITED = (
         "dns-client-limited",

@@ -31,6 +31,7 @@ from weftnet.base.address_plan import PREFIX_BITS, AddressPlan
 from weftnet.base.log import kv
 from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.base.trigger import Trigger
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.containers.service import ContainerService
 from weftnet.contract.floods import GROUPS_MAX, Receives
 from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
@@ -401,5 +402,7 @@ class FloodService:
             "the bridge is joined to a LAN": self._has_lan(),
             "another policy controller may drop IGMP and MLD": self._options.expect_npc,
             "the network has old routers": self._has_old_peers,
+            # the packet filter then keeps the reports of isolated networks from the router
+            "it has IPv6 in a user namespace": self._plan.prefix and in_user_namespace(),
         }
         return next((reason for reason, applies in reasons.items() if applies), "")

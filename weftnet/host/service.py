@@ -28,6 +28,7 @@ from weftnet.base.ip import Family, Interface, Network
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
@@ -130,6 +131,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             docker_driver=self.docker_driver,
             port_security=self.port_security,
             revoked_flows=self.revoked_flows,
+            rewrites=not in_user_namespace(),
         )
 
 
@@ -361,6 +363,11 @@ class HostService:
             found.append(NodeWarning(WarningCode.PACKET_FILTER_DENY, text, deny.remedy))
         if any(each.has_conflict for each in firewalls.values()):
             found.append(_CONFLICT)
+        if in_user_namespace():
+            text = "in a user namespace, the node has neither fast path nor flow cache"
+            if self.settings.plan.prefix is not None:
+                text += ", and with IPv6 receives the multicast of all groups"
+            found.append(NodeWarning(WarningCode.USER_NAMESPACE, text))
         if self._netfilter.problem:
             found.append(NodeWarning(WarningCode.BRIDGE_NETFILTER_MISSING, self._netfilter.problem))
         return HostView(

@@ -15,6 +15,7 @@ Source of truth: Linux include/uapi/linux/netlink.h.
 
 from __future__ import annotations
 
+import errno
 import os
 import socket
 import struct
@@ -46,6 +47,11 @@ _ATTR_MSG: Final = 1
 _ATTRIBUTE: Final = struct.Struct("=HH")
 _TYPE_MASK: Final = 0x3FFF
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
+#: The cause of EMSGSIZE. An old nft stays at the default size; others go up to the maximum.
+SMALL_BUFFER: Final = (
+    "the transaction exceeds the socket's buffer, which root of a user namespace cannot force; "
+    "outside of this container, raise the sysctls net.core.wmem_default and net.core.wmem_max"
+)
 
 
 def split(datagram: _Buffer) -> Iterator[tuple[int, int, int, _Buffer]]:
@@ -188,7 +194,12 @@ class NetlinkSocket:
                 self._socket.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, len(datagram))
             except PermissionError:  # the size is then limited by net.core.wmem_max
                 self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, len(datagram))
-        self._socket.send(datagram)
+        try:
+            self._socket.send(datagram)
+        except OSError as err:
+            if err.errno == errno.EMSGSIZE:
+                raise OSError(err.errno, SMALL_BUFFER) from err
+            raise
         awaited = sum(bool(flags & ACK) for _, flags, _ in requests)
         while awaited:
             for kind, flags, _, message in split(self._socket.recv(RECEIVE_LEN)):

@@ -11,7 +11,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -23,6 +23,7 @@ from anyio.abc import TaskGroup
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.listeners import is_held_by, udp_listeners
@@ -68,6 +69,12 @@ def explain(address: Address, error: OSError) -> NodeWarning:
     return NodeWarning(WarningCode.DNS_LISTEN_FAILED, text, remedy, where)
 
 
+def _why_refused(error: OSError) -> str:
+    if error.errno == errno.EPERM and in_user_namespace():
+        return "this kernel lets no rule of a user namespace rewrite a port"
+    return (error.strerror or str(error)).lower()
+
+
 class _Running(msgspec.Struct):
     server: DnsServer
     scope: anyio.CancelScope
@@ -99,6 +106,8 @@ class Listeners:
         self._clients = clients
         self._proc = proc
         self._redirects = redirects
+        #: Why the kernel has refused the redirection.
+        self._refusal = ""
         self._tables = RewriteTables(dns_table_name(bridge))
         #: Whether each other socket on port 53 is for a published port, by its inode.
         self._is_published: dict[int, bool] = {}
@@ -131,7 +140,8 @@ class Listeners:
                 if err.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
                     errors = {each: err for each in wanted if each[0] not in self.hosts}
                 else:
-                    log.warning("cannot redirect port 53, binding it", extra=kv(err=err))
+                    self._refusal = _why_refused(err)
+                    log.warning("cannot redirect port 53, binding it", extra=kv(err=self._refusal))
                     self._redirects = False
                     self.close()
         if not self._redirects:
@@ -151,6 +161,16 @@ class Listeners:
             if address[0] not in self.hosts:
                 log.info("listening for DNS", extra=kv(addr=join_host_port(*address)))
         self.hosts = {host for host, _ in self.addresses}
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield why DNS is not served on an address, and why port 53 is bound."""
+        yield from self.problems.values()
+        if self._refusal:
+            yield NodeWarning(
+                WarningCode.DNS_PORT_BOUND,
+                f"the node binds port 53, since it cannot redirect it: {self._refusal}",
+                "give any other DNS server of this host a single address",
+            )
 
     async def watch_others(self, on_change: Callable[[], None]) -> None:
         """Report new servers on port 53. The kernel has no event, so queries trigger a check."""

@@ -436,7 +436,7 @@ class NameService:
         return address in self._listeners.hosts
 
     def _warnings(self) -> Iterator[NodeWarning]:
-        yield from self._listeners.problems.values()
+        yield from self._listeners.warnings()
         yield from self.namespaces.warnings()
         yield from self._clients.warnings()
         if anywhere := " and ".join(filter(self._serves, ANYWHERE)):

@@ -251,7 +251,9 @@ def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
     yield "translated by the host", [_FOR_HOST, _goto("from-host")]
     if Family.IPV6 in isolation.families:
         rename = {"mangle": {"key": _SOURCE6, "value": _REPORTER}}
-        yield "MLD for routers", [_TO_ROUTER, *_MLD_REPORT, _FROM_CLOSED, rename]
+        # unmarked, they would reach other hosts' containers; this host then listens to all groups
+        verdict = rename if rules.rewrites else DROP
+        yield "MLD for routers", [_TO_ROUTER, *_MLD_REPORT, _FROM_CLOSED, verdict]
     yield "the receiver's host decides", [_TO_ROUTER, RETURN]
     if Family.IPV6 in isolation.families:
         yield "MLD of closed ports", [*_MLD_REPORT, _FROM_CLOSED, DROP]

@@ -131,6 +131,7 @@ class HostRules:
       :mod:`weftnet.host.firewall.firewall`.
     - ``outbound``: see :mod:`weftnet.host.firewall.outbound`.
     - ``isolation``: the isolated networks of all hosts, None if there are none.
+    - ``rewrites``: false if rules may not write to a packet, as in a user namespace.
     - ``isolated_bridges``: the bridges that container runtimes close to their other networks.
     - ``network_addresses``, ``anycast``: the host's own addresses in these, and the numbers of the
       gateways that every host has.
@@ -159,6 +160,7 @@ class HostRules:
     untracked: frozenset[Family] = frozenset()
     outbound: tuple[Network, ...] = ()
     isolation: Isolation | None = None
+    rewrites: bool = True
     isolated_bridges: frozenset[str] = frozenset()
     network_addresses: tuple[Interface, ...] = ()
     anycast: tuple[IPv4Address, ...] = ()

@@ -25,6 +25,8 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError
+from weftnet.base.user_namespace import in_user_namespace
+from weftnet.linux.netlink import SMALL_BUFFER
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.nft_chains import KernelRule, dump_chains, dump_rules, has_owner
 
@@ -323,6 +325,8 @@ def _denial(operation: str, subject: str) -> NftError:
     reason = "permission denied; run as root"
     if os.geteuid() == 0:
         reason = "not permitted: CAP_NET_ADMIN is missing, or another program owns the table"
+        if in_user_namespace():
+            reason += ", or the kernel denies this to a user namespace"
     return NftError(operation, subject, reason, errno.EPERM)
 
 
@@ -330,6 +334,8 @@ async def _failure(operation: str, subject: str, status: int, stderr: str) -> Nf
     """Build an exception of one line, from nft's first error and what its version explains."""
     if _DENIED in stderr:
         return _denial(operation, subject)
+    if os.strerror(errno.EMSGSIZE) in stderr and in_user_namespace():
+        return NftError(operation, subject, SMALL_BUFFER, errno.EMSGSIZE)
     installed = await version()
     lines = [line.strip()[:_STDERR_LEN_MAX] for line in stderr.splitlines() if line.strip()]
     reasons = ([line for line in lines if "rror" in line] or lines)[:1]

@@ -22,6 +22,7 @@ import msgspec
 from weftnet.base.log import kv
 from weftnet.base.readiness import Readiness
 from weftnet.base.trigger import Trigger
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.cluster.api import Api
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
@@ -179,6 +180,9 @@ class DomainService:
         """Yield the reasons why rules with domain names may allow nothing new."""
         if not self.sets.pods:
             return
+        if in_user_namespace():  # the kernel may drop a packet whose verdict replaces it
+            text = "in a user namespace, DNS over TCP may time out where domainNames would reset it"
+            yield NodeWarning(WarningCode.USER_NAMESPACE, text, subject="domainNames")
         known = self._resolvers.current
         if self._problem:
             text = f"cannot divert DNS responses to netfilter queue {QUEUE}: {self._problem}"
