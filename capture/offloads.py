@@ -15,6 +15,7 @@ import re
 from typing import Final
 
 from weftnet.base.errors import NetlinkError
+from weftnet.linux.kernel import kernel_version
 
 #: Features whose work native/src/encapsulation/segment.c and lookup.c can do.
 _SUPPORTED: Final = frozenset(
@@ -62,9 +63,3 @@ def _is_supported(name: str) -> bool:
     if name == _UDP_SEGMENTATION:
         return kernel_version(os.uname().release) >= _UDP_SEGMENTATION_SINCE
     return name in _SUPPORTED or not _OFFLOADS.match(name)
-
-
-def kernel_version(release: str) -> tuple[int, int]:
-    """Return (major, minor) of a release such as ``6.1.0-28-amd64``; (0, 0) if unreadable."""
-    found = re.match(r"(\d+)\.(\d+)", release)
-    return (int(found[1]), int(found[2])) if found else (0, 0)

@@ -8,7 +8,8 @@ from pyroute2.ethtool.ioctl import IoctlEthtool
 
 from tests.native.namespace import in_new_netns
 from weftnet.base.errors import NetlinkError
-from weftnet.capture.offloads import disable_unsupported_offloads, kernel_version
+from weftnet.capture.offloads import disable_unsupported_offloads
+from weftnet.linux.kernel import kernel_version
 
 
 def features(interface: str) -> dict[str, bool]:

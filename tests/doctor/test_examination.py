@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from tests.control.processes import ROOT, weft
+from tests.host.firewall.kernels import lacking
 from tests.host.netns_host import ruleset, sh
 from tests.native.namespace import in_new_netns
 from weftnet.base.address_plan import parse_plan
@@ -82,6 +83,21 @@ def test_before_the_first_launch(monkeypatch: pytest.MonkeyPatch) -> None:
         assert found()["forward policy"] == "fail"
     sh("iptables-nft -A FORWARD -s 10.0.0.0/8 -j DROP")
     assert found()["forward policy"] == "fail"
+
+
+@pytest.mark.slow
+@in_new_netns
+def test_the_rules_are_tried_before_the_first_launch() -> None:
+    for part, state, named in (
+        ("bridge", "warn", "CONFIG_NF_TABLES_BRIDGE, so containers' router advertisements"),
+        ("masquerade", "fail", "CONFIG_NFT_MASQ"),
+        ("socket", "ok", "CONFIG_NFT_SOCKET, so Docker's published ports"),
+    ):
+        with lacking(part):
+            checks = doctor.examine(DoctorOptions.of("weave", None, ()))
+        (check,) = (each for each in checks if each.name == "nftables")
+        assert (check.state, named in check.detail) == (state, True), check
+    assert ruleset() == ""
 
 
 IPV6_ONLY = (

@@ -12,6 +12,7 @@ from tests.cluster.server import (
     PODS,
     POLICIES,
 )
+from tests.host.firewall.kernels import lacking
 from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.chance import both, mapped
 from tests.policy.served import LOCAL, running, serving
@@ -286,6 +287,45 @@ async def test_nodes_are_watched_and_saved_once_a_policy_selects_them() -> None:
         async with running(api) as node:
             await node.service.wait_enforced()
             assert allows("192.0.2.77")
+
+
+@pytest.mark.slow
+@in_netns
+async def test_no_pod_starts_under_a_policy_that_the_kernel_cannot_enforce() -> None:
+    with serving() as api, lacking("bridge", "fib") as kernel:
+        async with running(api) as node:
+            node.pod("a", app="db")
+            node.policy("p", podSelector={"matchLabels": {"app": "web"}}, policyTypes=["Ingress"])
+            await node.service.wait_enforced([LOCAL])
+            await until(lambda: "weave_npc" not in ruleset(), "no policy selects the pod")
+            assert (await node.service.view()).warnings == ()
+            node.policy("q", podSelector={}, policyTypes=["Ingress"], **ONLY_WEB)
+            await until(lambda: "10.32.0.1 : jump" in ruleset(), "the running pod is filtered")
+            assert "vmap @ingress" in sh("nft list chain inet weave_npc output")
+            node.pod("b", OTHER, app="web")
+            await until(lambda: allows(OTHER), "its sets follow other pods")
+            lacks = "lacks CONFIG_NF_TABLES_BRIDGE, CONFIG_NFT_FIB_INET"
+            with pytest.raises(NotEnforcedError, match=lacks):
+                await node.service.wait_enforced([LOCAL])
+            (warning,) = (await node.service.view()).warnings
+            assert (warning.code, lacks in warning.text) == ("policy-not-enforced", True)
+            kernel.lack()
+            await node.service.wait_enforced([LOCAL])
+            assert "table bridge weave_npc" in ruleset()
+            assert "fib saddr" in ruleset()
+            assert (await node.service.view()).warnings == ()
+
+
+@in_netns
+async def test_a_kernel_that_cannot_log_enforces_policies() -> None:
+    with serving() as api, lacking("log"):
+        async with running(api) as node:
+            node.pod("a")
+            node.policy("p", podSelector={}, policyTypes=["Ingress"])
+            await until(lambda: "10.32.0.1 : jump" in ruleset(), "it is isolated")
+            await node.service.wait_enforced([LOCAL])
+            (warning,) = (await node.service.view()).warnings
+            assert "CONFIG_NFT_LOG" in warning.text
 
 
 @in_netns

@@ -43,7 +43,7 @@ class OptionError(ConfigError):
 
 
 class StartRefusedError(ConfigError):
-    """A start that would lose a setting. The units do not retry after this exit code, EX_CONFIG."""
+    """A start that would lose a setting, or cannot work. The units do not retry after EX_CONFIG."""
 
     exit_code = 78
 

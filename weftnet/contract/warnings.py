@@ -22,6 +22,10 @@ class Severity(StrEnum):
 
 
 _ERROR, _WARNING, _INFO = Severity
+_LOAD_BR_NETFILTER = (
+    "Run `modprobe br_netfilter`, and name the module in a file in `/etc/modules-load.d`. On RHEL "
+    "10 and its rebuilds, first run `dnf install kernel-modules-extra-$(uname -r)`."
+)
 
 
 class WarningCode(StrEnum):
@@ -398,10 +402,14 @@ class WarningCode(StrEnum):
         "isolation-unfiltered",
         _WARNING,
         (
-            "Some nodes do not manage their host's packet filter. Their containers can get into an "
-            "isolated network, and receive its broadcasts."
+            "Some nodes do not manage their host's packet filter, or their kernel cannot filter "
+            "bridged frames. Their containers can get into an isolated network, and receive its "
+            "broadcasts."
         ),
-        "Launch those nodes without `--no-packet-filter` and `IPTABLES_BACKEND=none`.",
+        (
+            "Launch those nodes without `--no-packet-filter` and `IPTABLES_BACKEND=none`, on a "
+            "kernel with `CONFIG_NF_TABLES_BRIDGE`."
+        ),
     )
     CONTAINER_NAME_TWICE = (
         "container-name-twice",
@@ -445,6 +453,18 @@ class WarningCode(StrEnum):
         ),
         "Remove the cause that the warning names; `weft doctor` has more. The node keeps retrying.",
     )
+    NFTABLES_PART_MISSING = (
+        "nftables-part-missing",
+        _WARNING,
+        (
+            "The kernel lacks an optional part of nftables, so the node leaves out the rules that "
+            "need it. The warning names the kernel's option, and what is unprotected or refused."
+        ),
+        (
+            "Install the module, or boot a kernel that has the option. The node notices a new "
+            "module within two minutes."
+        ),
+    )
     PACKET_FILTER_DENY = (
         "packet-filter-deny",
         _INFO,
@@ -479,7 +499,7 @@ class WarningCode(StrEnum):
             "The kernel module `br_netfilter` is not loaded. Services, published ports and network "
             "policy fail between containers of one host."
         ),
-        "Run `modprobe br_netfilter`, and name the module in a file in `/etc/modules-load.d`.",
+        _LOAD_BR_NETFILTER,
     )
     FORWARDING_DISABLED = (
         "forwarding-disabled",
@@ -759,8 +779,11 @@ class WarningCode(StrEnum):
     POLICY_NOT_ENFORCED = (
         "policy-not-enforced",
         _ERROR,
-        "The rules for network policy cannot be applied. Those applied before stay as they are.",
-        "The text of the warning has the error of nftables. The node keeps retrying.",
+        (
+            "The rules for network policy cannot be applied, and those applied before stay as they "
+            "are. Or the kernel lacks a part of nftables, so no pod starts under a policy."
+        ),
+        "The warning has the error of nftables, or the kernel's option. The node keeps retrying.",
     )
     POLICY_NOT_INSTALLED = (
         "policy-not-installed",
@@ -814,7 +837,7 @@ class WarningCode(StrEnum):
         "policy-isolates-pods",
         _ERROR,
         "Bridged packets bypass the packet filter, so pods under a policy are isolated entirely.",
-        "Run `modprobe br_netfilter`, and name the module in a file in `/etc/modules-load.d`.",
+        _LOAD_BR_NETFILTER,
     )
     POLICY_OLD_ROUTERS = (
         "policy-old-routers",

@@ -227,8 +227,8 @@ class MeshControl(Control):
         signals.directory_changed.connect(networks.peers_changed)
         signals.peer_timed_out.connect(networks.peer_timed_out)
         networks.keep_endpoints_of(self._path_keeper.reaches)
-        if not filters(self.options):
-            networks.announce_unfiltered()
+        networks.announce_filter(self.host.can_isolate())
+        self.host.filter_changed.connect(lambda: networks.announce_filter(self.host.can_isolate()))
 
     def parts(self, api: Part) -> list[Part]:
         """List the parts: addresses, then all that need them, and the mesh last."""

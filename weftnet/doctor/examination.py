@@ -35,14 +35,24 @@ from weftnet.host import bridge as bridges
 from weftnet.host import overlap
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall import bridge_netfilter, firewalld, reverse_path, ruleset, third_party
+from weftnet.host.firewall import (
+    bridge_netfilter,
+    firewalld,
+    missing_parts,
+    reverse_path,
+    ruleset,
+    third_party,
+)
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
+from weftnet.host.firewall.firewall import try_rules
 from weftnet.host.needed_settings import closed_forwarding, kernel_tables, sysctl
 from weftnet.host.overlap import third_party_routes
+from weftnet.linux import kernel
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
+from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 from weftnet.migration import leftovers
@@ -91,6 +101,8 @@ def examine(options: DoctorOptions) -> list[Check]:
 
 
 async def _examine(options: DoctorOptions) -> list[Check]:
+    if problem := kernel.version_problem():
+        return [Check("kernel", FAIL, problem, "boot a newer kernel")]
     checks = [_privilege(), *_ipv6(options), *_forwarding(options), _tun(), _bridge_netfilter()]
     checks += _kernel_tables()
     checks += examine_managers(options.files, options.bridge)
@@ -101,6 +113,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     if nft.have_nft():  # these checks need nft
         if problem := nft.version_problem(await nft.version()):
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
+        checks += await _guarded("nftables", _nftables, options)
         checks += await _guarded("forward policy", _forward_policy, options)
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)
@@ -333,6 +346,25 @@ async def _packet_filter(options: DoctorOptions) -> list[Check]:
         check = await _table(options.bridge, Family.IPV6)
         checks += [check] if check.state != OK or options.plan.prefix is not None else []
     return checks
+
+
+async def _nftables(options: DoctorOptions) -> list[Check]:
+    """Have the kernel check the rules of a node; a running node reports on its own rules."""
+    name, plan = "nftables", options.plan
+    if options.node is not None or third_party.Backend.of(os.environ) is third_party.Backend.NONE:
+        return []
+    rules = ruleset.HostRules(options.bridge, has_prefix=plan.prefix is not None)
+    try:
+        missing = await try_rules(rules, plan.ranges(options.range_))
+    except nft.MissingPartsError as err:
+        return [
+            Check(name, FAIL, err.reason, missing_parts.REMEDY, WarningCode.PACKET_FILTER_FAILED)
+        ]
+    checks = [Check.of(name, each) for each in missing_parts.warnings(missing)]
+    # only some features need the other parts, so these are no fault of the host
+    others = await nft.find_missing({each for each in Part if each.table not in missing})
+    notes = [Check(name, OK, each.text) for each in missing_parts.warnings(others)]
+    return [*checks, *notes] or [Check(name, OK, "the kernel takes the node's rules")]
 
 
 async def _table(bridge: str, family: Family) -> Check:

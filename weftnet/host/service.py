@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Collection, Iterable, Set
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
@@ -34,7 +34,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
 from weftnet.host.addresses.networks import numbers_in_networks
 from weftnet.host.addresses.reconciler import BridgeAddresses
-from weftnet.host.firewall import ruleset
+from weftnet.host.firewall import missing_parts, ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
 from weftnet.host.firewall.networks import Isolation
@@ -54,7 +54,8 @@ from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
 from weftnet.linux.link_events import LinkEvents
-from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter import nft, nft_parts
+from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
@@ -70,6 +71,9 @@ _RETRY_S: Final = 5.0
 _REFUSING: Final = (
     "the node attaches no container until its rules are applied; to run without their protection, "
     f"set {BACKEND_VARIABLE}=none"
+)
+_UNSECURED: Final = (
+    f"the node attaches no container; {missing_parts.REMEDY}, or launch without --port-security"
 )
 _CONFLICT: Final = NodeWarning(
     WarningCode.PACKET_FILTER_CONFLICT,
@@ -111,6 +115,27 @@ class HostSettings(msgspec.Struct, frozen=True):
     backend: Backend = Backend.AUTO
     packet_filter: bool = True
     plan: AddressPlan = IPV4_ONLY
+
+    @classmethod
+    def of(
+        cls, options: ControlOptions, plan: AddressPlan, control_ports: tuple[int, ...]
+    ) -> HostSettings:
+        """Read the settings from a node's options and the environment."""
+        return cls(
+            plan=plan,
+            bridge=options.bridge,
+            router_port=options.port,
+            control_ports=control_ports,
+            no_masq_local=options.no_masq_local,
+            expect_npc=options.expect_npc,
+            pods_to_router=options.allow_pods_to_router,
+            docker_bridge=options.docker_bridge,
+            docker_driver=not (options.no_docker_plugin or options.kubernetes),
+            port_security=options.port_security,
+            revoked_flows=options.policy_end_connections and not options.expect_npc,
+            backend=Backend.of(os.environ),
+            packet_filter=not options.no_packet_filter,
+        )
 
     @property
     def filters_packets(self) -> bool:
@@ -178,6 +203,8 @@ class HostService:
         self.links_changed.connect(self.addresses.reconcile_soon)
         #: The result of :meth:`has_lan` may have changed.
         self.lans_changed = Signal[[]]()
+        #: The result of :meth:`can_isolate` may have changed.
+        self.filter_changed = self._reconciler.missing_changed
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0
 
@@ -261,6 +288,9 @@ class HostService:
         self._admitted[name] = port
         try:
             await self.require_rules(up_to_date=True)
+            await self._require_parts(
+                missing_parts.FOR_ISOLATION, "isolate", f"the network {subnet}"
+            )
             yield
         finally:
             self._admitted.pop(name, None)
@@ -285,6 +315,10 @@ class HostService:
                 "with the program that does"
             )
         await self._apply_own()
+        ports = self._publisher.desired.get("", ())
+        anywhere = (each for each in ports if each.host_ip is None or each.host_ip.is_unspecified)
+        needed = {nft_parts.FIB[Family.of(each.address)] for each in anywhere}
+        await self._require_parts(needed, "publish", "ports on all addresses")
 
     def add_outbound(self, subnets: Iterable[Network]) -> None:
         """Add open subnets for whose containers the host routes unexposed; applied soon."""
@@ -313,9 +347,15 @@ class HostService:
         await self._reconciler.wait_applied(self.settings.bridge)
 
     def protection_problem(self) -> str:
-        """Return why the node's own rules are not applied, or ""."""
-        own = self._reconciler.firewalls.get(self.settings.bridge)
-        return f"packet filter: {own.problem}" if own is not None and own.has_failed else ""
+        """Return why the node's own rules, or those of port security, are not applied; or ""."""
+        if (own := self._reconciler.firewalls.get(self.settings.bridge)) is None:
+            return ""
+        unsecured = missing_parts.port_security_problem(own.rules, own.missing)
+        return f"packet filter: {own.problem}" if own.has_failed else unsecured
+
+    def can_isolate(self) -> bool:
+        """Return whether this node can keep its containers out of isolated networks."""
+        return self.settings.filters_packets and Part.BRIDGE not in self._missing()
 
     async def require_rules(self, *, up_to_date: bool = False) -> None:
         """Return only if the node's own rules are applied; after a failure, try again first.
@@ -331,6 +371,8 @@ class HostService:
             except NftError as err:
                 reason = f"{err}; {_REFUSING}"
                 raise NftError("apply", "the packet filter", reason, err.errno) from err
+        if self.settings.port_security:
+            await self._require_parts({Part.BRIDGE}, "enforce", "port security")
 
     async def apply_ports(self, ports: Ports) -> None:
         """Apply the rules for these containers at once, before their programs start.
@@ -358,6 +400,11 @@ class HostService:
             text = f"packet filter: {own.problem}"
             remedy = _REFUSING if own.has_failed else ""
             found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, remedy))
+        if own is not None and (
+            text := missing_parts.port_security_problem(own.rules, own.missing)
+        ):
+            found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, _UNSECURED))
+        found += missing_parts.warnings(self._missing())
         for deny in dict.fromkeys(one for each in firewalls.values() for one in each.denies):
             text = f"packet filter: {deny.chain}: {deny.detail}"
             found.append(NodeWarning(WarningCode.PACKET_FILTER_DENY, text, deny.remedy))
@@ -397,6 +444,18 @@ class HostService:
         )
 
     # ---------------------------------------------------------------------------------------------
+
+    def _missing(self) -> frozenset[Part]:
+        own = self._reconciler.firewalls.get(self.settings.bridge)
+        return frozenset() if own is None else own.missing
+
+    async def _require_parts(self, parts: Set[Part], operation: str, subject: str) -> None:
+        """Raise NftError if the applied rules do without one of these parts of nftables."""
+        if self._missing() & parts:
+            await self._reconciler.firewalls[self.settings.bridge].probe_missing()
+        if missing := self._missing() & parts:
+            reason = f"{nft_parts.describe(missing)}; {missing_parts.REMEDY}"
+            raise NftError(f"cannot {operation}", subject, reason)
 
     def _routed(self, bridge: str) -> list[Exposed]:
         return [Exposed(*each) for each in list(self.addresses.routed[bridge].items())]
@@ -546,21 +605,7 @@ def make_host(
     control_ports: tuple[int, ...],
 ) -> HostService:
     """Make a node's host service. Call it before ``ipam`` runs and records the bridge's numbers."""
-    settings = HostSettings(
-        plan=plan,
-        bridge=options.bridge,
-        router_port=options.port,
-        control_ports=control_ports,
-        no_masq_local=options.no_masq_local,
-        expect_npc=options.expect_npc,
-        pods_to_router=options.allow_pods_to_router,
-        docker_bridge=options.docker_bridge,
-        docker_driver=not (options.no_docker_plugin or options.kubernetes),
-        port_security=options.port_security,
-        revoked_flows=options.policy_end_connections and not options.expect_npc,
-        backend=Backend.of(os.environ),
-        packet_filter=not options.no_packet_filter,
-    )
+    settings = HostSettings.of(options, plan, control_ports)
     if ipam is None:
         return HostService(settings, state=state)
     records, universe = IpamStore(state), ipam.universe.range

@@ -218,10 +218,12 @@ class NetworkService:
             *status.duplicate_names(core.endpoints, mesh),
         ]
 
-    def announce_unfiltered(self) -> None:
-        """Announce that this node cannot enforce isolation, so that every node warns of it."""
-        own = self._mesh.own_info()
-        self._mesh.describe(features=(*(own.features if own else ()), UNFILTERED))
+    def announce_filter(self, can_isolate: bool) -> None:
+        """Announce whether this node enforces isolation; if not, every node warns of it."""
+        features = own.features if (own := self._mesh.own_info()) else ()
+        if can_isolate == (UNFILTERED in features):
+            others = tuple(each for each in features if each != UNFILTERED)
+            self._mesh.describe(features=others if can_isolate else (*others, UNFILTERED))
 
     # --- endpoints -------------------------------------------------------------------------------
 

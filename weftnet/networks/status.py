@@ -51,9 +51,10 @@ def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
     if nodes := sorted(format_peer(each.name, each.nick) for each in peers if each):
         yield NodeWarning(
             WarningCode.ISOLATION_UNFILTERED,
-            "these nodes do not manage the packet filter, so their containers can get into "
-            f"isolated networks: {list_some(nodes, _SHOWN_MAX)}",
-            "launch them without --no-packet-filter and IPTABLES_BACKEND=none",
+            "these nodes do not filter bridged frames, so their containers can get into isolated "
+            f"networks: {list_some(nodes, _SHOWN_MAX)}",
+            "launch them without --no-packet-filter and IPTABLES_BACKEND=none, on a kernel with "
+            "CONFIG_NF_TABLES_BRIDGE",
         )
 
 

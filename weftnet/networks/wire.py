@@ -21,7 +21,7 @@ from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
 from weftnet.ipam.address import Cidr, Range
 from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
 
-#: The feature in the record of a peer that does not manage its host's packet filter.
+#: The feature in the record of a peer that does not filter the frames on its bridge.
 UNFILTERED: Final = "WeftUnfiltered"
 #: The feature in the record of a peer that knows custom subnets.
 CUSTOM_SUBNETS: Final = "WeftSubnets"

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.firewall import missing_parts
 from weftnet.host.firewall.bridge_netfilter import REMEDY
+from weftnet.linux.packet_filter.nft_parts import Part, describe
+from weftnet.policy.kernel.layout import ESSENTIAL
 from weftnet.policy.knowledge.api_cache import ApiCache
 from weftnet.policy.rules.cluster_policy import VERSION
 from weftnet.policy.rules.model import Policy
 
 _NAMED_MAX: Final = 10
+_REDUCED: Final = {
+    Part.BRIDGE: "are unprotected from multicast, link-local IPv6 and other protocols than IP",
+    Part.FIB_INET: "admit their own node only if their policies do",
+}
 
 
 def of_cache(cache: ApiCache) -> Iterator[NodeWarning]:
@@ -53,6 +60,17 @@ def of_kernel(
             "packet filter",
             REMEDY,
         )
+
+
+def of_missing(missing: Set[Part]) -> Iterator[NodeWarning]:
+    """Yield the warnings for pods under a policy, whose rules lack these parts of nftables."""
+    if essential := missing & ESSENTIAL:
+        effects = (text for part, text in _REDUCED.items() if part in essential)
+        text = f"{describe(essential)}, so no pod starts under a network policy, and running ones "
+        yield NodeWarning(
+            WarningCode.POLICY_NOT_ENFORCED, text + " and ".join(effects), missing_parts.REMEDY
+        )
+    yield from missing_parts.warnings(missing - ESSENTIAL)
 
 
 def of_old_routers(names: Sequence[str]) -> Iterator[NodeWarning]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -34,6 +34,8 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.cluster.api import Api
 from weftnet.contract.warnings import NodeWarning
 from weftnet.host import bridge as bridges
+from weftnet.host.firewall.missing_parts import REMEDY
+from weftnet.linux.packet_filter.nft_parts import describe
 from weftnet.policy import faults
 from weftnet.policy.conditions import Conditions
 from weftnet.policy.denials import Denials
@@ -41,6 +43,7 @@ from weftnet.policy.domains.learned import MINIMUM_S
 from weftnet.policy.domains.service import DomainService, Enforcement
 from weftnet.policy.kernel.chains import ACCEPTED, AUDITED, DENIED, counter_name
 from weftnet.policy.kernel.enforcer import Enforcer
+from weftnet.policy.kernel.layout import ESSENTIAL
 from weftnet.policy.kernel.refusals import Refusals
 from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.aliases import Host
@@ -209,7 +212,7 @@ class PolicyService:
             reason = f"the policies of the cluster are not known yet: {problem}"
         return NotEnforcedError(f"network policy is not enforced: {reason}")
 
-    async def wait_enforced(self, new: Iterable[Attached] = ()) -> None:
+    async def wait_enforced(self, new: Collection[Attached] = ()) -> None:
         """Wait until the rules for all attached pods are enforced, and those of ``new`` verified.
 
         The API may report new pods later than the kubelet starts them. One whose labels do not
@@ -229,8 +232,18 @@ class PolicyService:
                     await self._wait_while(cache.lacks, pods, math.inf)
                 await self._wait_while(cache.awaits_list, pods, LIST_S)
             await self.next_round(urgent=True)
-            return
+            return await self._require_parts(new)
         raise self._not_enforced(self._enforcer.problem or "the kernel has not taken the rules yet")
+
+    async def _require_parts(self, new: Iterable[Attached]) -> None:
+        """Raise NotEnforcedError for pods under a policy that this kernel cannot fully enforce."""
+        enforcer, tables = self._enforcer, self.rounds.tables
+        if enforcer.missing & ESSENTIAL and any(tables.enforces(each.port) for each in new):
+            await enforcer.probe_missing(at_once=True)
+            if missing := enforcer.missing & ESSENTIAL:
+                raise self._not_enforced(f"{describe(missing)}; {REMEDY}")
+            if enforcer.problem:
+                raise self._not_enforced(enforcer.problem)
 
     async def _wait_while(
         self, condition: Callable[[PodRef], bool], pods: list[PodRef], timeout_s: float
@@ -318,6 +331,7 @@ class PolicyService:
         closed = self.rounds.compiler.closed
         return (
             *faults.of_kernel(self._enforcer.problem, closed, self._bypassing()),
+            *(faults.of_missing(self._enforcer.missing) if self.rounds.tables.pods else ()),
             *faults.of_cache(self._cache),
             *self.domains.warnings(),
             *faults.of_controllers(self._other_controllers.names),
@@ -458,8 +472,9 @@ class PolicyService:
             await self._stale_flows.delete(addresses)
 
     async def _poll_bridge(self) -> None:
-        """Poll whether bridged packets traverse the packet filter."""
+        """Poll whether bridged packets traverse the packet filter, and what the kernel lacks."""
         while True:
+            await self._enforcer.probe_missing()
             try:
                 found = await anyio.to_thread.run_sync(bridges.read, self._settings.bridge)
             except NetlinkError as err:

@@ -15,7 +15,7 @@ from tests.host.netns_host import in_netns
 from weftnet.base.address_plan import parse_plan
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall import network_sets
-from weftnet.host.firewall.firewall import Firewall, desired_tables
+from weftnet.host.firewall.firewall import TABLE_FAMILIES, Firewall, desired_tables
 from weftnet.host.firewall.networks import Isolation, merged, solicited, without
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
@@ -79,9 +79,9 @@ async def test_changes_by_netlink_leave_what_nft_would():
             for _ in range(30):
                 await firewall.apply(rules := some_rules(chance, 3))
         assert not await firewall.reconcile()
-        written = network_sets.read("weave", rules.isolation)
+        written = network_sets.read("weave", rules.isolation, TABLE_FAMILIES)
         await Firewall(rules).reconcile()
-        assert written == network_sets.read("weave", rules.isolation)
+        assert written == network_sets.read("weave", rules.isolation, TABLE_FAMILIES)
         for each in (some_rules(chance, 200), replace(rules, isolation=None), rules):
             await firewall.apply(each)
             assert not await firewall.reconcile()

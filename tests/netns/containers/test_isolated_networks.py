@@ -10,8 +10,9 @@ from select import select
 
 import pytest
 
+from tests.host.firewall.kernels import lacking
 from tests.netns.addresses import seeds
-from tests.netns.support import Pinging, netns
+from tests.netns.support import Pinging, has_interface, netns
 from tests.waiting import until
 from weftnet.base.ip import Family, pack
 from weftnet.lab.guest import Guest
@@ -73,6 +74,34 @@ async def test_isolation_holds_through_a_restart_and_needs_the_packet_filter() -
             return all([text in await each.weft_status() for each in lab.hosts])
 
         await until(all_warn)
+
+
+async def test_a_kernel_without_the_bridge_family_serves_only_open_networks() -> None:
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        await second.start_weft(*seeds(lab.hosts), peers=[])
+        with lacking("bridge", "fib") as kernel:
+            await first.start_weft(*seeds(lab.hosts), peers=[second.address])
+            db, app = lab.new_guest(first, "db"), lab.new_guest(second, "app")
+            await app.attach("--network=shop")
+            with pytest.raises(CommandError, match="the kernel lacks CONFIG_NF_TABLES_BRIDGE"):
+                await db.attach("--network=shop")
+            assert not has_interface(db, "ethwe")
+            near, far = lab.new_guest(first, "near"), lab.new_guest(second, "far")
+            await near.attach()
+            await far.attach()
+            assert (await near.ping(far.ipv4, count=1, wait_s=10.0)).ok
+            assert "CONFIG_NF_TABLES_BRIDGE, so containers'" in await first.weft_status()
+
+            async def other_warns(wanted: bool) -> bool:
+                text = f"can get into isolated networks: {first.peer_name}"
+                return (text in await second.weft_status()) is wanted
+
+            await until(lambda: other_warns(True))
+            kernel.lack()
+            await db.attach("--network=shop")
+            assert (await app.ping(db.ipv4, count=1, wait_s=10.0)).ok
+            await until(lambda: other_warns(False))
 
 
 def datagram_flow(held: ExitStack, *guests: Guest) -> list[socket.socket]:

@@ -137,6 +137,18 @@ def test_what_is_only_bridged_keeps_its_source(world: World) -> None:
     assert world.source_seen(servers[0], routed, "10.32.1.2", 80) == "10.32.1.1"
 
 
+def test_the_hosts_own_packets_are_not_taken_for_bridged_ones(world: World) -> None:
+    """The container has no route to the host's other address, so it needs the masquerade."""
+    server = world.listen(world.container(1, f"{POD}/12"), POD, 80)
+    expose(world.serve(FakeAddresses()))
+    world.spaces.call(
+        world.host, lambda: socket.create_connection((POD, 80), PATIENCE_S, (HOST, 0)).close()
+    )
+    accepted, (source, _) = server.accept()
+    accepted.close()
+    assert source == GATEWAY
+
+
 def test_owned_ranges_keep_the_clients_address(world: World) -> None:
     near = world.container(1, f"{POD}/12", gateway=GATEWAY)
     far = world.container(2, "10.40.0.10/12", gateway=GATEWAY)

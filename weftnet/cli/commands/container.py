@@ -45,7 +45,9 @@ _REFUSED = {
 def docker_node(context: typer.Context) -> None:
     """Run the node as a container of Docker."""
     from weftnet.cli.container import installation, lifetime
+    from weftnet.cli.launch.host_checks import check_kernel
 
+    check_kernel()
     for option in (word.partition("=")[0] for word in context.args):
         if option in _REFUSED:
             raise ConfigError(f"{option}: {_REFUSED[option]}")

@@ -7,6 +7,7 @@ import typer
 from weftnet.base import log
 from weftnet.cli.commands.launch import LegacyCommand, print_only
 from weftnet.cli.launch.control import run_control, with_shared
+from weftnet.cli.launch.host_checks import check_kernel, check_take_over
 from weftnet.cli.launch.stored import explicit
 from weftnet.cli.options import takes
 from weftnet.cli.processes import replace_process, router_argv
@@ -43,6 +44,8 @@ def control(options: ControlOptions, context: typer.Context) -> None:
     """Run the control process."""
     log.setup(options.log_level, options.log_format)
     if not print_only(options):
+        check_kernel()
+        check_take_over(options)
         # the router is another service, which would not take the network's port
         run_control(with_shared(options, explicit(context) | {"port"}))
 
@@ -51,4 +54,5 @@ def control(options: ControlOptions, context: typer.Context) -> None:
 @takes(RouterOptions)
 def router(options: RouterOptions) -> None:
     """Replace this process with the router."""
+    check_kernel()
     replace_process(router_argv(options))

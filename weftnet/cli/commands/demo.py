@@ -61,6 +61,9 @@ def demo(
     as_json: opt.AsJson = False,
 ) -> None:
     """Run a temporary network on this machine."""
+    from weftnet.cli.launch.host_checks import check_kernel
+
+    check_kernel()
     given = {"--encrypted": encrypted, "--ipv6": ipv6, "--details": details, "--json": as_json}
     flags = [flag for flag, is_given in given.items() if is_given]
     argv = [sys.executable, "-P", "-m", "weftnet.lab.demo", f"--nodes={nodes}"]

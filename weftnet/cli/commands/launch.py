@@ -21,6 +21,7 @@ from weftnet.cli.commands.about import print_version
 from weftnet.cli.hints import refuse_tokens
 from weftnet.cli.launch import running
 from weftnet.cli.launch.control import check_static, with_shared
+from weftnet.cli.launch.host_checks import check_kernel, check_take_over
 from weftnet.cli.launch.stored import Launch, Stored, explicit, notify, typed_in
 from weftnet.cli.legacy import strip_legacy, variable_warnings
 from weftnet.cli.options import takes
@@ -93,6 +94,7 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     log.setup(options.log_level, options.log_format)
     if print_only(options):
         return
+    check_kernel()
     refuse_tokens(options.peers or ())
     token = None
     if options.join is not None or options.join_file is not None:
@@ -135,6 +137,7 @@ def _detach(
     if not options.standby and running.is_repeated(own, given, planned):
         notify("the node is already running with these options; see weft status")
         return
+    check_take_over(own)
     joined = None
     if token is not None and not options.standby:
         joined = joining.join_stopped(own, given, token)
@@ -156,6 +159,7 @@ def _supervise(
     _check_mtu(options)
     _take_password(options)
     check_static(options)
+    check_take_over(options)
     if not options.adopt:
         check_devices(options.capture, options.bridge)
     if token is not None:

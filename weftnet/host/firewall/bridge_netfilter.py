@@ -29,7 +29,10 @@ LACKING: Final = (
     "services and published ports that lead to a container of the same host, and network policy"
     " between them"
 )
-REMEDY: Final = f"run 'modprobe {MODULE}', and list it in a file in /etc/modules-load.d"
+REMEDY: Final = (
+    f"run 'modprobe {MODULE}', and list it in a file in /etc/modules-load.d; RHEL 10 has it in the "
+    "package kernel-modules-extra"
+)
 _SETTINGS: Final = NET / "bridge"
 _FOR_ALL_BRIDGES: Final = "bridge-nf-call-*tables"
 _RETRY_S: Final = 60.0

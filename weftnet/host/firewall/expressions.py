@@ -41,18 +41,18 @@ NOT_DNATED: Final[Command] = {
 TO_HOST: Final[Command] = {
     "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }
-NOT_FROM_HOST: Final[Command] = {
-    "match": {
-        "op": "!=",
-        "left": {"fib": {"result": "type", "flags": ["saddr"]}},
-        "right": "local",
-    }
-}
 #: Conditions in postrouting that match bridged packets: they have no incoming interface of the
-#: host, and the host has not sent them. Packets with a translated destination (DNAT) do not match.
+#: host, and unlike the host's own they have a link-layer header, without which its load fails.
+#: Packets with a translated destination (DNAT) do not match.
 BRIDGED: Final[list[Command]] = [
     {"match": {"op": "==", "left": {"meta": {"key": "iif"}}, "right": 0}},
-    NOT_FROM_HOST,
+    {
+        "match": {
+            "op": "!=",
+            "left": {"payload": {"base": "ll", "offset": 0, "len": 48}},
+            "right": 0,
+        }
+    },
     NOT_DNATED,
 ]
 

@@ -2,7 +2,9 @@
 
 The owner passes the whole desired state as :class:`HostRules`. If a table differs from its state
 after the last transaction, it is replaced as a whole. A failed transaction changes nothing, and the
-next call tries again. :mod:`weftnet.host.firewall.reconciler` decides when to check.
+next call tries again. Rules that need an optional part which the kernel lacks are left out
+(:mod:`weftnet.host.firewall.missing_parts`). :mod:`weftnet.host.firewall.reconciler` decides when
+to check.
 
 Source of truth: docs/protocol/packet-filter.md#tables;
 docs/protocol/addresses.md#owned-ranges-on-the-host.
@@ -16,6 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable, Set
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from ipaddress import ip_interface
 from typing import Final
 
 import anyio
@@ -23,12 +26,14 @@ import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError, PlatformError
-from weftnet.base.ip import Family
+from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
+from weftnet.base.signals import Signal
 from weftnet.host.firewall import (
     bridge_table,
     direct_access,
     firewalld,
+    missing_parts,
     network_sets,
     reverse_path,
     ruleset,
@@ -38,12 +43,13 @@ from weftnet.host.firewall.chain_analysis import Chain, third_party_chains
 from weftnet.host.firewall.chain_editors import by_table, read_table
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import plan
-from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.nft_elements import ElementChange, ElementWriter
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
+from weftnet.linux.packet_filter.nft_parts import Part, without
 from weftnet.linux.packet_filter.own_changes import OwnChanges
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import kernel_families
@@ -65,11 +71,34 @@ _INET: Final = 1
 
 
 def desired_tables(
-    rules: HostRules, families: Iterable[Family] = tuple(Family)
+    rules: HostRules, families: Iterable[Family] = tuple(Family), missing: Set[Part] = frozenset()
 ) -> dict[str, list[Command]]:
-    """Return, by family, the transaction that replaces each table. Pure."""
-    tables = {each.nft: ruleset.replace_table(rules, each) for each in families}
-    return {bridge_table.FAMILY: bridge_table.replace_table(rules)} | tables
+    """Return, by family, the transaction that replaces each table the kernel can have. Pure."""
+    tables = {bridge_table.FAMILY: bridge_table.replace_table(rules)}
+    tables |= {each.nft: ruleset.replace_table(rules, each) for each in families}
+    return {family: kept for family, each in tables.items() if (kept := without(each, missing))}
+
+
+async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Part]:
+    """Have the kernel check the tables of a host that is exposed in ``ranges``; change nothing.
+
+    Return the missing parts that a node would do without.
+
+    Raises:
+        NftError: the kernel refuses the tables.
+    """
+    exposed = tuple(Exposed(ip_interface(str(each))) for each in ranges)
+    rules, missing = (
+        replace(rules, exposed=exposed, untracked=frozenset(Family)),
+        nft.MissingParts(),
+    )
+
+    async def check() -> None:
+        tables = desired_tables(rules, kernel_families(), missing.parts)
+        await nft.transact([command for each in tables.values() for command in each], check=True)
+
+    await missing.attempt(check, missing_parts.optional_for(rules))
+    return missing.parts
 
 
 def refill_table(old: list[Command], new: list[Command]) -> list[Command]:
@@ -114,6 +143,10 @@ class Firewall:
         self.rules = rules
         self._backend = backend
         self._families = kernel_families()
+        self._missing = nft.MissingParts()
+        #: The parts of nftables that the applied tables do without, and the signal of a change.
+        self.missing: frozenset[Part] = frozenset()
+        self.missing_changed = Signal[[]]()
         self._lock = anyio.Lock()
         #: The rules in the kernel; None if they are unknown, as after a failure.
         self._installed: HostRules | None = None
@@ -180,6 +213,12 @@ class Firewall:
         async with self._transaction():
             return await self._reconcile()
 
+    async def probe_missing(self) -> None:
+        """Add the rules of parts that the kernel has got meanwhile. Raises as :meth:`apply`."""
+        async with self._transaction():
+            if await self._missing.have_appeared(at_once=True):
+                await self._replace_tables()
+
     async def is_affected(self, changes: Iterable[TableChange]) -> bool:
         """Return whether these changes call for a check.
 
@@ -241,7 +280,7 @@ class Firewall:
         self.statistics.reconciles += 1
         # first, since networks are not isolated while the node's own tables are missing
         restored = self._installed == self.rules and not await self._is_intact()
-        if restored:
+        if await self._missing.have_appeared() or restored:
             await self._replace_tables()
         await self._choose_tracking()
         try:
@@ -300,10 +339,12 @@ class Firewall:
         """Go from the installed rules to the desired ones; ports and owned ranges change often."""
         new, self._installed = self.rules, None
         only_ports = replace(old, ports=new.ports) == new
-        if only_ports and bridge_table.for_ports(old) == bridge_table.for_ports(new):
+        if not self.missing <= missing_parts.optional_for(new):
+            await self._replace_tables()
+        elif only_ports and bridge_table.for_ports(old) == bridge_table.for_ports(new):
             await self._change({})
         elif only_ports or not await self._update_local_sets(old, new):
-            tables = desired_tables(new, () if only_ports else self._families)
+            tables = desired_tables(new, () if only_ports else self._families, self.missing)
             await self._change(
                 {key: one for key, one in tables.items() if one != self._tables[key]}
             )
@@ -316,7 +357,8 @@ class Firewall:
         changes = network_sets.changes(
             self.rules.table, self.rules.isolation, before, self._elements
         )
-        if not await self._write([each for each in changes if each.family not in tables]):
+        kept = self._tables.keys() - tables.keys()
+        if not await self._write([each for each in changes if each.family in kept]):
             tables = self._tables | tables
         commands: list[Command] = []
         for family, table in tables.items():
@@ -352,31 +394,47 @@ class Firewall:
 
     async def _update_local_sets(self, old: HostRules, new: HostRules) -> bool:
         """Change only the owned ranges; return False if more differs, or the kernel refuses."""
-        changes = {each: ruleset.update_local_set(old, new, each) for each in self._families}
+        families = (each for each in self._families if each.nft in self._tables)
+        changes = {each: ruleset.update_local_set(old, new, each) for each in families}
         commands = [command for each in changes.values() for command in each]
         if not commands or not await _try(commands):
             return False
         for family in filter(changes.get, changes):
-            await self._take_fingerprint(family.nft, ruleset.replace_table(new, family))
+            table = without(ruleset.replace_table(new, family), self.missing)
+            await self._take_fingerprint(family.nft, table)
         return True
 
     async def _replace_tables(self) -> None:
         """Replace all tables at once; if the kernel refuses, replace each that it accepts."""
         self._installed = None
-        tables = desired_tables(self.rules, self._families)
         self._compute_elements()
-        transactions = [commands + self._fill_sets(family) for family, commands in tables.items()]
+
+        async def replace_all() -> None:
+            self._tables = desired_tables(self.rules, self._families, self._missing.parts)
+            await nft.transact([one for family in self._tables for one in self._filled(family)])
+
         try:
-            await nft.transact([command for commands in transactions for command in commands])
+            await self._missing.attempt(replace_all, missing_parts.optional_for(self.rules))
         except NftError:
-            for commands in transactions:  # a kernel may lack one of the families
-                await _try(commands)
+            for family in self._tables:
+                await _try(self._filled(family))
             raise
         self.applied.set()
+        self._set_missing(self._missing.parts)
         self._fingerprints.clear()
-        for family, commands in tables.items():
+        for family, commands in self._tables.items():
             await self._take_fingerprint(family, commands)
         self._installed = self.rules
+
+    def _filled(self, family: str) -> list[Command]:
+        return self._tables[family] + self._fill_sets(family)
+
+    def _set_missing(self, parts: frozenset[Part]) -> None:
+        if parts != self.missing:
+            for each in missing_parts.warnings(parts - self.missing):
+                log.warning("packet filter reduced", extra=kv(reason=each.text))
+            self.missing = parts
+            self.missing_changed.emit()
 
     async def _take_fingerprint(self, family: str, commands: list[Command]) -> None:
         self._tables[family] = commands
@@ -391,8 +449,9 @@ class Firewall:
                 return False
         if self.rules.isolation is None:
             return True
-        where = self.rules.table, self.rules.isolation
-        return await anyio.to_thread.run_sync(network_sets.read, *where) == self._elements
+        where = self.rules.table, self.rules.isolation, self._tables
+        wanted = {each for each in self._elements if each[0][0] in self._tables}
+        return await anyio.to_thread.run_sync(network_sets.read, *where) == wanted
 
     async def _list(self, family: str) -> nft.Listing | None:
         listing = await nft.list_table(family, self.rules.table)

@@ -7,7 +7,7 @@ written and read by netlink, and are no part of the tables' commands and fingerp
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Set
 from contextlib import suppress
 from ipaddress import IPv4Address, ip_address
 from typing import Any, Final
@@ -245,12 +245,13 @@ def changes(
             yield ElementChange(family, table, name, (), (), flushes=True)
 
 
-def read(table: str, isolation: Isolation) -> Set[Element] | None:
-    """Read the elements from the kernel; return None if that fails. Blocks."""
+def read(table: str, isolation: Isolation, families: Container[str]) -> Set[Element] | None:
+    """Read the elements in the tables of some families; return None if that fails. Blocks."""
     with suppress(OSError):
         return {
             ((family, name), _as_defined(key, definition))
             for (family, name), definition in _definitions(isolation.families).items()
+            if family in families
             for key in read_keys(family, table, name)
         }
     return None

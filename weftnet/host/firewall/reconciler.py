@@ -19,6 +19,7 @@ from anyio.abc import TaskStatus
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
+from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
 from weftnet.host.firewall.ruleset import HostRules
@@ -41,6 +42,8 @@ class Reconciler:
     def __init__(self, backend: Backend = Backend.AUTO) -> None:
         self._backend = backend
         self.firewalls: dict[str, Firewall] = {}
+        #: Emitted when :attr:`Firewall.missing` of any bridge has changed.
+        self.missing_changed = Signal[[]]()
         self._added = Notification()
         #: Bridge → time of its next check.
         self._due: dict[str, float] = {}
@@ -59,6 +62,7 @@ class Reconciler:
         bridge = rules.bridge
         if bridge not in self.firewalls:
             self.firewalls[bridge] = Firewall(rules, self._backend)
+            self.firewalls[bridge].missing_changed.connect(self.missing_changed.emit)
             self._added.notify_all()
         firewall = self.firewalls[bridge]
         firewall.writer = self._writer

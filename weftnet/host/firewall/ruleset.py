@@ -37,7 +37,6 @@ from weftnet.host.firewall.expressions import (
     ESTABLISHED,
     MASQUERADE,
     NO_FLOW,
-    NOT_FROM_HOST,
     NOTRACK,
     REPLY,
     RETURN,
@@ -408,6 +407,7 @@ def _revoked(family: Family) -> _Rules:
     yield "revoked TCP", [meta("l4proto", socket.IPPROTO_TCP), {"reject": {"type": "tcp reset"}}]
     icmp = "icmp" if family is Family.IPV4 else "icmpv6"
     yield "other revoked flows", [{"reject": {"type": icmp, "expr": "port-unreachable"}}]
+    yield "revoked flows, if the kernel cannot reject", [{"drop": None}]
 
 
 def _loopback(rules: HostRules, family: Family) -> _Rules:
@@ -525,7 +525,7 @@ def _input(rules: HostRules, family: Family) -> _Rules:
         for port in rules.control_ports:
             yield (
                 f"control port {port} from elsewhere",
-                [to_api, dport("tcp", port), NOT_FROM_HOST, {"drop": None}],
+                [to_api, dport("tcp", port), meta("iifname", "lo", "!="), {"drop": None}],
             )
     elif not rules.exposed:
         yield from _link_local(rules)

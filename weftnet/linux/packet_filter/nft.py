@@ -14,7 +14,8 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Callable, Sequence
+import time
+from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network, summarize_address_range
@@ -28,18 +29,25 @@ from weftnet.base.errors import NftError
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.linux.netlink import SMALL_BUFFER
 from weftnet.linux.netns import Netns
+from weftnet.linux.packet_filter import nft_parts
 from weftnet.linux.packet_filter.nft_chains import KernelRule, dump_chains, dump_rules, has_owner
+from weftnet.linux.packet_filter.nft_parts import Part
 
 OLDEST: Final = (1, 0, 2)
 #: Since this version, the user data of named sets crashes older ones.
 _NEW_SETS: Final = (1, 1, 2)
 _TIMEOUT_S: Final = 20.0
+#: How often missing parts of the kernel are probed again.
+_PROBE_S: Final = 60.0
 _STDERR_LEN_MAX: Final = 400
 _VOLATILE: Final = frozenset({"handle", "packets", "bytes", "count", "index", "position"})
 _NAME: Final = "nft"
 _DENIED: Final = os.strerror(errno.EPERM)
 _MISSING: Final = os.strerror(errno.ENOENT)
 _UNSUPPORTED: Final = os.strerror(errno.EOPNOTSUPP)
+_NO_NFTABLES: Final = re.compile(
+    f"cache initialization failed|{os.strerror(errno.EPROTONOSUPPORT)}"
+)
 _SIGNALS: Final = {each.value: each.name for each in signal.Signals}
 
 _T = TypeVar("_T")
@@ -47,6 +55,14 @@ _T = TypeVar("_T")
 Command = dict[str, Any]
 #: Objects in a listing of nft; each is a dictionary with one key, the object's kind.
 Listing = list[dict[str, Any]]
+
+
+class MissingPartsError(NftError):
+    """A transaction that needs ``parts`` of nftables which the kernel lacks."""
+
+    def __init__(self, parts: frozenset[Part]) -> None:
+        super().__init__("change", "nftables", nft_parts.describe(parts), errno.EOPNOTSUPP)
+        self.parts = parts
 
 
 async def run_tool(
@@ -128,12 +144,78 @@ async def transact(
 
     Raises:
         NftError: the kernel or nft refused; nothing has changed.
+        MissingPartsError: the same, because the kernel lacks a part of nftables.
     """
     if not commands:
         return
     status, _, stderr = await _execute(commands, *(["--check"] if check else []), netns=netns)
-    if status != 0:
-        raise await _failure("change", "nftables", status, stderr)
+    if status == 0:
+        return
+    if _may_lack_part(stderr):
+        needed = await anyio.to_thread.run_sync(nft_parts.needed, commands)
+        if missing := await find_missing(needed):
+            raise MissingPartsError(missing)
+    raise await _failure("change", "nftables", status, stderr)
+
+
+async def find_missing(parts: Set[Part]) -> frozenset[Part]:
+    """Return those of ``parts`` that the kernel lacks; it loads the modules that it finds.
+
+    Of a missing family, only the family itself is named.
+
+    Raises:
+        NftError: nft cannot be run.
+    """
+    if len(parts) > 1 and not await _lacks(*parts):
+        return frozenset()
+    missing: set[Part] = set()
+    for part in Part:  # families come first
+        if part in parts and part.table not in missing and await _lacks(part):
+            missing.add(part)
+    return frozenset(missing)
+
+
+async def _lacks(*parts: Part) -> bool:
+    commands = [command for each in Part if each in parts for command in nft_parts.probe(each)]
+    status, _, stderr = await _execute(commands, "--check")
+    return status != 0 and _may_lack_part(stderr)
+
+
+def _may_lack_part(stderr: str) -> bool:
+    return (_MISSING in stderr or _UNSUPPORTED in stderr) and not _NO_NFTABLES.search(stderr)
+
+
+class MissingParts:
+    """The optional parts of nftables that one owner of tables has to do without."""
+
+    def __init__(self) -> None:
+        self.parts: frozenset[Part] = frozenset()
+        self._due_s = 0.0
+
+    async def attempt(self, change: Callable[[], Awaitable[None]], optional: Set[Part]) -> None:
+        """Repeat a change, which leaves out what needs :attr:`parts`, while it finds more of them.
+
+        Raises:
+            NftError: it failed for another reason than a missing part among ``optional``.
+        """
+        self.parts &= frozenset(optional)
+        while True:
+            try:
+                return await change()
+            except MissingPartsError as err:
+                if not (found := (err.parts & optional) - self.parts):
+                    raise
+                self.parts |= found
+                self._due_s = time.monotonic() + _PROBE_S
+
+    async def have_appeared(self, *, at_once: bool = False) -> bool:
+        """Probe the missing parts, by default once a minute; return whether some are there now."""
+        if not self.parts or not (at_once or time.monotonic() >= self._due_s):
+            return False
+        before, self._due_s = self.parts, time.monotonic() + _PROBE_S
+        with suppress(NftError):
+            self.parts = await find_missing(before)
+        return self.parts != before
 
 
 async def _execute(
@@ -346,11 +428,8 @@ async def _failure(operation: str, subject: str, status: int, stderr: str) -> Nf
             f"it probably cannot read a set that {_named(_NEW_SETS)} or newer has made, perhaps "
             "from a container; upgrade nftables, or delete that set with the newer nft"
         )
-    if _UNSUPPORTED in stderr:
-        reasons.append(
-            "the kernel probably lacks a part of nftables, such as CONFIG_NF_TABLES_IPV4, "
-            "CONFIG_NF_TABLES_IPV6 or CONFIG_NF_TABLES_BRIDGE"
-        )
+    if _NO_NFTABLES.search(stderr):
+        reasons.append("the kernel probably lacks CONFIG_NF_TABLES")
     if problem := version_problem(installed):
         reasons.append(problem)
     return NftError(operation, subject, "; ".join(reasons))

@@ -13,7 +13,8 @@ from __future__ import annotations
 import logging
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Final
 
 import anyio
@@ -29,8 +30,9 @@ from weftnet.linux.packet_filter.nft_elements import (
     ElementWriter,
 )
 from weftnet.linux.packet_filter.nft_events import FAMILIES, NftEvents, TableChange, read_generation
+from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.own_changes import GENERATIONS, OwnChanges
-from weftnet.policy.kernel.layout import BRIDGED, NAME, ROUTED, Tables
+from weftnet.policy.kernel.layout import BRIDGED, NAME, OPTIONAL, ROUTED, Tables, reduced
 from weftnet.policy.kernel.tables import Table
 
 log = logging.getLogger(__name__)
@@ -55,6 +57,7 @@ class Enforcer:
         #: The tables in the kernel, None if these are not known.
         self._present: Tables | None = None
         self._own = OwnChanges()
+        self._missing = nft.MissingParts()
         #: Open while the tables are watched.
         self._writer: ElementWriter | None = None
         self._repaired_at: deque[float] = deque(maxlen=_REPAIRS_MAX)
@@ -62,6 +65,21 @@ class Enforcer:
         self.repairs = 0
         #: Why the tables are not applied; "" if they are.
         self.problem = ""
+
+    @property
+    def missing(self) -> frozenset[Part]:
+        """The parts of nftables that the tables do without."""
+        return self._missing.parts
+
+    async def probe_missing(self, *, at_once: bool = False) -> None:
+        """Add the rules of parts that the kernel has got meanwhile; by default once a minute."""
+        if not self.missing:
+            return
+        async with self._lock:
+            if await self._missing.have_appeared(at_once=at_once):
+                self._present = None
+                with suppress(NftError):  # logged, and watch tries again
+                    await self._install()
 
     async def apply(self, compute: Callable[[], Tables]) -> None:
         """Compute tables in a worker thread, and apply them in place of the current ones.
@@ -79,7 +97,7 @@ class Enforcer:
         """Return why the kernel would refuse some tables; "" if it would take them."""
 
         def commands() -> list[nft.Command]:
-            return [command for table in compute() for command in table.replace()]
+            return reduced([one for table in compute() for one in table.replace()], self.missing)
 
         try:
             async with self._lock:
@@ -103,9 +121,12 @@ class Enforcer:
         """
         found = Counter[str]()
         for table in () if self._present is None else self._present.both:
-            if table.counters:
+            if table.counters and not self._lacks(table.family):
                 found.update(await read_counters(table.family, NAME))
         return dict(found)
+
+    def _lacks(self, family: str) -> bool:
+        return family == BRIDGED and Part.BRIDGE in self.missing
 
     async def watch(self) -> None:
         """Repair the tables whenever another program has changed them, until cancelled."""
@@ -180,18 +201,29 @@ class Enforcer:
     async def _replace_or_change(self) -> None:
         wanted, present, self._present = self._wanted, self._present, None
         assert wanted is not None
-        if present is None or not await self._change(present, wanted):
-            await self._own.transact(await anyio.to_thread.run_sync(wanted.replace))
+        if (
+            present is None
+            or present.is_empty != wanted.is_empty
+            or not await self._change(present, wanted)
+        ):
+            optional = OPTIONAL | {Part.INET} if wanted.is_empty else OPTIONAL
+            await self._missing.attempt(partial(self._transact, wanted.replace), optional)
         wanted.commit()
         self._present = wanted
+
+    async def _transact(self, commands: Callable[[], list[nft.Command]]) -> None:
+        missing = self.missing
+        await self._own.transact(
+            await anyio.to_thread.run_sync(lambda: reduced(commands(), missing))
+        )
 
     async def _change(self, present: Tables, wanted: Tables) -> bool:
         """Change only what differs; return False if the kernel's tables are not ``present``."""
         try:
             elements = _element_changes(wanted) if wanted is present else None
             if elements is None or self._writer is None:
-                await self._own.transact(await anyio.to_thread.run_sync(wanted.changes, present))
-            elif elements:
+                await self._transact(partial(wanted.changes, present))
+            elif elements := [each for each in elements if not self._lacks(each.family)]:
                 self._own.record(*await anyio.to_thread.run_sync(self._writer.write, elements))
         except (NftError, OSError) as err:
             log.debug("incremental update failed, replacing the tables", extra=kv(err=str(err)))

@@ -33,6 +33,7 @@ from weftnet.host.firewall.expressions import match, payload, prefix
 from weftnet.host.firewall.ruleset import MULTICAST, POLICY_FAMILIES, POLICY_TABLE
 from weftnet.linux.devices import PORT as ROUTER_PORT
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.nft_parts import Part, without
 from weftnet.policy.kernel.chains import SELF_SET
 from weftnet.policy.kernel.matches import DADDR, SADDR
 from weftnet.policy.kernel.parts import Path, Traffic
@@ -43,6 +44,7 @@ from weftnet.policy.kernel.tables import (
     PORT_ADDRESSES,
     PORTS,
     Chain,
+    LiveSet,
     Set,
     Table,
     name_in,
@@ -51,6 +53,11 @@ from weftnet.policy.rules.addresses import of_family
 
 NAME: Final = POLICY_TABLE
 ROUTED, BRIDGED = POLICY_FAMILIES
+#: Without one of these parts of nftables, running pods get :func:`reduced` rules, and no other
+#: starts under a policy.
+ESSENTIAL: Final = frozenset({Part.BRIDGE, Part.FIB_INET})
+#: The others are only for the log of denials.
+OPTIONAL: Final = ESSENTIAL | {Part.LOG, Part.LIMIT}
 _MAPS: Final = {
     Path.INGRESS: "ingress",
     Path.EGRESS: "egress",
@@ -68,6 +75,7 @@ _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
 _ACCEPT: Final[Command] = {"accept": None}
 _DROP: Final[list[Command]] = [{"counter": None}, {"drop": None}]
+_NOT_FROM_HOST: Final = match({"fib": {"result": "type", "flags": ["saddr"]}}, "local", "!=")
 _ETHER_TYPE: Final = payload("ether", "type")
 _FROM_POD, _TO_POD = (match(end, f"@{_PORTS_SET}") for end in (_IIFNAME, _OIFNAME))
 _LINK_LOCAL: Final = prefix(IPv6Network("fe80::/10"))
@@ -111,6 +119,11 @@ class Tables(msgspec.Struct, frozen=True):
         """True if no policy selects a pod of this host."""
         return not self.routed.chains
 
+    def enforces(self, port: str) -> bool:
+        """Return whether a policy selects the pod at a port, and is not only audited."""
+        _, ports = self.bridged.sets.get(_PORTS_SET, _ports(()))
+        return port in (ports.elements if isinstance(ports, LiveSet) else ports)
+
     def replace(self) -> list[Command]:
         """Return a transaction that creates both tables, replacing any that exist.
 
@@ -133,6 +146,25 @@ class Tables(msgspec.Struct, frozen=True):
         """Record that the kernel has the current elements of all live sets."""
         for _, _, live in (*self.routed.changed_sets(), *self.bridged.changed_sets()):
             live.commit()
+
+
+def reduced(commands: list[Command], missing: Collection[Part]) -> list[Command]:
+    """Return a transaction for a kernel that lacks some of the ``OPTIONAL`` parts of nftables.
+
+    Without ``fib``, the host's own packets to a pod count as relayed ones, and policies apply.
+    """
+    if Part.FIB_INET in missing:
+        commands = [_without_match(each, _NOT_FROM_HOST) for each in commands]
+    return without(commands, missing)
+
+
+def _without_match(command: Command, unwanted: Command) -> Command:
+    match command:
+        case {"add": {"rule": {"expr": statements} as rule}} if unwanted in statements:
+            return {
+                "add": {"rule": rule | {"expr": [one for one in statements if one != unwanted]}}
+            }
+    return command
 
 
 def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -> Table:
@@ -175,7 +207,7 @@ def _is_relayed(family: Family) -> _Rule:
     """Return the conditions for a packet to a selected pod whose source is not this host's."""
     # a route lookup is slow, so do it only for packets to these pods
     to_pod = match({"concat": [DADDR[family]] * 2}, f"@{name_in(family, SELF_SET)}")
-    return [to_pod, match({"fib": {"result": "type", "flags": ["saddr"]}}, "local", "!=")]
+    return [to_pod, _NOT_FROM_HOST]
 
 
 def bridged_table(

@@ -1,0 +1,47 @@
+"""The refusals of a host on which a node cannot work, before anything is changed."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Network
+
+import anyio
+
+from weftnet.base.errors import NftError, OptionError, StartRefusedError
+from weftnet.linux import kernel
+from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.node import ControlOptions
+
+
+def check_kernel() -> None:
+    """Raise StartRefusedError if the kernel is too old."""
+    if problem := kernel.version_problem():
+        raise StartRefusedError(problem)
+
+
+def check_take_over(options: ControlOptions) -> None:
+    """Raise ConfigError if the node is to replace Weave Net, and the kernel refuses its rules."""
+    if options.adopt and (problem := anyio.run(_rules_problem, options)):
+        raise OptionError(
+            "--adopt",
+            f"the node's rules cannot replace Weave Net's, so nothing was changed: {problem}; "
+            "remove the cause, or manage the rules yourself with IPTABLES_BACKEND=none",
+        )
+
+
+async def _rules_problem(options: ControlOptions) -> str:
+    # imported late: the supervisor would keep them in its memory for nothing
+    from weftnet.base.address_plan import parse_plan
+    from weftnet.host.firewall.firewall import try_rules
+    from weftnet.host.firewall.missing_parts import port_security_problem
+    from weftnet.host.service import HostSettings
+
+    plan = parse_plan(options.ipalloc_range6, options.ip_families)
+    settings = HostSettings.of(options, plan, HostSettings().control_ports)
+    if not settings.filters_packets:
+        return ""
+    rules = settings.rules()
+    try:  # the range may not be known yet, and any other needs the same of the kernel
+        missing = await try_rules(rules, plan.ranges(IPv4Network(DEFAULT_RANGE)))
+    except NftError as err:
+        return err.reason
+    return port_security_problem(rules, missing)

@@ -1,0 +1,65 @@
+"""What a node does without on a kernel that lacks a part of nftables. Without I/O.
+
+Source of truth: docs/guides/firewalls.md#missing-parts-of-nftables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Set
+from typing import Final
+
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux.packet_filter.nft_parts import Part, describe
+
+REMEDY: Final = "install the kernel's module for it, or boot a kernel that has it"
+#: Without one of these, isolated networks get no container on this host.
+FOR_ISOLATION: Final = frozenset({Part.BRIDGE, Part.FIB_IPV4, Part.FIB_IPV6})
+
+_WITHOUT_FIB: Final = (
+    "{0} ports are published only on a given address, containers of joined bridges can pose as "
+    "neighbours towards the router, and isolated networks get no container"
+)
+_WITHOUT_REJECT: Final = "{0} connections that a policy ends time out instead of being reset"
+_WITHOUT_LOG: Final = "network policy does not log its denials"
+_WITHOUT_NAT: Final = "the host cannot be exposed, and containers get no outbound access"
+#: The effect of each part that a node can run without.
+EFFECTS: Final = {
+    Part.BRIDGE: (
+        "containers' router advertisements, redirects and multicast to other subnets are not "
+        "filtered, and isolated networks, port security and network policy get no container"
+    ),
+    Part.IPV6: "containers reach the host and the router's ports by IPv6, and get no IPv6 network",
+    Part.INET: "network policy cannot be enforced",
+    Part.FIB_IPV4: _WITHOUT_FIB.format("IPv4"),
+    Part.FIB_IPV6: _WITHOUT_FIB.format("IPv6"),
+    Part.FIB_INET: "no pod starts under a network policy",
+    Part.REJECT_IPV4: _WITHOUT_REJECT.format("IPv4"),
+    Part.REJECT_IPV6: _WITHOUT_REJECT.format("IPv6"),
+    Part.NAT: _WITHOUT_NAT,
+    Part.MASQ: _WITHOUT_NAT,
+    Part.SOCKET: "Docker's published ports reach only servers that listen on all addresses",
+    Part.LOG: _WITHOUT_LOG,
+    Part.LIMIT: _WITHOUT_LOG,
+}
+
+
+def optional_for(rules: HostRules) -> frozenset[Part]:
+    """Return the parts whose rules may be left out of a bridge's tables."""
+    parts = FOR_ISOLATION | {Part.REJECT_IPV4, Part.REJECT_IPV6}
+    routes_ipv6 = rules.with_ipv6 or any(each.version == 6 for each in rules.outbound)
+    return parts if routes_ipv6 else parts | {Part.IPV6}
+
+
+def port_security_problem(rules: HostRules, missing: Set[Part]) -> str:
+    """Return why port security is asked for and cannot be enforced, or ""."""
+    if not rules.port_security or Part.BRIDGE not in missing:
+        return ""
+    return f"port security cannot be enforced: {describe({Part.BRIDGE})}"
+
+
+def warnings(missing: Set[Part]) -> Iterator[NodeWarning]:
+    """Yield a warning for each of these parts."""
+    for part in filter(missing.__contains__, EFFECTS):
+        text = f"{describe({part})}, so {EFFECTS[part]}"
+        yield NodeWarning(WarningCode.NFTABLES_PART_MISSING, text, REMEDY, part.name.lower())

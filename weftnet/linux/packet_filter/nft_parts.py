@@ -1,0 +1,101 @@
+"""The parts of nftables that a kernel may be built without, and who needs them. Without I/O.
+
+The kernel refuses a whole transaction for one missing part, and does not say which.
+:func:`weftnet.linux.packet_filter.nft.find_missing` finds that out with :func:`probe`.
+
+Ref: Linux net/netfilter/Kconfig, and netfilter/Kconfig in net/ipv4, net/ipv6 and net/bridge.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Set
+from enum import Enum
+from typing import Any, Final
+
+import msgspec
+
+from weftnet.base.ip import Family
+
+_Command = dict[str, Any]
+
+_TABLE: Final = "weave-probe-of-the-kernel"
+_LOCAL: Final = {
+    "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
+}
+_NEW: Final = {"match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": "new"}}
+_HAS_SOCKET: Final = {"match": {"op": "==", "left": {"socket": {"key": "transparent"}}, "right": 1}}
+
+
+class Part(Enum):
+    """A part of nftables, with the kernel's option for it.
+
+    Tables of ``family`` need it, and for "" those of every family. With ``keys``, only the rules
+    that have one of these expressions do, as ``sample`` has.
+    """
+
+    IPV4 = "CONFIG_NF_TABLES_IPV4", "ip"
+    IPV6 = "CONFIG_NF_TABLES_IPV6", "ip6"
+    INET = "CONFIG_NF_TABLES_INET", "inet"
+    BRIDGE = "CONFIG_NF_TABLES_BRIDGE", "bridge"
+    FIB_IPV4 = "CONFIG_NFT_FIB_IPV4", "ip", ("fib",), _LOCAL
+    FIB_IPV6 = "CONFIG_NFT_FIB_IPV6", "ip6", ("fib",), _LOCAL
+    FIB_INET = "CONFIG_NFT_FIB_INET", "inet", ("fib",), _LOCAL
+    REJECT_IPV4 = "CONFIG_NFT_REJECT_IPV4", "ip", ("reject",), {"reject": None}
+    REJECT_IPV6 = "CONFIG_NFT_REJECT_IPV6", "ip6", ("reject",), {"reject": None}
+    CT = "CONFIG_NFT_CT", "", ("ct", "notrack"), _NEW
+    NAT = "CONFIG_NFT_NAT", "", ("snat", "dnat", "masquerade"), {"snat": {"addr": "192.0.2.1"}}
+    MASQ = "CONFIG_NFT_MASQ", "", ("masquerade",), {"masquerade": None}
+    COUNTER = "CONFIG_NFT_COUNTER", "", ("counter",), {"counter": None}
+    SOCKET = "CONFIG_NFT_SOCKET", "", ("socket",), _HAS_SOCKET
+    LOG = "CONFIG_NFT_LOG with CONFIG_NETFILTER_NETLINK_LOG", "", ("log",), {"log": {"group": 0}}
+    LIMIT = "CONFIG_NFT_LIMIT", "", ("limit",), {"limit": {"rate": 1, "per": "second"}}
+
+    def __init__(
+        self, option: str, family: str, keys: tuple[str, ...] = (), sample: _Command | None = None
+    ) -> None:
+        self.option, self.family, self.keys, self.sample = option, family, keys, sample
+
+    @property
+    def table(self) -> Part:
+        """The part for the table in which this one is probed."""
+        return next(each for each in Part if each.family == (self.family or "ip"))
+
+
+FIB: Final = {Family.IPV4: Part.FIB_IPV4, Family.IPV6: Part.FIB_IPV6}
+
+
+def describe(missing: Set[Part]) -> str:
+    """Return the sentence that names some missing parts."""
+    return f"the kernel lacks {', '.join(each.option for each in Part if each in missing)}"
+
+
+def needed(commands: Iterable[_Command]) -> set[Part]:
+    """Return the parts that a transaction needs."""
+    return {part for command in commands for part in _needs(command, Part)}
+
+
+def without(commands: list[_Command], missing: Collection[Part]) -> list[_Command]:
+    """Return a transaction without the tables and rules that need one of these parts."""
+    return [each for each in commands if not any(_needs(each, missing))] if missing else commands
+
+
+def _needs(command: _Command, among: Iterable[Part]) -> Iterator[Part]:
+    for kinds in command.values():
+        for subject in kinds.values():
+            rule = msgspec.json.encode(subject.get("expr"))
+            for part in among:
+                is_used = not part.keys or any(f'"{key}":'.encode() in rule for key in part.keys)
+                if is_used and part.family in ("", subject["family"]):
+                    yield part
+
+
+def probe(part: Part) -> list[_Command]:
+    """Return a transaction for ``nft --check`` that needs only a part and its table."""
+    where = {"family": part.table.family, "table": _TABLE}
+    table = {"add": {"table": {"family": part.table.family, "name": _TABLE}}}
+    if part.sample is None:  # older kernels take a table of any family, but no base chain in it
+        hook = {"name": "hooked", "type": "filter", "hook": "input", "prio": 0}
+        return [table, {"add": {"chain": where | hook}}]
+    # without a hook, since the removal of one drops the packets in all netfilter queues
+    rule = {"chain": "plain", "expr": [part.sample]}
+    return [table, {"add": {"chain": where | {"name": "plain"}}}, {"add": {"rule": where | rule}}]
