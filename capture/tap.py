@@ -69,8 +69,10 @@ class HandedTap:
         return self._fd
 
     def close(self) -> None:
-        """Close the TAP's descriptor."""
-        os.close(self._fd)
+        """Close the TAP's descriptor, if it is open."""
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            os.close(fd)
 
 
 class TapPort:

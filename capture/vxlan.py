@@ -20,7 +20,7 @@ from weftnet.base.errors import CaptureError, NetlinkError, PlatformError
 from weftnet.capture.tap import TapDevice, open_device
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import VXLAN
-from weftnet.linux.links import find_link
+from weftnet.linux.links import Link, find_link
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.linux.tc import Hook, Side
@@ -136,7 +136,7 @@ class FastDevices:
         """Remove the devices and hooks."""
         self._tap.close()
         with RouteSocket() as host:
-            remove_vxlan(host, self._udp_port)
+            remove_vxlan(host, self._vxlan)
             Hook(self.indices[1], self._port, Side.EGRESS).detach(host)
 
 
@@ -147,15 +147,7 @@ def ensure_vxlan(host: RouteSocket, udp_port: int) -> int:
         NetlinkError: another program has the UDP port, or the name.
     """
     name = VXLAN.format(udp_port)
-    link = find_link(host, name)
-    if link is None:
-        try:
-            host.one(req.make_vxlan(name, udp_port))
-        except NetlinkError as err:
-            raise NetlinkError("create", name, _explain(err.errno, udp_port), err.errno) from err
-        link = find_link(host, name)
-    if link is None or link.kind != "vxlan":
-        raise NetlinkError("use", name, "it is not a VXLAN device; remove it")
+    link = create_vxlan(host, name, udp_port)
     if link.mtu != _MTU:
         host.one(req.set_mtu(link.index, name, _MTU))
     # without an address on the device, this drops all packets while the hook is missing
@@ -170,9 +162,27 @@ def ensure_vxlan(host: RouteSocket, udp_port: int) -> int:
     return link.index
 
 
-def remove_vxlan(host: RouteSocket, udp_port: int) -> None:
-    """Remove the VXLAN device if it exists."""
-    link = find_link(host, VXLAN.format(udp_port))
+def create_vxlan(host: RouteSocket, name: str, udp_port: int) -> Link:
+    """Return a VXLAN device, which is created if it is missing; a new one is down.
+
+    Raises:
+        NetlinkError: the kernel refused, or another device has the UDP port or the name.
+    """
+    link = find_link(host, name)
+    if link is None:
+        try:
+            host.one(req.make_vxlan(name, udp_port))
+        except NetlinkError as err:
+            raise NetlinkError("create", name, _explain(err.errno, udp_port), err.errno) from err
+        link = find_link(host, name)
+    if link is None or link.kind != "vxlan":
+        raise NetlinkError("use", name, "it is not a VXLAN device; remove it")
+    return link
+
+
+def remove_vxlan(host: RouteSocket, name: str) -> None:
+    """Remove a VXLAN device if it exists."""
+    link = find_link(host, name)
     if link is not None and link.kind == "vxlan":
         host.one(req.delete_link(link.index, link.name))
 

@@ -32,7 +32,7 @@ log = logging.getLogger(__name__)
 class ControlState:
     """The peer table with its users: static links, connections, paths, fast path, packet log.
 
-    ``fast`` is replaced once, when the router has opened its port.
+    ``fast`` is replaced whenever the router has tried to open the fast path.
     """
 
     def __init__(

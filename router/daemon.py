@@ -183,7 +183,8 @@ class Router:
                 tasks.start_soon(self._await_successor, tasks.cancel_scope)
                 was_sealed = self._table.sealed
                 self._running = running = await self._open()
-                async with running.forwarding():
+                reopen = None if self._router_only() else self._open_fast_path
+                async with running.forwarding(reopen):
                     tasks.start_soon(self._paths.run)
                     tasks.start_soon(self._connections.liveness.run)
                     tasks.start_soon(watch_routes, self._table, self._connections, self._paths)
@@ -231,13 +232,13 @@ class Router:
             port = await anyio.to_thread.run_sync(open_port, layout, self._settings.buffer_bytes)
         else:  # BridgeRepair checks the rest of the layout
             port = TapPort(HandedTap(self._handover.tap), layout.port, self._handover.data.joins)
-        port_mtu = min(mtu, layout.port_mtu)
-        self._datapath.set_port_mtu(port_mtu)
+        self._datapath.set_port_mtu(min(mtu, layout.port_mtu))
+        upcalls = None if self._handover is None else self._handover.upcalls
+        tap = None if upcalls is None else HandedTap(upcalls)
         with anyio.CancelScope(shield=True):  # what is open must reach Running, which closes it
-            fast = await self._open_fast_path(layout.port, port_mtu)
-        self._state.fast = self._paths.fast = fast
-        if isinstance(fast, FastPath):
-            fast.mtu_hinted.connect(self._paths.reprobe)
+            fast = await self._open_fast_path(layout, tap)
+        if tap is not None and isinstance(fast, NoFastPath):
+            tap.close()  # a later attempt needs its name
         not_cached = (
             "--no-flow-cache is set" if self._settings.no_flow_cache else self._router_only()
         )
@@ -272,21 +273,31 @@ class Router:
             return f"--loops {NO_THREADS} sends each frame through the pipeline"
         return ""
 
-    async def _open_fast_path(self, interface: str, port_mtu: int) -> FastPath | NoFastPath:
-        table, esp_manager = self._table, self._esp_manager
+    async def _open_fast_path(
+        self, layout: BridgeLayout, upcalls: HandedTap | None = None
+    ) -> FastPath | NoFastPath:
+        """Try to open the fast path, and give the result to its users."""
+        self._state.fast = self._paths.fast = fast = await self._try_fast_path(layout, upcalls)
+        if isinstance(fast, FastPath):
+            fast.mtu_hinted.connect(self._paths.reprobe)
+        return fast
+
+    async def _try_fast_path(
+        self, layout: BridgeLayout, upcalls: HandedTap | None
+    ) -> FastPath | NoFastPath:
+        table, esp_manager, host = self._table, self._esp_manager, self._settings.host
         without = partial(NoFastPath, table=table, esp_manager=esp_manager)
         if reason := self._router_only():
             return without(reason)
-        upcalls = None if self._handover is None else self._handover.upcalls
-        if table.sealed:
+        if table.sealed and esp_manager.ipsec is None:
             await anyio.to_thread.run_sync(partial(esp_manager.open, remove_old=upcalls is None))
             if esp_manager.ipsec is None and not table.may_be_clear:
                 reason = "the network is encrypted, and the kernel has no IPsec"
                 return without(reason, lacks_ipsec=True)
-        tap = None if upcalls is None else HandedTap(upcalls)
+        port_mtu = min(layout.mtu, layout.port_mtu)
         try:
             kernel = await anyio.to_thread.run_sync(
-                KernelPath.open, table, esp_manager, interface, port_mtu, self._settings.host, tap
+                KernelPath.open, table, esp_manager, layout.port, port_mtu, host, upcalls
             )
         except PlatformError as err:
             return without(str(err))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -12,13 +12,16 @@ from typing import Any
 import anyio
 import anyio.to_thread
 import msgspec
+from anyio.abc import TaskGroup
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import CaptureError, LocalProtocolError
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier
 from weftnet.capture.bridge import BridgeLayout, ensure_bridge
 from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
+from weftnet.contract.overlays import FAST_RETRY_S
 from weftnet.linux.cpus import usable_cpus
 from weftnet.native.datapath import Datapath
 from weftnet.native.streams import StreamTable
@@ -38,6 +41,8 @@ from weftnet.router.pipeline.udp import SleeveSocket
 from weftnet.router.pipeline.workers import Workers
 
 log = logging.getLogger(__name__)
+
+OpenFastPath = Callable[[BridgeLayout], Awaitable[FastPath | NoFastPath]]
 
 
 def _worker_limit(settings: RouterOptions) -> int:
@@ -80,7 +85,7 @@ class Running:
         )
         parts = (datapath, port_ref, udp, box, events.handle, packets)
         self._egress = build_egress(*parts)
-        self._sources: list[CaptureSource | DatagramSource | UpcallSource] = []
+        self._sources: list[CaptureSource | DatagramSource] = []
         self._workers: Workers | None = None
         if settings.loops == NO_THREADS or packets is not None:  # only the pipeline logs frames
             self._sources.append(
@@ -103,10 +108,8 @@ class Running:
                 on_socket_error=self._sockets.failed,
                 request_check=self.bridge.request_check,
             )
-        if isinstance(fast, FastPath):
-            maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
-            heartbeat = partial(events.handle_vxlan_heartbeat, fast)
-            self._sources.append(UpcallSource(datapath, maps, fd, build_ingress(*parts), heartbeat))
+        self._events = events
+        self._build_ingress = partial(build_ingress, *parts)
         self._reader = Reader(self._sources)
 
     @property
@@ -125,8 +128,10 @@ class Running:
         return self.port.fileno()
 
     @asynccontextmanager
-    async def forwarding(self) -> AsyncIterator[None]:
+    async def forwarding(self, reopen: OpenFastPath | None) -> AsyncIterator[None]:
         """Forward frames during the block. Afterwards no thread sends any more.
+
+        ``reopen`` tries again to open a missing fast path; None if the user wants none.
 
         Raises:
             LocalProtocolError: a callback of the event loop failed.
@@ -151,13 +156,14 @@ class Running:
                     self._workers.start()
                 tasks.start_soon(self.bridge.run)
                 if isinstance(self._fast, FastPath):
-                    self._fast.start()
-                    tasks.start_soon(self._fast.run)
+                    self._start_fast_path(self._fast, tasks)
                 else:
                     log.info(
                         "no fast path; the router forwards all frames",
                         extra=kv(reason=self._fast.reason),
                     )
+                    if reopen is not None:
+                        tasks.start_soon(self._retry_fast_path, reopen, tasks)
                 tasks.start_soon(self.flow_cache.run)
                 yield
                 tasks.cancel_scope.cancel()
@@ -167,6 +173,27 @@ class Running:
                 self._reader.stop()
         if failures:
             raise LocalProtocolError(f"the data path failed: {failures[0]}")
+
+    def _start_fast_path(self, fast: FastPath, tasks: TaskGroup) -> None:
+        maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
+        heartbeat = partial(self._events.handle_vxlan_heartbeat, fast)
+        upcalls = UpcallSource(self._datapath, maps, fd, self._build_ingress(), heartbeat)
+        tasks.start_soon(upcalls.pipeline.serve)
+        self._reader.add(upcalls)
+        fast.start()
+        tasks.start_soon(fast.run)
+
+    async def _retry_fast_path(self, reopen: OpenFastPath, tasks: TaskGroup) -> None:
+        """Open the fast path once its obstacle has gone, such as another holder of its port."""
+        backoff = Backoff(*FAST_RETRY_S)
+        while isinstance(self._fast, NoFastPath):
+            await anyio.sleep(backoff.next_delay())
+            if self._fast.is_missed:
+                with anyio.CancelScope(shield=True):  # what is open must reach close()
+                    self._fast = await reopen(self.bridge.layout)
+        self._start_fast_path(self._fast, tasks)
+        self.flow_cache.restart(self._fast)
+        log.info("the fast path has become available")
 
     async def close(self, *, to_successor: bool) -> None:
         """End flow cache and TAP queues; fast path and port too, unless a successor has them."""

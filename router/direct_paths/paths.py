@@ -155,8 +155,8 @@ class OpenedPath:
 class DirectPaths:
     """The paths by peer name, all on one event loop.
 
-    ``host`` is the only address of this router, "" for any. ``fast`` is replaced once, when the
-    router has opened its port.
+    ``host`` is the only address of this router, "" for any. ``fast`` is replaced whenever the
+    router has tried to open the fast path.
     """
 
     def __init__(

@@ -26,14 +26,16 @@ from typing import Final
 import anyio
 import msgspec
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import PlatformError, RemoteProtocolError
 from weftnet.base.ip import Family, pack
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.base.timers import TimerTask
+from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
-from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_SILENCE, VXLAN_PORT_STEP
+from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_RETRY_S, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.linux import tc
 from weftnet.linux.event_socket import EventSocket, watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS
@@ -96,6 +98,12 @@ class NoFastPath:
         self._lacks_ipsec = lacks_ipsec
         self.clear_links: Mapping[bytes, tuple[int, Direction]] = {}
 
+    @property
+    def is_missed(self) -> bool:
+        """Whether the fast path would be of use: IPsec is only for connections that ask for ESP."""
+        connections = self._table.applied.connections.values()
+        return not self._lacks_ipsec or any(map(_wants_esp, connections))
+
     def subscribe(self, listener: Callable[[], None]) -> None:
         """Do nothing: there are no links that could change."""
 
@@ -146,6 +154,7 @@ class FastPath:
         #: Peer index and addresses of each neighbour whose frames the kernel forwards unencrypted.
         self.clear_links: dict[bytes, tuple[int, Direction]] = {}
         self._listeners: list[Callable[[], None]] = []
+        self._esp_wanted = Trigger()
         self.is_started = False
         #: A path MTU of the kernel may have changed.
         self.mtu_hinted = Signal[[]]()
@@ -243,6 +252,8 @@ class FastPath:
         """Begin, change or end one neighbour's link, by the state of its connection."""
         neighbour = self._table.neighbour(name)
         sleeve = self._connections.get(name)
+        if neighbour is not None and _wants_esp(neighbour.connection):
+            self._esp_wanted.set()
         if neighbour is None or sleeve is None or self._refusal(name, neighbour):
             if name in self._links:
                 self._fall_back(name)
@@ -322,6 +333,8 @@ class FastPath:
         sleeve = self._connections.get(name)
         if neighbour is None or sleeve is None:
             return "peers of a peers file have no short IDs"
+        if neighbour.connection.not_offered:
+            return neighbour.connection.not_offered
         if not _is_unencrypted(neighbour.connection) and (
             why := self.kernel.esp_manager.refusal(name, neighbour.connection)
         ):
@@ -329,7 +342,7 @@ class FastPath:
         if not neighbour.connection.fast and not _is_unencrypted(neighbour.connection):
             return "it is encrypted, and one end does not offer ESP"
         if not neighbour.connection.fast:
-            return "one end does not offer the fast path"
+            return "the peer does not offer the fast path"
         # a link with ESP only pauses, since its keys cannot be installed a second time
         if sleeve.forwarder.on_stream and not (name in self._links and self._links[name].esp):
             return _ON_STREAM
@@ -374,9 +387,18 @@ class FastPath:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(pmtu_hints.watch, self._reprobe_paths)
             tasks.start_soon(self._watch_host)
-            if self.kernel.esp_manager.ipsec is not None:
-                tasks.start_soon(self.kernel.esp_manager.watch, self.check_esp)
+            tasks.start_soon(self._watch_ipsec)
             await self._timers.run()
+
+    async def _watch_ipsec(self) -> None:
+        """Watch IPsec; if it is not open yet, open it once a connection asks for ESP."""
+        manager, backoff = self.kernel.esp_manager, Backoff(*FAST_RETRY_S)
+        while manager.ipsec is None:
+            await self._esp_wanted.wait()
+            await anyio.sleep(backoff.next_delay())
+            await anyio.to_thread.run_sync(partial(manager.open, remove_old=False))
+            self.offer()
+        await manager.watch(self.check_esp)
 
     async def _watch_host(self) -> None:
         groups = tc.GROUP | ADDRESS_GROUP
@@ -530,6 +552,10 @@ class FastPath:
 
 def _direction(sleeve: SleeveConnection) -> Direction:
     return Direction(sleeve.source, sleeve.forwarder.addr)
+
+
+def _wants_esp(connection: Connection) -> bool:
+    return connection.fast and not _is_unencrypted(connection)
 
 
 def _is_unencrypted(connection: Connection) -> bool:

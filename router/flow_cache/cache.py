@@ -21,6 +21,7 @@ import anyio
 import anyio.lowlevel
 import anyio.to_thread
 
+from weftnet.base.backoff import Backoff
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
@@ -49,6 +50,8 @@ _PAUSE_S: Final = 0.25
 #: Intervals of checks without an event: for new ports, for tcx programs, and for refused devices.
 _NEW_PORTS_S, _ACTIVE_S, _REFUSED_S = 0.25, 0.5, 5.0
 _EXPIRE_S: Final = 1.0
+#: The first and the longest pause after the programs were refused, which is usually for good.
+_RETRY_S: Final = (1.0, 3600.0)
 #: So many flows are handled at once, and each admission is followed by a pause of this length.
 _BATCH: Final = 64
 _ADMISSION_PAUSE_S: Final = 0.0005
@@ -68,30 +71,56 @@ class FlowCache:
         self._port = port
         self._vxlan_port = vxlan_port
         self._off = reason
+        self._failure = ""
         self._active: _Active | None = None
+        self._running = anyio.CancelScope()
 
     @property
     def reason(self) -> str:
         """Why the cache is off; "" if it is on."""
         if self._active is None:
-            return self._off or "the router is starting"
+            return self._off or self._failure or "the router is starting"
         if reason := self._active.rules.reason or self._active.devices.obstacle:
             return reason
         return "conntrack counts each packet (nf_conntrack_acct)" if is_accounting() else ""
 
     async def run(self) -> None:
         """Cache flows until cancelled. The kernel goes on until :meth:`close`."""
-        if not self._off:
+        if self._off:
+            await self._step_aside()
+            return
+        while True:
+            with anyio.CancelScope() as self._running:
+                await (await self._open()).run()
+            active, self._active = self._active, None
+            if active is not None:
+                with anyio.CancelScope(shield=True):
+                    await anyio.to_thread.run_sync(partial(active.close, to_successor=False))
+
+    def restart(self, fast: FastPath) -> None:
+        """Begin again with a fast path that was opened later, whose maps the programs share."""
+        self._fast = fast
+        self._running.cancel()
+
+    async def _open(self) -> _Active:
+        """Load the programs; after a failure, try again ever more rarely."""
+        backoff = Backoff(*_RETRY_S)
+        while True:
             try:
                 with anyio.CancelScope(shield=True):  # what is open must reach close()
                     maps = await anyio.to_thread.run_sync(self._load)
                     self._active = _Active(
                         maps, self._fast, self._bridge, self._port, self._vxlan_port
                     )
+                    self._failure = ""
+                    return self._active
             except (PlatformError, OSError) as err:
-                self._off = str(err)
-        if self._active is not None:
-            await self._active.run()
+                before, self._failure = self._failure, str(err)
+                if self._failure != before:
+                    await self._step_aside()
+            await anyio.sleep(backoff.next_delay())
+
+    async def _step_aside(self) -> None:
         log.info("no flow cache", extra=kv(reason=self.reason))
         with suppress(PlatformError):
             await anyio.to_thread.run_sync(remove_leftovers, self._bridge, self._vxlan_port)

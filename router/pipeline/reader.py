@@ -31,10 +31,15 @@ class Reader:
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._loop = asyncio.get_running_loop()
-        self._sources = sources
+        self._sources = list(sources)
         self._is_running = False
         self._watched: dict[Source, Readiness] = {}
         self._last_s = 0.0
+
+    def add(self, source: Source) -> None:
+        """Read one more source."""
+        self._sources.append(source)
+        self._watch(source)
 
     def start(self) -> None:
         """Begin to read."""

@@ -88,7 +88,7 @@ async def tcp(hosts: Hosts) -> None:
 @_scenario
 async def the_fast_path_is_there(hosts: Hosts) -> None:
     """Check that the kernel accepts the programs, devices and hooks of the fast path."""
-    script = "from weftnet.capture.fast_path_check import refusal; print(refusal(6784), end='')"
+    script = "import weftnet.capture.fast_path_check as c; print(c.no_vxlan(6783, 6784), end='')"
     argv = (sys.executable, "-c", script)
     done = await hosts.lab.hosts[0].run(*argv, env=weft_environment(), timeout_s=120.0)
     assert done.stdout == "", done.stdout

@@ -13,10 +13,12 @@ from tests import weave_host
 from tests.weave_host import run
 from weftnet.capture.adopt import adopt
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
-from weftnet.capture.fast_path_check import refusal
+from weftnet.capture.fast_path_check import no_vxlan
+from weftnet.capture.vxlan import ensure_vxlan, remove_vxlan
 from weftnet.control import reset
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import index_of
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.migration import leftovers
 from weftnet.migration.hand_back import fit_containers, make_datapath
 
@@ -28,10 +30,12 @@ def default_mode() -> None:
     run("ip", "link", "add", "weave", "address", MAC, "type", "bridge")
     weave_host.add_fast_datapath()
     weave_host.add_ipsec("iptables-legacy", keys=True)
-    assert "UDP port 6784 is in use" in refusal(6784)
+    assert no_vxlan(6783, 6784) == ""  # control checks while Weave Net's datapath has the port
     adopt(LAYOUT)
     check_name_conflicts(LAYOUT)
-    assert refusal(6784) == ""
+    with RouteSocket() as host:
+        ensure_vxlan(host, 6784)
+        remove_vxlan(host, "vethwe-vx6784")
     anyio.run(leftovers.remove_ipsec, "weave")
     assert run("ip", "xfrm", "state") == run("ip", "xfrm", "policy") == ""
 

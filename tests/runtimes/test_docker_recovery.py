@@ -6,6 +6,7 @@ Ref: docs/protocol/docker.md#recovery.
 from __future__ import annotations
 
 import json
+import socket
 import sys
 
 import pytest
@@ -123,8 +124,13 @@ async def test_endpoints_of_weave_nets_plugin_are_adopted(docker):
     script = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).executescript(sys.argv[2])"
     await host.run(sys.executable, "-c", script, f"{host.state_prefix}data.db", changes)
 
-    await host.start_weft("--adopt", peers=[])
+    with socket.socket(socket.AF_UNIX) as plugin:  # which ends only after the node has started
+        plugin.bind(str(host.run_path / "docker/plugins/weavemesh.sock"))
+        plugin.listen()
+        await host.start_weft("--adopt", peers=[])
+        assert "the Docker driver does not run" in await host.weft_status()
     await until_serves(docker, "db")
+    assert "the Docker driver does not run" not in await host.weft_status()
 
     async def only_db():  # the address of the client is released after Docker has removed it
         return await allocated(docker) == [f"{address}/12"]

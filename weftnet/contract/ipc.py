@@ -81,6 +81,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     ``fast_offer``: the neighbour's message about IPsec (:mod:`weftnet.crypto.esp`), b"" before it
     arrives. ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that
     are too long and sends no error; ``bridge_mtu`` is that bridge's likely MTU, 0 for no limit.
+    ``not_offered`` says why this node has not offered the fast datapath; "" if it has.
 
     ``overlaps``: the neighbour uses old and new routes at once, and suppresses duplicates.
 
@@ -124,6 +125,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     streams: bool = False
     standby: bool = False
     remote: str = ""
+    not_offered: str = ""
 
     @property
     def family(self) -> Family:

@@ -39,6 +39,8 @@ FAST_OFFER: Final = 1
 FAST_SILENCE: Final = 2
 #: The VXLAN port is the sleeve's plus this.
 VXLAN_PORT_STEP: Final = 1
+#: The first and the longest pause before a host without the fast path is checked again.
+FAST_RETRY_S: Final = (1.0, 30.0)
 #: The MTU of Weave Net's bridge and containers with the fast datapath, unless it has WEAVE_MTU.
 WEAVE_NET_MTU: Final = 1376
 

@@ -554,8 +554,8 @@ class WarningCode(StrEnum):
         _ERROR,
         "The node cannot open its sockets in `/run/docker/plugins`, so `--net=weave` fails.",
         (
-            "Stop the other program that listens there, such as Weave Net or a second node, and "
-            "restart the node. If Docker does not need the node, add `--no-docker-plugin`."
+            "Stop the other program that listens there, such as Weave Net or a second node; the "
+            "node then takes them. If Docker does not need the node, add `--no-docker-plugin`."
         ),
     )
     DOCKER_NETWORK = (

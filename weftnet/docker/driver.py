@@ -53,6 +53,7 @@ log = logging.getLogger(__name__)
 
 #: Where Docker searches for the sockets of drivers.
 PLUGINS: Final = "/run/docker/plugins"
+_LISTEN_AGAIN_S: Final = 2.0
 _STOP_S: Final = 3
 
 
@@ -102,17 +103,10 @@ class DockerDriver:
             task_status = anyio.TASK_STATUS_IGNORED
             await self._wait_for_docker()
         with contextlib.ExitStack() as held:
-            try:
-                sockets = [self._listen(name, held) for name in DRIVERS]
-            except ConfigError as err:
-                log.warning("cannot start the Docker driver", extra=kv(err=err))
-                self._listen_failure = NodeWarning(
-                    WarningCode.DOCKER_DRIVER,
-                    f"the Docker driver does not run: {err}",
-                    "restart the node after correcting that, or give it --no-docker-plugin",
-                )
+            while (sockets := self._try_sockets(held)) is None:
                 task_status.started()
-                return
+                task_status = anyio.TASK_STATUS_IGNORED
+                await anyio.sleep(_LISTEN_AGAIN_S)
             async with anyio.create_task_group() as tasks:
                 self._server = await self._start(tasks)
                 task_status.started()
@@ -182,6 +176,23 @@ class DockerDriver:
                 if self._has_docker():
                     return
                 await watch.wait()
+
+    def _try_sockets(self, held: contextlib.ExitStack) -> list[socket.socket] | None:
+        """Listen on all of the driver's sockets; None, and a warning, if one cannot be had."""
+        try:
+            sockets = [self._listen(name, held) for name in DRIVERS]
+        except ConfigError as err:
+            held.close()
+            if self._listen_failure is None:
+                log.warning("cannot start the Docker driver", extra=kv(err=err))
+            self._listen_failure = NodeWarning(
+                WarningCode.DOCKER_DRIVER,
+                f"the Docker driver does not run: {err}",
+                "correct that, or give the node --no-docker-plugin",
+            )
+            return None
+        self._listen_failure = None
+        return sockets
 
     def _listen(self, name: str, held: contextlib.ExitStack) -> socket.socket:
         listener = listen_unix(self._plugins / f"{name}.sock", 0o600, name, "another driver")

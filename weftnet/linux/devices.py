@@ -12,6 +12,8 @@ PORT: Final = "vethwe-bridge"
 PACKET_END: Final = "vethwe-pcap"
 #: The fast path's VXLAN device; its UDP port is filled in.
 VXLAN: Final = "vethwe-vx{}"
+#: The device with which control tests the kernel, by the node's port.
+VXLAN_PROBE: Final = "vethwe-vt{}"
 #: The TAP with further queues of the port, on a busy router with several workers.
 TAP_QUEUES: Final = "vethwe-queues"
 #: Weave Net's Open vSwitch datapath.

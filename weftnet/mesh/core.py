@@ -467,6 +467,7 @@ class MeshCore:
                 connection.source,
                 features.overlays or (),
                 connection.renews_keys,
+                connection.offered,
             )
         )
 

@@ -61,7 +61,8 @@ class ConnectionAdded:
     other ciphers are derived, empty if not ``encrypted``. ``overlays`` are those that both ends
     have, in order. ``compatible``: control messages have the older form. ``features`` are the keys
     of the neighbour's introduction that Weave Net does not have. ``source`` is the address of our
-    end. ``offered`` are all overlays of the neighbour. ``renews_keys``: both ends do.
+    end. ``offered`` are all overlays of the neighbour, and ``ours`` all that it was offered.
+    ``renews_keys``: both ends do.
     """
 
     conn: int
@@ -79,6 +80,7 @@ class ConnectionAdded:
     source: str = ""
     offered: tuple[str, ...] = ()
     renews_keys: bool = False
+    ours: tuple[str, ...] = ()
 
 
 class ConnectionEstablished(msgspec.Struct, frozen=True):

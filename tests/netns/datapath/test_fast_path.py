@@ -17,6 +17,7 @@ import anyio
 import pytest
 from scapy.layers.inet import ICMP, IP, UDP
 
+from tests.cached_stream import CLIENT, SERVER
 from tests.kernel import underlays
 from tests.netns.support import (
     PASSWORD,
@@ -184,16 +185,31 @@ async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[
         assert ping.duplicates == 0
 
 
-async def test_it_is_refused_where_the_port_is_taken() -> None:
+@pytest.mark.parametrize("kind", ["id 7", "external nolearning noudpcsum udp6zerocsumrx"])
+async def test_it_waits_for_another_holder_of_its_port(kind: str) -> None:
+    """The second kind is that of Weave Net's datapath, beside which no device can be created."""
     async with Lab(2) as lab:
         host = lab.hosts[0]
-        host.ip(f"link add other type vxlan id 7 dstport {VXLAN_PORT} dev {host.uplink}")
+        host.ip(f"link add other type vxlan {kind} dstport {VXLAN_PORT}")
         host.ip("link set other up")
         await lab.start_weft(mesh=True)
         (peer,) = await host.connections()
         assert peer["Overlay"] == "sleeve"
         assert f"UDP port {VXLAN_PORT} is in use" in peer["NotFast"]
         assert await overlays(lab.hosts[1]) == ["sleeve"]
+
+        one, other = lab.containers
+        host.ip("link delete other")
+        await lab.converged(overlay="fastdp")
+        assert [each["Address"] for each in await host.connections()] == [peer["Address"]]
+        assert (await one.ping(other, size=3000)).ok
+
+        async def is_cached() -> bool:
+            await other.run(*SERVER)
+            await one.run(*CLIENT, other.ipv4)
+            return bool((await host.report())["FlowCache"]["Packets"] > 100)
+
+        await until(is_cached, "the flow cache uses the new fast path")
 
 
 async def test_it_is_refused_without_the_right_to_load_programs() -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from typing import cast
 
+import anyio.lowlevel
 import msgspec
 import pytest
 
@@ -27,6 +29,7 @@ from weftnet.linux.xfrm import ANY_SPI, Association, Direction, Ipsec
 from weftnet.native import lib
 from weftnet.native.datapath import Event
 from weftnet.router.fast_path import esp as fast_esp
+from weftnet.router.fast_path import fast_path
 from weftnet.router.fast_path.esp import INHERITED_S, EspLink, EspManager, esp_mtu
 
 HERE = "192.0.2.9"
@@ -145,6 +148,27 @@ def test_the_kernel_forwards_frames_once_both_directions_have_their_keys(
     assert node.kernel.forwarded == {1: (ADDR, 0x123, 0x456, 1386)}
     assert node.fast.not_fast(P1) == ""
     assert node.offers() == [ours]
+
+
+@pytest.mark.anyio
+async def test_ipsec_that_is_loaded_later_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = SealedNode(monkeypatch, msgspec.structs.replace(SEALED, fast=False))
+    manager = node.fast.kernel.esp_manager
+    manager.ipsec, attempts = None, itertools.count()
+
+    def open_ipsec(_: int) -> RecordedIpsec:
+        if next(attempts) < 2:
+            raise NetlinkError("use", "IPsec", "the module is missing")
+        return node.ipsec
+
+    monkeypatch.setattr(fast_esp, "Ipsec", open_ipsec)
+    monkeypatch.setattr(fast_path, "FAST_RETRY_S", (0.0, 0.0))
+    monkeypatch.setattr(manager, "watch", lambda _: anyio.lowlevel.checkpoint())
+    node.delta(connections=(msgspec.structs.replace(SEALED, conn=6),))
+    assert not node.offers()
+    await node.fast._watch_ipsec()
+    (ours,) = node.offers()
+    assert set(node.ipsec.keys) == {(IN, ours.spi)}
 
 
 def ready(monkeypatch: pytest.MonkeyPatch, **changes: object) -> SealedNode:

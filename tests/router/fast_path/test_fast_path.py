@@ -62,7 +62,15 @@ def test_an_encrypted_connection_is_never_the_kernels(cipher: str) -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"connections": (msgspec.structs.replace(CLEAR, conn=6, fast=False),)}, "does not offer"),
+        ({"connections": (msgspec.structs.replace(CLEAR, conn=6, fast=False),)}, "peer does not"),
+        (
+            {
+                "connections": (
+                    msgspec.structs.replace(CLEAR, conn=6, fast=False, not_offered="x!"),
+                )
+            },
+            "x!",
+        ),
         ({"connections": (msgspec.structs.replace(CLEAR, conn=6, port=7000),)}, "port 7000"),
         ({"peers": (Peer(P1, "one", -1),)}, "no short ID"),
     ],

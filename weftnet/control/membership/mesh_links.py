@@ -91,6 +91,9 @@ class Link:
     streams: bool = False
     standby: bool = False
     remote: str = ""
+    #: It could use the fast datapath, but this node has not offered that; and the reason.
+    is_withheld: bool = False
+    not_offered: str = ""
 
     @property
     def survives_router(self) -> bool:
@@ -124,6 +127,7 @@ class Link:
             streams=self.streams,
             standby=self.standby,
             remote=self.remote,
+            not_offered=self.not_offered,
         )
 
 
@@ -152,6 +156,8 @@ class MeshLinks:
         self._revoked: frozenset[bytes] = frozenset()
         self._not_fast = not_fast
         self._offer = offer
+        #: Why the kernel has no VXLAN, and no IPsec; None if it is not asked.
+        self._kernel_lacks: tuple[str, str] | None = None
         self._links: dict[int, Link] = {}
         #: Neighbours whose connection was aborted since the last snapshot.
         self._aborted: set[PeerName] = set()
@@ -177,7 +183,35 @@ class MeshLinks:
             self._mesh.overlay_failed(event.conn, str(err))
             return False
         self._links[event.conn] = link
+        self._review_offer(link)  # its handshake may have begun before the last check
         return True
+
+    def offer_fast(self, no_vxlan: str, no_ipsec: str) -> None:
+        """Offer the fast datapath, unless there is one of these reasons against it.
+
+        Overlays are agreed in the handshake, so the connections that have missed it are made again.
+        """
+        self._kernel_lacks = no_vxlan, no_ipsec
+        if not no_vxlan:
+            self._mesh.prefer_overlay(FAST, encrypted_too=not no_ipsec)
+        for link in list(self._links.values()):
+            self._review_offer(link)
+
+    @property
+    def lacks_esp(self) -> bool:
+        """Whether an encrypted connection has missed the offer of the fast datapath."""
+        return any(link.is_withheld and link.key for link in self._links.values())
+
+    def _review_offer(self, link: Link) -> None:
+        if not link.is_withheld or self._kernel_lacks is None:
+            return
+        no_vxlan, no_ipsec = self._kernel_lacks
+        if no_vxlan:
+            link.not_offered = no_vxlan
+        elif link.key and no_ipsec:
+            link.not_offered = f"it is encrypted, and {no_ipsec}"
+        else:
+            self._mesh.overlay_failed(link.conn, "the fast path has become available")
 
     def gone(self, event: events.ConnectionGone) -> None:
         """Remove a connection that has ended."""
@@ -278,7 +312,8 @@ class MeshLinks:
             link.renews_keys = event.renews_keys
         # ESP is AES-GCM, and a Weftnet node offers only secretbox if its CPU lacks AES instructions
         begins_esp = link.cipher is Cipher.SECRETBOX and (link.bridge_loses or self._esp)
-        link.fast = FAST in event.overlays and (link.cipher is Cipher.NONE or begins_esp)
+        if link.cipher is Cipher.NONE or begins_esp:
+            link.fast, link.is_withheld = FAST in event.overlays, FAST not in event.ours
         return link
 
     # --- from the router -------------------------------------------------------------------------

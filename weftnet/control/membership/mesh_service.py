@@ -31,7 +31,6 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
-from weftnet.capture.fast_path_check import refusals
 from weftnet.contract.ipc import (
     OpenPath,
     OverlayMessage,
@@ -41,11 +40,12 @@ from weftnet.contract.ipc import (
     Snapshot,
 )
 from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
-from weftnet.contract.overlays import ECHO, FAST, STREAMS, TCP, VXLAN_PORT_STEP
+from weftnet.contract.overlays import ECHO, STREAMS, TCP
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.control.direct_paths import DirectPathService
 from weftnet.control.membership.configured_peers import ConfiguredPeers
+from weftnet.control.membership.fast_offer import FastOffer
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import (
@@ -214,16 +214,17 @@ class MeshService:
         self._peer_views = PeerViews()
         self._silent = SilentNeighbours(settings.port)
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
-        self._not_fast = "--no-fastdp" if settings.no_fastdp else ""
-        sealed = bool(password.value) or keys
-        self._fast_refusals = (
-            None if self._not_fast else refusals(settings.port + VXLAN_PORT_STEP, sealed=sealed)
-        )
         #: None if the node opens no direct paths.
         self.paths: DirectPathService | None = None
         if to_router is not None and options.discovery and not settings.no_direct_paths:
             self.paths = DirectPathService(self.node, ciphers, to_router)
-        self._links = MeshLinks(self.node, ciphers, self._not_fast, paths=bool(self.paths), esp=esp)
+        not_fast = "--no-fastdp" if settings.no_fastdp else ""
+        self._links = MeshLinks(self.node, ciphers, not_fast, paths=bool(self.paths), esp=esp)
+        self._fast_offer: FastOffer | None = None
+        if not not_fast:
+            sealed = bool(password.value) or keys
+            self._fast_offer = FastOffer(self._links, settings.port, sealed=sealed)
+            self._fast_offer.changed.connect(self._dirty.set)
         #: None if the node sends no frames over TCP.
         self.streams = None if settings.no_tcp_fallback else StreamService(self.node)
         if self.streams is not None:
@@ -282,8 +283,6 @@ class MeshService:
         for warning in self._chosen_warnings():
             log.warning(warning.line)
         peers, neighbours = await self.configured.choose(), self._store.neighbours()
-        if self._fast_refusals is not None:
-            self._offer_fast_path(*self._fast_refusals)
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.node.run)
             await self.own_addresses.update()
@@ -291,6 +290,8 @@ class MeshService:
             if self._own_routes is not None:
                 tasks.start_soon(self._own_routes.run)
             tasks.start_soon(self._publish_changes)
+            if self._fast_offer is not None:
+                tasks.start_soon(self._fast_offer.run)
             if self.streams is not None:
                 tasks.start_soon(self.streams.run)
             tasks.start_soon(self._forget_previous_control)
@@ -305,15 +306,6 @@ class MeshService:
             tasks.start_soon(self._store_neighbours)
             tasks.start_soon(self.configured.run)
             task_status.started()
-
-    def _offer_fast_path(self, refused: str, unsealed: str) -> None:
-        """Offer Weave Net's fast datapath to neighbours if the kernel can forward frames."""
-        if refused:
-            log.info("the kernel's fast path is not used", extra=kv(reason=refused))
-            return
-        self.node.prefer_overlay(FAST, encrypted_too=not unsealed)
-        if unsealed and self.node.may_encrypt:
-            log.info("the router encrypts datagrams, not the kernel", extra=kv(reason=unsealed))
 
     def change_password(self, password: Password) -> None:
         """Continue an encrypted mesh with other passwords."""
@@ -413,7 +405,7 @@ class MeshService:
     def _notify_services(self, event: events.Event) -> None:
         self._silent.handle(event, self.node.now())
         self.signals.mesh_event.emit(event)
-        for service in (self.paths, self.streams, self._own_routes):
+        for service in (self.paths, self.streams, self._own_routes, self._fast_offer):
             if service is not None:
                 service.handle_mesh_event(event)
 
