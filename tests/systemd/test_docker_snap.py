@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -38,9 +39,11 @@ def until_printed(host: Machine, command: str, text: str) -> None:
 @pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
 def test_names_outlast_restarts_and_a_reboot(tmp_path: Path, units: str) -> None:
     name, address = next(iter(ADDRESSES.items()))
-    with Switch() as switch, Machine(name, address, roots.with_docker(), tmp_path, switch) as host:
+    with Switch() as switch, ExitStack() as held:
+        host = held.push(Machine(name, address, roots.with_docker(), tmp_path, switch))
         start_docker_host(host)
         host.write(f"/etc/systemd/system/{DOCKERD}", _UNIT)
+        # Debian's Docker stays installed, and its idle units must not count
         host.shell(f"""
             systemctl disable --now docker.socket docker containerd
             systemctl enable --now {units}

@@ -57,8 +57,9 @@ class Activation:
         run = socket.parent.parent if socket.parent.name == name else socket.parent
         self._root = run.parent
         self._units = run / "systemd/units"
-        # the process id file is there also if the daemon was started by hand
-        self.paths = (self._units / f"invocation:{name}.service", run / f"{name}.pid")
+        # a process id file is there also if the daemon was started by hand, or is a snap
+        pid_files = (run / f"{name}.pid", run / f"snap.{name}/{name}.pid")
+        self.paths = (self._units / f"invocation:{name}.service", *pid_files)
 
     def is_dormant(self) -> bool:
         """Return whether the daemon has a socket unit, and does not run."""
