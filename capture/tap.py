@@ -22,6 +22,7 @@ from typing import Final, Protocol
 import pytun
 
 from weftnet.base.errors import CaptureError
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.native import lib
 from weftnet.native.datapath import VNET_LEN, Batch, Datapath
 
@@ -181,7 +182,8 @@ def _explain(code: int) -> str:
             "and in a container with access to /dev/net/tun"
         )
     if code in (errno.ENOENT, errno.ENODEV):
-        return "/dev/net/tun is missing; load the tun module or use --capture packet"
+        remedy = "pass it into this container" if in_user_namespace() else "load the tun module"
+        return f"/dev/net/tun is missing; {remedy} or use --capture packet"
     if code == errno.EINVAL:
         return "a device of that name has another type or other flags; delete it first"
     return os.strerror(code) if code else "unknown error"

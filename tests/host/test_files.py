@@ -126,3 +126,23 @@ def test_namespaces_by_the_hosts_names(tmp_path: Path) -> None:
             child.kill()
             child.wait()
     assert os.path.lexists(tmp_path / "run" / "blue")
+
+
+@in_new_netns
+def test_only_a_dockerd_of_root_lends_its_namespaces(tmp_path: Path) -> None:
+    key, dockerd = "/var/run/docker/netns/0123456789ab", tmp_path / "proc/77"
+    for root in (tmp_path, dockerd / "root"):
+        (root / "run/docker/netns").mkdir(parents=True)
+        (root / "var").mkdir()
+        (root / "var/run").symlink_to("/run")
+    (tmp_path / "run/docker.pid").write_text("77")
+    (tmp_path / "proc/self").symlink_to("/proc/self")
+    files = HostFiles.of(str(tmp_path), str(tmp_path / "proc"))
+    with new_netns() as inner:
+        mount = Path(f"{dockerd}/root{key.removeprefix('/var')}")
+        mount.symlink_to(f"/proc/self/fd/{inner.fileno()}")
+        with files.netns(key) as found:
+            assert (found.ident, found.path) == (inner.ident, key)
+        os.chown(dockerd, 1000, 1000)
+        with pytest.raises(NetnsGoneError):
+            files.netns(key)

@@ -90,9 +90,8 @@ def test_missing_access_is_named(hosts: Hosts, missing: str) -> None:
 
 
 def test_a_snap_is_sent_to_the_package(hosts: Hosts) -> None:
-    root = "-v /:/host:rslave -v /etc:/host/run/hostfs/etc"
-    hosts[0].shell("mkdir -p /var/lib/snapd; ln -s /run/hostfs /var/lib/snapd/hostfs")
-    line = refusal(hosts[0], f"docker run --rm {' '.join(ACCESS[:-1])} {root} {NAME} docker-node")
+    hosts[0].shell("mkdir -p /var/lib/snapd/hostfs/etc")  # as a snap sees it
+    line = refusal(hosts[0], f"docker run --rm {' '.join(ACCESS)} {NAME} docker-node")
     hosts[0].shell("rm -r /var/lib/snapd")
     assert "Docker is a snap" in line
 

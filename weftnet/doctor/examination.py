@@ -22,6 +22,7 @@ import msgspec
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Family, Network
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract import flow_cache
 from weftnet.contract.docker import DriverView
 from weftnet.contract.offloads import refusals
@@ -193,11 +194,12 @@ def _forwarding(options: DoctorOptions) -> list[Check]:
 def _tun(device: Path = Path("/dev/net/tun")) -> Check:
     if device.exists():
         return Check("tun", OK, f"{device} is there")
+    remedy = "pass it into this container" if in_user_namespace() else "modprobe tun"
     return Check(
         "tun",
         FAIL,
         f"no {device}: frames cannot be captured",
-        "modprobe tun, or weft launch --capture packet",
+        f"{remedy}, or weft launch --capture packet",
     )
 
 

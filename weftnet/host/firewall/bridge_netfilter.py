@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.log import kv
+from weftnet.base.user_namespace import in_user_namespace
 from weftnet.linux.settings.sysctl import NET
 
 log = logging.getLogger(__name__)
@@ -29,9 +30,10 @@ LACKING: Final = (
     "services and published ports that lead to a container of the same host, and network policy"
     " between them"
 )
+_WHERE: Final = " outside of this container" if in_user_namespace() else ""
 REMEDY: Final = (
-    f"run 'modprobe {MODULE}', and list it in a file in /etc/modules-load.d; RHEL 10 has it in the "
-    "package kernel-modules-extra"
+    f"run 'modprobe {MODULE}'{_WHERE}, and list it in a file in /etc/modules-load.d; RHEL 10 has "
+    "it in the package kernel-modules-extra"
 )
 _SETTINGS: Final = NET / "bridge"
 _FOR_ALL_BRIDGES: Final = "bridge-nf-call-*tables"
