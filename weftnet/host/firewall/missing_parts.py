@@ -22,7 +22,6 @@ _WITHOUT_FIB: Final = (
 )
 _WITHOUT_REJECT: Final = "{0} connections that a policy ends time out instead of being reset"
 _WITHOUT_LOG: Final = "network policy does not log its denials"
-_WITHOUT_NAT: Final = "the host cannot be exposed, and containers get no outbound access"
 #: The effect of each part that a node can run without.
 EFFECTS: Final = {
     Part.BRIDGE: (
@@ -36,8 +35,6 @@ EFFECTS: Final = {
     Part.FIB_INET: "no pod starts under a network policy",
     Part.REJECT_IPV4: _WITHOUT_REJECT.format("IPv4"),
     Part.REJECT_IPV6: _WITHOUT_REJECT.format("IPv6"),
-    Part.NAT: _WITHOUT_NAT,
-    Part.MASQ: _WITHOUT_NAT,
     Part.SOCKET: "Docker's published ports reach only servers that listen on all addresses",
     Part.LOG: _WITHOUT_LOG,
     Part.LIMIT: _WITHOUT_LOG,
