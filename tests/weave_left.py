@@ -24,10 +24,12 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from tests import weave_host
-from tests.migration.bolt_file import bolt_file, owned, ring
+from tests.migration.bolt_file import bolt_file
 from weftnet.base.go import gob
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Allocation, Identity, Stored
+from weftnet.ipam.wire import RingState, encode_ring
+from weftnet.migration.weave_file import encode_owned
 from weftnet.state.store import StateStore, state_path
 
 STATE_FILE = "var/lib/weave/weave-netdata.db"
@@ -56,12 +58,12 @@ def _held(text: str) -> Allocation:
 
 def _values(whose: Identity, stored: Stored, lost: Iterable[Allocation]) -> dict[bytes, bytes]:
     name = int(whose.name)
-    seeds = [int(seed) for seed in stored.seeds]
+    seeds = tuple(map(int, stored.seeds))
     return {
         b"version": b"\1\0",
         b"peername": gob.uint_value(name),
-        b"ring": ring(stored.entries, whose.universe, name, seeds),
-        b"ownedAddresses": owned([*stored.allocations, *lost]),
+        b"ring": encode_ring(RingState(whose.universe, name, stored.entries, seeds)),
+        b"ownedAddresses": encode_owned([*stored.allocations, *lost]),
         b"flag:peer-reclaim": gob.string_value("ok"),
     }
 

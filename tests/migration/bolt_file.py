@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from tests.golden import load
-from weftnet.base.go import gob
-from weftnet.ipam.address import Range
-from weftnet.ipam.store import Allocation, Entry
 
 VECTOR = load("weave_state")
 #: By key.
@@ -94,63 +91,3 @@ def bolt_file(
     high = 4 + sum(map(len, pages)) // size
     metas = meta(0, 3, 8, high, size) + meta(1, 3, 7, high, size)
     return metas + page(2, FREELIST, 0, b"", size) + root + b"".join(pages)
-
-
-_OWNED, _CONTAINER, _CIDRS, _CIDR = range(gob.FIRST_TYPE_ID, gob.FIRST_TYPE_ID + 4)
-
-
-def owned(allocations: list[Allocation]) -> bytes:
-    """Return the map of addresses in use, as a gob stream."""
-    by_ident: dict[str, list[Allocation]] = {}
-    for holding in allocations:
-        by_ident.setdefault(holding.ident, []).append(holding)
-    body = gob.encode_uint(len(by_ident))
-    for ident, some in by_ident.items():
-        cidrs = gob.encode_uint(len(some)) + b"".join(
-            gob.encode_fields((gob.encode_uint(each.addr), gob.encode_int(each.prefix_len)))
-            for each in some
-        )
-        flag = gob.encode_uint(1) if some[0].is_container else None
-        body += gob.encode_string(ident) + gob.encode_fields((flag, cidrs))
-    return b"".join(
-        (
-            gob.define_map(_OWNED, gob.STRING, _CONTAINER, "map[string]ownedData"),
-            gob.define_struct(
-                _CONTAINER, "ownedData", [("IsContainer", gob.BOOL), ("Cidrs", _CIDRS)]
-            ),
-            gob.define_slice(_CIDRS, _CIDR, "[]address.CIDR"),
-            gob.define_struct(_CIDR, "CIDR", [("Addr", gob.UINT), ("PrefixLen", gob.INT)]),
-            gob.message(_OWNED, b"\0" + body),
-        )
-    )
-
-
-_RING, _ENTRIES, _SEEDS, _ENTRY = range(gob.FIRST_TYPE_ID, gob.FIRST_TYPE_ID + 4)
-
-
-def ring(entries: Iterable[Entry], universe: Range, peer: int, seeds: Iterable[int]) -> bytes:
-    """Return a ring as ``peer`` stores it, as a gob stream."""
-
-    def fields(*values: int) -> bytes:
-        return gob.encode_fields(gob.encode_uint(value) if value else None for value in values)
-
-    def sequence(items: Iterable[bytes]) -> bytes:
-        listed = list(items)
-        return gob.encode_uint(len(listed)) + b"".join(listed)
-
-    names = ("Token", "Peer", "Version", "Free")
-    kinds = [("Start", gob.UINT), ("End", gob.UINT), ("Peer", gob.UINT)]
-    body = (
-        *map(gob.encode_uint, (*universe, peer)),
-        sequence(fields(*entry) for entry in entries),
-        sequence(map(gob.encode_uint, seeds)),
-    )
-    return b"".join(
-        (
-            gob.define_struct(_RING, "Ring", [*kinds, ("Entries", _ENTRIES), ("Seeds", _SEEDS)]),
-            gob.define_slice(_ENTRIES, _ENTRY, "entries"),
-            gob.define_struct(_ENTRY, "", [(name, gob.UINT) for name in names]),
-            gob.define_slice(_SEEDS, gob.UINT, "[]mesh.PeerName"),
-            gob.message(_RING, gob.encode_fields(body)),
-        )
-    )

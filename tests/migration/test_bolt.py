@@ -9,7 +9,7 @@ import struct
 import pytest
 
 from tests.migration.bolt_file import BRANCH, LEAF, PAGE_SIZE, bolt_file, leaf_body, meta, page
-from weftnet.migration.bolt import BoltError, read_bucket
+from weftnet.migration.bolt import BoltError, read_bucket, write_bucket
 from weftnet.state.file import BOLT_START_LEN, is_bolt
 
 VALUES = {b"ring": b"r" * 50, b"peername": b"\6\0\xff", b"empty": b""}
@@ -19,6 +19,16 @@ VALUES = {b"ring": b"r" * 50, b"peername": b"\6\0\xff", b"empty": b""}
 @pytest.mark.parametrize("size", [512, 4096, 16384, 65536])
 def test_a_bucket_is_read_whole(inline: bool, size: int) -> None:
     assert read_bucket(bolt_file(VALUES, inline=inline, size=size), b"top", VALUES) == VALUES
+
+
+@pytest.mark.parametrize("length", [0, 4063, 4064, 100_000])
+def test_a_written_file_has_whole_pages_and_names_its_end(length: int) -> None:
+    file = write_bucket(b"top", values := {b"k": b"v" * length})
+    assert read_bucket(file, b"top", values) == values
+    end = 5 + (length + 32) // PAGE_SIZE  # bbolt puts new pages there
+    assert file[: 2 * PAGE_SIZE] == meta(0, 3, 0, end) + meta(1, 3, 1, end)
+    assert file[2 * PAGE_SIZE :] == bolt_file(values)[2 * PAGE_SIZE :]
+    assert len(file) == end * PAGE_SIZE
 
 
 def test_a_tree_of_pages() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cni.calls.watched import Watched, call
 from tests.control.processes import weft
-from tests.migration.bolt_file import CONTAINER, VALUES, owned
+from tests.migration.bolt_file import CONTAINER, VALUES
 from tests.migration.shapes import OTHER, RANGE, decoded, leave, names, wanted
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
@@ -20,6 +20,7 @@ from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Allocation, Change, Identity
 from weftnet.migration import take_over
 from weftnet.migration.take_over import open_state, record_pods
+from weftnet.migration.weave_file import encode_owned
 from weftnet.state.store import StateStore, remove_state, state_path
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
@@ -293,7 +294,9 @@ def test_only_pods_are_recorded(tmp_path: Path) -> None:
 def test_the_state_file_of_a_node_of_kubernetes(
     root: Path, files: HostFiles, prefix: str, has_pods: bool
 ) -> None:
-    values = VALUES | {b"ownedAddresses": owned([Allocation(0x0A280002, 16, CONTAINER, False)])}
+    values = VALUES | {
+        b"ownedAddresses": encode_owned([Allocation(0x0A280002, 16, CONTAINER, False)])
+    }
     leave(root / "var/lib/weave/weave-netdata.db", values)
     open_state(prefix, wanted(files, has_pods=has_pods)).close()
     followed = [

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.migration.bolt_file import CONTAINER, VALUES, VECTOR, bolt_file, owned
+from tests.migration.bolt_file import CONTAINER, VALUES, VECTOR, bolt_file
 from tests.migration.shapes import decoded, leave, names
 from weftnet.base.errors import ConfigError
 from weftnet.base.go import gob
@@ -17,7 +17,13 @@ from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import Allocation, Entry
 from weftnet.migration.bolt import BoltError
-from weftnet.migration.weave_file import WeaveState, WeaveStateFile, find, is_weave_state
+from weftnet.migration.weave_file import (
+    WeaveState,
+    WeaveStateFile,
+    encode_owned,
+    find,
+    is_weave_state,
+)
 
 
 def held(cidr: str, ident: str, *, is_container: bool = False) -> Allocation:
@@ -48,9 +54,9 @@ def test_all_that_weave_net_stored() -> None:
 
 
 def test_our_writer_writes_what_weave_net_does() -> None:
-    assert set(decoded(ownedAddresses=owned(list(decoded().allocations))).allocations) == set(
-        decoded().allocations
-    )
+    assert set(
+        decoded(ownedAddresses=encode_owned(list(decoded().allocations))).allocations
+    ) == set(decoded().allocations)
 
 
 def test_several_addresses_and_containers_that_docker_knew() -> None:
@@ -59,11 +65,11 @@ def test_several_addresses_and_containers_that_docker_knew() -> None:
         held("192.168.7.1/24", "a", is_container=True),
         held("0.0.0.0/0", "b"),
     ]
-    assert list(decoded(ownedAddresses=owned(allocations)).allocations) == allocations
+    assert list(decoded(ownedAddresses=encode_owned(allocations)).allocations) == allocations
 
 
 def test_an_address_has_one_owner() -> None:
-    twice = owned([held("10.40.0.9/16", "a"), held("10.40.0.9/24", "b")])
+    twice = encode_owned([held("10.40.0.9/16", "a"), held("10.40.0.9/24", "b")])
     assert list(decoded(ownedAddresses=twice).allocations) == [held("10.40.0.9/16", "a")]
 
 

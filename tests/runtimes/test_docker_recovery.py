@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import socket
 import sys
+from base64 import b64decode
 
 import pytest
 
@@ -23,7 +24,10 @@ from tests.runtimes.docker_driver import (
 )
 from tests.waiting import until
 from weftnet.base import timer_scale
+from weftnet.ipam.address import Cidr
+from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
+from weftnet.migration.weave_file import WeaveState
 
 pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
@@ -141,6 +145,40 @@ async def test_endpoints_of_weave_nets_plugin_are_adopted(docker):
     await until_serves(docker, "db")
     await docker("rm", "-f", "db")
     await until_clean(docker)
+
+
+@pytest.mark.daily
+async def test_a_rollback_leaves_its_state_where_weave_launch_mounts_it(docker):
+    host = docker.host
+    await docker("run", "-d", "--net=weave", "--name=db", *SERVER)
+    await docker("network", "create", "-d", "weave", "shop")
+    await docker("run", "-d", "--net=shop", "--name=web", *SERVER)
+    ident = await docker("run", "-d", "--name=by-hand", *SERVER)
+    await host.ask_weft("attach", "by-hand")
+    places = (f"--db-prefix={host.state_prefix}", f"--control-socket={host.control_socket}")
+    argv = (*weft_argv(), "hand-back", "--no-fastdp", *places, "--plugin-dir=/run/none")
+    claims = ("curl", "-fsS", "-XPOST", "--unix-socket", host.http_socket)
+
+    for turn in ("first", "second"):  # without the container weavedb, and with it
+        await host.run(*claims, f"http://localhost/ip/{turn}")
+        in_use = set(await allocated(docker))
+        done = await host.run(*argv, env=weft_environment())
+        assert f"({turn})" in done.stderr
+        assert "(by-hand)" not in done.stderr
+        if turn == "first":
+            assert "no longer isolated: shop\n" in done.stderr
+            assert "not attached again at their next start: by-hand\n" in done.stderr
+        mounted = ("run", "--rm", "--net=none", "--volumes-from=weavedb", IMAGE)
+        content = b64decode(await docker(*mounted, "base64", "/weavedb/weavedata.db"))
+        left = WeaveState.decode(content).allocations
+        assert {str(Cidr(each.addr, each.prefix_len)) for each in left} == in_use
+        assert {ident, turn, await address_of(docker, "db")} <= {each.ident for each in left}
+
+        await host.stop_weft()
+        volume = await docker("inspect", "-f", "{{(index .Mounts 0).Source}}", "weavedb")
+        await host.start_weft("--adopt", f"--adopt-db={volume}/weavedata.db", peers=[])
+        await until_serves(docker, "db")
+        assert in_use <= set(await allocated(docker))
 
 
 @pytest.mark.daily

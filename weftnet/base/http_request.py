@@ -64,7 +64,7 @@ def request(
     target: str,
     *,
     headers: Mapping[str, str] | None = None,
-    content: str = "",
+    content: str | bytes = "",
     timeout_s: float | None,
     on_chunk: OnChunk = None,
 ) -> Response:
@@ -94,12 +94,12 @@ class Connection:
         method: str,
         target: str,
         headers: Mapping[str, str],
-        content: str,
+        content: str | bytes,
         timeout_s: float | None,
         on_chunk: OnChunk = None,
     ) -> Response:
         """Send a request and return the response, with the errors of :func:`request`."""
-        body = content.encode()
+        body = content.encode() if isinstance(content, str) else content
         host = "localhost" if isinstance(self._server, Path) else self._server
         fields = {"Host": host, **headers, "Content-Length": len(body)}
         head = "".join(f"{name}: {value}\r\n" for name, value in fields.items())

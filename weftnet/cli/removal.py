@@ -35,7 +35,9 @@ from weftnet.kube.prepare import remove_drop_ins
 from weftnet.members import storage
 from weftnet.members.joining import other_members
 from weftnet.members.roster import revoking
+from weftnet.mesh.connection.key_handshake import Keyless
 from weftnet.migration.take_over import adopted_path
+from weftnet.migration.weave_file import is_weave_state
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
@@ -73,6 +75,16 @@ class Membership:
             "nor revoke; appoint one first with 'weft admin add HOST', or later "
             f"{LOST_ADMIN_REMEDY}"
         )
+
+    def locked_out(self) -> str:
+        """Return a warning if the other members accept no router without a key; "" otherwise."""
+        if (
+            self._stored is None
+            or not self._others()
+            or self._stored.members.admins.keyless is not Keyless.NONE
+        ):
+            return ""
+        return "the network is locked, and refuses Weave Net; run 'weft admin unlock' first"
 
     def leave(self, http_addr: str) -> str:
         """Have the node take its key out of the list; return what remains to do, or ""."""
@@ -149,7 +161,8 @@ class Removal(msgspec.Struct, frozen=True):
             WeftError: a file cannot be removed, or the kernel refused.
         """
         self._detach_elsewhere(bridge)
-        remove_state(self.db_prefix)
+        if not is_weave_state(state_path(self.db_prefix)):  # as after an earlier hand-back
+            remove_state(self.db_prefix)
         files = KeyFiles(self.db_prefix)
         files.remove()
         key_files.remove(files.shared)

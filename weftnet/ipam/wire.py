@@ -163,6 +163,11 @@ def encode_state(state: GossipState) -> bytes:
     return _STATE_TYPES + gob.message(_STATE, body)
 
 
+def encode_ring(ring: RingState) -> bytes:
+    """Encode a ring by itself, as Weave Net stores it."""
+    return _STATE_TYPES + gob.message(_RING, _ring(ring))
+
+
 def encode_space_request(where: Range) -> bytes:
     """Encode a unicast that requests free addresses inside ``where``."""
     return bytes((SPACE_REQUEST,)) + _range(where)

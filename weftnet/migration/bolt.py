@@ -1,4 +1,4 @@
-"""Reader for bbolt files: the key-value store that Weave Net keeps its state in.
+"""Reader and writer of bbolt files: the key-value store that Weave Net keeps its state in.
 
 The file is a tree of pages; numbers are little-endian.
 
@@ -23,7 +23,7 @@ db.go.
 from __future__ import annotations
 
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from weftnet.base.errors import WeftError
@@ -37,7 +37,9 @@ _CHECKSUM: Final = struct.Struct("<Q")
 _BRANCH: Final = struct.Struct("<IIQ")
 _LEAF: Final = struct.Struct("<IIII")
 _BUCKET: Final = struct.Struct("<QQ")
-_BRANCH_PAGE, _LEAF_PAGE = 1, 2
+_BRANCH_PAGE, _LEAF_PAGE, _META_PAGE, _FREELIST_PAGE = 1, 2, 4, 16
+#: Of a new file. bbolt takes the size from the first meta, whatever the host's pages have.
+_PAGE_SIZE: Final = 4096
 _IS_BUCKET: Final = 1
 #: The possible page sizes. The second meta starts one page into the file, so it is searched at each
 #: of them if the first meta is damaged.
@@ -79,6 +81,37 @@ def read_bucket(file: bytes, name: bytes, keys: Collection[bytes]) -> dict[bytes
                 if not flags & _IS_BUCKET and key in keys
             }
     return {}
+
+
+def write_bucket(name: bytes, values: Mapping[bytes, bytes]) -> bytes:
+    """Return a file with one bucket: two metas, an empty freelist, the root, and one leaf."""
+    freelist, root, leaf = 2, 3, 4
+    pages = (
+        _write_page(freelist, _FREELIST_PAGE, 0, b"")
+        + _write_leaf(root, {name: _BUCKET.pack(leaf, 0)}, _IS_BUCKET)
+        + _write_leaf(leaf, values, 0)
+    )
+    end = freelist + len(pages) // _PAGE_SIZE
+    metas = b""
+    for number in (0, 1):  # a commit goes to the page of its number modulo 2
+        meta = _META.pack(BOLT_MAGIC, VERSION, _PAGE_SIZE, 0, root, 0, freelist, end, number)
+        metas += _write_page(number, _META_PAGE, 0, meta + _CHECKSUM.pack(_fnv(memoryview(meta))))
+    return metas + pages
+
+
+def _write_leaf(number: int, values: Mapping[bytes, bytes], flags: int) -> bytes:
+    elements = data = b""
+    for before, (key, value) in enumerate(sorted(values.items())):
+        position = (len(values) - before) * _LEAF.size + len(data)
+        elements += _LEAF.pack(flags, position, len(key), len(value))
+        data += key + value
+    return _write_page(number, _LEAF_PAGE, len(values), elements + data)
+
+
+def _write_page(number: int, flags: int, elements: int, body: bytes) -> bytes:
+    overflow = (_PAGE.size + len(body) - 1) // _PAGE_SIZE
+    page = _PAGE.pack(number, flags, elements, overflow) + body
+    return page.ljust((1 + overflow) * _PAGE_SIZE, b"\0")
 
 
 class _Reader:

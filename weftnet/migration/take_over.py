@@ -156,6 +156,15 @@ def has_taken_over(store: StateStore) -> bool:
     return store.setting(_TAKEN) is not None
 
 
+def taken_from(store: StateStore) -> Path | None:
+    """Return the path that the file of Weave Net had; None if none was taken over.
+
+    Raises:
+        ConfigError: the state cannot be read.
+    """
+    return None if (text := store.setting(_TAKEN)) is None else Path(text)
+
+
 def _take_over(store: StateStore, adoption: Adoption) -> None:
     aside = adopted_path(store.path)
     if adoption.given is None and is_weave_state(aside):

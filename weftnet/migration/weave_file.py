@@ -1,4 +1,4 @@
-"""The state file that a Weave Net router left on this host: its content and its location.
+"""The state file of a Weave Net router on this host: its content and its location.
 
     version         two bytes, major and minor
     peername        gob uint
@@ -17,10 +17,11 @@ Source of truth: docs/protocol/addresses.md#state-file-of-weave-net; docs/refere
 from __future__ import annotations
 
 import fcntl
+import math
 import os
 import re
 import stat
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Self
 
@@ -34,14 +35,15 @@ from weftnet.host.files import HostFiles
 from weftnet.ipam.address import ADDRESS_MAX, AddressError, Cidr
 from weftnet.ipam.ring.ring import RingError, check_entries
 from weftnet.ipam.store import Allocation
-from weftnet.ipam.wire import RingState, decode_ring
-from weftnet.migration.bolt import BoltError, read_bucket
+from weftnet.ipam.wire import RingState, decode_ring, encode_ring
+from weftnet.migration.bolt import BoltError, read_bucket, write_bucket
 from weftnet.state.file import BOLT_START_LEN, is_bolt
 
 BUCKET: Final = b"top"
 _KEYS: Final = (b"version", b"peername", b"directPeers", b"ring", b"ownedAddresses")
 _MAJOR: Final = 1
 _IDENT_LEN_MAX: Final = 65_535
+_OWNED, _OWNER, _CIDRS, _CIDR, _PEERS = range(gob.FIRST_TYPE_ID, gob.FIRST_TYPE_ID + 5)
 
 OPTION: Final = "--adopt-db"
 #: After a start by hand; by the DaemonSet, seen from inside and outside of its container.
@@ -53,7 +55,8 @@ DEFAULT_PATHS: Final = (
 )
 #: The script ``weave`` keeps the file in a volume without a name. The second is the snap's.
 _VOLUMES: Final = ("/var/lib/docker/volumes", "/var/snap/docker/common/var-lib-docker/volumes")
-_IN_VOLUME: Final = "*/_data/weavedata.db"
+FILE_NAME: Final = "weavedata.db"
+_IN_VOLUME: Final = f"*/_data/{FILE_NAME}"
 _ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 _SIZE_MAX: Final = 256 << 20
 
@@ -92,6 +95,45 @@ class WeaveState(msgspec.Struct, frozen=True):
             ring,
             () if ring is None else tuple(_holdings(values.get(b"ownedAddresses"))),
         )
+
+    def encode(self) -> bytes:
+        """Encode a whole file, which must have a name and a ring."""
+        assert self.name is not None
+        assert self.ring is not None
+        peers = gob.encode_uint(len(self.peers)) + b"".join(map(gob.encode_string, self.peers))
+        values = {
+            b"version": bytes((_MAJOR, 0)),
+            b"peername": gob.uint_value(int(self.name)),
+            b"directPeers": gob.define_slice(_PEERS, gob.STRING)
+            + gob.message(_PEERS, b"\0" + peers),
+            b"ring": encode_ring(self.ring),
+            b"ownedAddresses": encode_owned(self.allocations),
+        }
+        return write_bucket(BUCKET, values)
+
+
+def encode_owned(allocations: Iterable[Allocation]) -> bytes:
+    """Encode the value of ``ownedAddresses``. An ident is a container if all its addresses are."""
+    by_ident: dict[str, list[Allocation]] = {}
+    for each in allocations:
+        by_ident.setdefault(each.ident, []).append(each)
+    parts = [b"\0", gob.encode_uint(len(by_ident))]
+    for ident, held in by_ident.items():
+        cidrs = gob.encode_uint(len(held)) + b"".join(
+            gob.encode_fields((gob.encode_uint(each.addr), gob.encode_int(each.prefix_len)))
+            for each in held
+        )
+        is_container = gob.encode_uint(1) if all(each.is_container for each in held) else None
+        parts += gob.encode_string(ident), gob.encode_fields((is_container, cidrs))
+    return b"".join(
+        (
+            gob.define_map(_OWNED, gob.STRING, _OWNER, "map[string]ownedData"),
+            gob.define_struct(_OWNER, "ownedData", [("IsContainer", gob.BOOL), ("Cidrs", _CIDRS)]),
+            gob.define_slice(_CIDRS, _CIDR, "[]address.CIDR"),
+            gob.define_struct(_CIDR, "CIDR", [("Addr", gob.UINT), ("PrefixLen", gob.INT)]),
+            gob.message(_OWNED, b"".join(parts)),
+        )
+    )
 
 
 def _name(value: bytes | None) -> PeerName | None:
@@ -215,9 +257,11 @@ def find(files: HostFiles, given: str | None) -> Path | None:
             )
         return path
     found = at_default_paths(files)
-    unconfirmed = [] if found else _in_volumes(files)
+    # Weave Net may have run from a volume, and not from the file that a rollback has left
+    written = max((path.stat().st_mtime for path in found), default=-math.inf)
+    unconfirmed = [path for path in _in_volumes(files) if path.stat().st_mtime > written]
     if len(found) > 1 or unconfirmed:
-        paths = ", ".join(map(str, found or unconfirmed))
+        paths = ", ".join(map(str, found + unconfirmed))
         raise ConfigError(
             f"{OPTION}: this may be the state of Weave Net: {paths}; name the right one, or '' for "
             "none"
@@ -244,9 +288,14 @@ def is_weave_state(path: Path) -> bool:
         return False
 
 
+def is_in_volume(path: Path) -> bool:
+    """Return whether a path has the form of the file in a volume of the script ``weave``."""
+    return path.match(_IN_VOLUME) and bool(_ANONYMOUS.fullmatch(path.parts[-3]))
+
+
 def _in_volumes(files: HostFiles) -> list[Path]:
     paths = sorted(one for each in _VOLUMES for one in Path(files.path(each)).glob(_IN_VOLUME))
-    return [path for path in paths if _ANONYMOUS.fullmatch(path.parts[-3]) and is_weave_state(path)]
+    return [path for path in paths if is_in_volume(path) and is_weave_state(path)]
 
 
 def _open(path: Path) -> BinaryIO:

@@ -16,6 +16,7 @@ from tests.netns.encryption.test_host_keys import refusal, roles, until_warned, 
 from tests.netns.support import PASSWORD, netns
 from tests.releases import RELEASES, built
 from tests.waiting import SLOW_STOP
+from weftnet.cli.removal import Membership
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.nat import put_behind_nat
@@ -139,6 +140,7 @@ async def test_one_command_removes_a_host():
         await last.wait_established(1)
         assert await last.weft_status("targets") == ""
 
+        assert "refuses Weave Net" in Membership(f"{admin.run_path}/weft-").locked_out()
         assert "this host is the only admin of" in (await reset(admin)).stderr
         assert "all admins have left" in (await weft(last, "invite")).stderr
 

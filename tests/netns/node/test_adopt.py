@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import socket
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from tests.migration.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.netns.node.successors import EXPOSED, LINK, RANGE, USED, start, weave_net_was_here
 from tests.netns.support import has_interface, netns
 from tests.waiting import until
-from weftnet.lab.host import BRIDGE, Host
+from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
@@ -170,6 +171,34 @@ async def test_there_and_back_with_one_mtu_for_all() -> None:
         assert {each.mtu("ethwe") for each in (old, new, narrow)} == {host.mtu(BRIDGE)} == {65535}
         assert "tx-checksumming: off" in (await new.run("ethtool", "-k", "ethwe")).stdout
         assert (await new.ping(USED, size=3000)).ok
+
+
+async def test_a_rollback_asks_first_and_keeps_every_address() -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        await start(host)
+        (address,) = await lab.new_guest(host, "database").attach()
+        claimed = await api(host, "POST", "/ip/by-api")
+        places = ("--db-prefix", host.state_prefix, "--control-socket", host.control_socket)
+        nowhere = ("--plugin-dir", "/run/none", "--config-dir", "/run/none")
+        argv = (*weft_argv(), "hand-back", "--no-fastdp", *places, *nowhere)
+
+        terminal = (sys.executable, "-c", "import pty, sys; pty.spawn(sys.argv[1:])")
+        asked = await host.run(*terminal, *argv, stdin=b"n\n", env=weft_environment())
+        losses = (f"{address}/16 (database)", f"{claimed} (by-api)", "database.weave.local")
+        for words in (*losses, "[y/N]", "nothing was done"):
+            assert words in asked.stdout
+        assert await api(host, "GET", "/ip/by-api") == claimed
+
+        done = await host.run(*argv, env=weft_environment())
+        assert all(each in done.stderr for each in losses)
+        path = f"{Path(host.state_prefix).parent}/weavedata.db"
+        assert f"Weave Net's state for {RANGE} is in {path}" in done.stdout
+        await host.stop_weft()
+        options = ("--ipalloc-range", RANGE, "--adopt", "--adopt-db", path)
+        await host.start_weft(*options, peers=[], attach=False)
+        assert await api(host, "GET", "/ip/database") == f"{address}/16"
+        assert await api(host, "GET", "/ip/by-api") == claimed
 
 
 async def test_a_start_next_to_a_running_router_changes_nothing() -> None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import sys
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -28,6 +28,9 @@ from weftnet.options.common import (
     DEFAULT_PREFIX,
     PROC,
 )
+
+if TYPE_CHECKING:
+    from weftnet.cli.removal import Removal
 
 app = typer.Typer()
 
@@ -80,8 +83,8 @@ Examples:
 
 _HAND_BACK = """
 Roll this host back to Weave Net. Stops the node, and removes its state and everything that it
-created. Its part of the address range stays assigned to its peer name, for Weave Net to continue
-with.
+created. Weave Net gets a state file with this host's part of the address range, and the addresses
+in use. What it cannot take over is listed first, and on a terminal you are asked to confirm.
 
 Containers stay attached, and the command prints how to start Weave Net. With --kubernetes, pods
 lose their network instead: drain the Kubernetes node and delete its weave-net pod first.
@@ -171,7 +174,7 @@ def reset(
     membership = Membership(db_prefix)
     if last_admin := membership.last_admin():
         node.warn(last_admin)
-    if not yes and sys.stdin is not None and sys.stdin.isatty():
+    if not yes and _has_terminal():
         _confirm(http_addr, always=bool(last_admin))
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
     handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or DEFAULT_BRIDGE))
@@ -240,6 +243,7 @@ def hand_back(
     """Roll this host back to Weave Net."""
     from weftnet.cli.commands.stop import require_stoppable
     from weftnet.cli.removal import WEAVE_NET_STATE, Removal
+    from weftnet.cli.rollback import Rollback
     from weftnet.cni.install import PLUGIN_DIRECTORIES
     from weftnet.control.reset import Keep
     from weftnet.control.run_lock import RunLock
@@ -263,10 +267,15 @@ def hand_back(
             "manifest and delete this node's weave-net pod first"
         )
     require_stoppable("hand-back", node.control_socket)
+    rollback = Rollback(node, files)
+    if not kubernetes:
+        _confirm_losses(node, rollback.losses())
     node.stop()
     bridge = weave_bridge or last_bridge(node.db_prefix) or DEFAULT_BRIDGE
+    is_running = is_port_taken(("", _WEAVE_NET_PORT))
     try:
-        node.remove_state(bridge)
+        with nullcontext() if kubernetes else rollback.returning(is_running=is_running):
+            node.remove_state(bridge)
     except StateInUseError as err:
         raise ConfigError("hand-back: stop the node, which weft launch did not start") from err
     for directory in PLUGIN_DIRECTORIES if plugin_dir is None else (plugin_dir,):
@@ -275,7 +284,7 @@ def hand_back(
     if kubernetes:
         adopted_path(node.directory / WEAVE_NET_STATE).unlink(missing_ok=True)
         remove_drop_ins(files)
-    if is_port_taken(("", _WEAVE_NET_PORT)):
+    if is_running:
         node.warn(f"TCP port {_WEAVE_NET_PORT} is already in use, so no interface is changed")
         keep |= Keep.LINKS
     node.clean_host(bridge, keep)
@@ -289,6 +298,22 @@ def hand_back(
             node.warn(line)
     settings = ("" if fast else "WEAVE_NO_FASTDP=1 ") + (f"WEAVE_MTU={mtu} " if mtu else "")
     print(f"Start Weave Net with its previous options: {settings}weave launch PEER...")
+
+
+def _has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+def _confirm_losses(node: Removal, losses: list[str]) -> None:
+    """List what a rollback loses; on a terminal, ask the user to confirm.
+
+    Raises:
+        ConfigError: the user declines.
+    """
+    for line in losses:
+        node.warn(line)
+    if losses and _has_terminal() and not typer.confirm("Roll back to Weave Net?", err=True):
+        raise ConfigError("hand-back: nothing was done")
 
 
 def _confirm(http_addr: str, *, always: bool) -> None:

@@ -1,0 +1,92 @@
+"""The part of ``weft hand-back`` that concerns the node's state: what is lost, and what is left.
+
+Source of truth: docs/migrate/rollback.md#hosts.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Final
+from urllib.parse import quote
+
+from weftnet.base.errors import ConfigError
+from weftnet.cli.removal import Membership, Removal
+from weftnet.control.rollback_losses import losses
+from weftnet.host.files import HostFiles
+from weftnet.ipam.address import Cidr
+from weftnet.migration.return_state import Docker, ReturnedState
+from weftnet.migration.weave_file import is_weave_state
+from weftnet.state.file import wal_path
+from weftnet.state.store import StateInUseError, StateStore, state_path
+
+_WEAVE_NET_API: Final = "127.0.0.1:6784"
+
+
+class Rollback:
+    """The state of a node on a host that returns to Weave Net. Raises ConfigError."""
+
+    def __init__(self, node: Removal, files: HostFiles) -> None:
+        self._node = node
+        self._files = files
+        self._path = state_path(node.db_prefix)
+
+    def _has_state(self) -> bool:
+        return self._path.exists() and not is_weave_state(self._path)
+
+    def losses(self) -> list[str]:
+        """Describe what Weave Net cannot take over. The node may run, and nothing is changed."""
+        membership = Membership(self._node.db_prefix)
+        found = list(filter(None, (membership.locked_out(), membership.last_admin())))
+        if self._has_state():
+            docker = Docker(self._files)
+            try:
+                with self._copy() as store:
+                    found += losses(store, docker.containers or ())
+            except (ConfigError, OSError) as err:
+                found.append(f"what Weave Net cannot take over is unknown: {err}")
+        return found
+
+    @contextmanager
+    def _copy(self) -> Iterator[StateStore]:
+        """Open a copy of the state, which a running node keeps locked."""
+        with tempfile.TemporaryDirectory(prefix="weft-") as directory:
+            copy = state_path(f"{directory}/")
+            with suppress(FileNotFoundError):
+                shutil.copyfile(wal_path(self._path), wal_path(copy))
+            shutil.copyfile(self._path, copy)
+            with StateStore.open(f"{directory}/") as store:
+                yield store
+
+    @contextmanager
+    def returning(self, *, is_running: bool) -> Iterator[None]:
+        """Give Weave Net the state of the stopped node, which the block removes.
+
+        ``is_running``: Weave Net has been started already, and reads no file any more.
+        """
+        docker = Docker(self._files) if self._has_state() else None
+        if docker is None or (returned := self._read(docker)) is None:
+            yield
+        elif is_running:
+            for each in returned.unseen:
+                cidr = Cidr(each.addr, each.prefix_len)
+                url = f"{_WEAVE_NET_API}/ip/{quote(each.ident, safe='')}/{cidr}"
+                self._node.warn(f"Weave Net runs already, so claim an address: curl -X PUT {url}")
+            yield
+        else:
+            with returned.leaving(docker, self._node.directory) as place:
+                yield
+            if place and (ring := returned.state.ring) is not None:
+                print(f"Weave Net's state for {ring.universe.as_cidr_text()} is {place}")
+
+    def _read(self, docker: Docker) -> ReturnedState | None:
+        try:
+            with StateStore.open(self._node.db_prefix) as store:
+                return ReturnedState.of(store, docker.containers or ())
+        except StateInUseError:
+            raise
+        except ConfigError as err:
+            self._node.warn(f"Weave Net gets no state, and may allocate addresses again: {err}")
+            return None

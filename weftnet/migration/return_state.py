@@ -1,0 +1,198 @@
+"""The state that a rollback leaves for Weave Net, and the place where its router will open it.
+
+Without a state file Weave Net finds only the addresses of Docker's running containers, and gives
+all others out again. With one it keeps each address, but frees those that are marked as a
+container's if Docker does not run that container. So only Docker's own containers get that mark.
+
+Source of truth: docs/protocol/addresses.md#state-file-of-weave-net. Ref: Weave Net 2.8.1,
+ipam/allocator.go (pruneOwned), plugin/ipam/driver.go, and launch() in the script weave.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import tarfile
+import time
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.files import replace_file, sync_directory
+from weftnet.base.http_request import RequestError, ServerDownError, request
+from weftnet.containers.records import AttachmentStore
+from weftnet.containers.runtimes.names import DOCKER_SOCKET
+from weftnet.host.files import HostFiles
+from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT, NETWORK_IDENT
+from weftnet.ipam.database import IpamStore
+from weftnet.ipam.store import Allocation
+from weftnet.ipam.wire import RingState
+from weftnet.migration.take_over import taken_from
+from weftnet.migration.weave_file import FILE_NAME, WeaveState, is_in_volume
+from weftnet.state.store import StateStore
+
+#: The container in whose volume the script ``weave`` keeps the state, and that volume's path.
+_CONTAINER: Final = "weavedb"
+_VOLUME: Final = "/weavedb"
+#: ``weave reset`` removes the containers with this label.
+_LABEL: Final = "weavevolumes"
+_EMPTY_IMAGE: Final = "weftnet-weavedb"
+#: The beginning of the networks of this node's Docker driver, and of the idents that it makes.
+_OF_DRIVER: Final = "docker:"
+_TIMEOUT_S: Final = 60.0
+
+
+class _Listed(msgspec.Struct, rename="pascal"):
+    id: str
+    names: list[str] | None = None
+
+
+class Docker:
+    """The Docker of a host, with its ``containers``; None if it has none, or that does not run.
+
+    Raises:
+        ConfigError: Docker refuses or does not respond; also from the methods.
+    """
+
+    def __init__(self, files: HostFiles) -> None:
+        self._socket = Path(files.path(str(DOCKER_SOCKET)))
+        self.containers: set[str] | None = None
+        self.has_weavedb = False
+        try:
+            listed = msgspec.json.decode(
+                self._call("GET", "/containers/json?all=1"), type=list[_Listed]
+            )
+        except msgspec.DecodeError as err:
+            raise ConfigError(f"Docker's list of containers is not valid: {err}") from err
+        except ConfigError as err:
+            if isinstance(err.__cause__, ServerDownError):
+                return
+            raise
+        self.containers = {each.id for each in listed}
+        self.has_weavedb = any(f"/{_CONTAINER}" in (each.names or ()) for each in listed)
+
+    def store(self, content: bytes) -> None:
+        """Put the state file where ``weave launch`` mounts it from."""
+        if not self.has_weavedb:  # the script would create it, from an image that is empty too
+            self._call("POST", f"/images/create?fromSrc=-&repo={_EMPTY_IMAGE}", _archive({}))
+            config = {
+                "Image": _EMPTY_IMAGE,
+                "Entrypoint": ["data-only"],
+                "Volumes": {_VOLUME: {}},
+                "Labels": {_LABEL: ""},
+            }
+            self._call("POST", f"/containers/create?name={_CONTAINER}", json.dumps(config))
+        target = f"/containers/{_CONTAINER}/archive?path={_VOLUME}"
+        self._call("PUT", target, _archive({FILE_NAME: content}))
+
+    def _call(self, method: str, target: str, content: str | bytes = "") -> bytes:
+        headers = {"Content-Type": f"application/{'json' if isinstance(content, str) else 'x-tar'}"}
+        try:
+            response = request(
+                self._socket, method, target, headers=headers, content=content, timeout_s=_TIMEOUT_S
+            )
+        except RequestError as err:
+            raise ConfigError(f"Docker does not respond: {err}") from err
+        if not response.is_success:
+            raise ConfigError(f"Docker refuses {method} {response.path}: {response.text.strip()}")
+        return response.content
+
+
+class ReturnedState(msgspec.Struct, frozen=True):
+    """A node's state in Weave Net's terms.
+
+    ``unseen`` are the addresses that Weave Net would not find on the host by itself. ``origin`` is
+    the file that the node has once taken over.
+    """
+
+    state: WeaveState
+    unseen: tuple[Allocation, ...]
+    origin: Path | None
+
+    @classmethod
+    def of(cls, store: StateStore, docker: Collection[str]) -> ReturnedState | None:
+        """Translate a node's state; None without a ring. ``docker`` has Docker's container IDs.
+
+        Raises:
+            ConfigError: the state cannot be read.
+        """
+        stored = IpamStore(store).load()
+        if stored.identity is None or not stored.entries:
+            return None
+        endpoints = {
+            address.ip
+            for record in AttachmentStore(store).load()
+            if record.network.startswith(_OF_DRIVER)
+            for address in record.addresses
+        }
+        allocations, unseen = [], []
+        for each in stored.allocations:
+            address = IPv4Address(each.addr)
+            if address in endpoints or each.ident.startswith(_OF_DRIVER):
+                # Weave Net's driver releases an address by this ident
+                allocations.append(each._replace(ident=str(address), is_container=False))
+            elif each.ident in docker or each.ident in (EXPOSE_IDENT, GATEWAY_IDENT):
+                allocations.append(each)
+            elif each.ident != NETWORK_IDENT:  # those leave the bridge with the node
+                unseen.append(each._replace(is_container=False))
+        name, seeds = stored.identity.name, tuple(map(int, stored.seeds))
+        ring = RingState(stored.identity.universe, int(name), stored.entries, seeds)
+        state = WeaveState(name, tuple(store.peers()), ring, (*allocations, *unseen))
+        return cls(state, tuple(unseen), taken_from(store))
+
+    @contextmanager
+    def leaving(self, docker: Docker, directory: Path) -> Iterator[str]:
+        """Write the file before the block, which removes the node's state; yield where it is.
+
+        Only one file is written, since a later take-over must not find an outdated copy. A host
+        that has never had one gets none unless there are ``unseen`` addresses.
+
+        Raises:
+            ConfigError: the file cannot be written.
+        """
+        path = self._path(docker, directory / FILE_NAME)
+        if path is None:
+            docker.store(self.state.encode())
+            yield f"in Docker's container {_CONTAINER}, where weave launch finds it"
+        elif not (self.unseen or path == self.origin or path.exists()):
+            yield ""
+        else:
+            staged = path.with_name(f"{path.name}.returned")  # the path may be the node's own
+            with _writing(path):
+                replace_file(staged, self.state.encode())
+            yield f"in {path}, for weaver --db-prefix {str(path).removesuffix('data.db')}"
+            with _writing(path):
+                staged.replace(path)
+                sync_directory(path.parent)
+
+    def _path(self, docker: Docker, default: Path) -> Path | None:
+        """Choose the file's path; None for the volume of the script ``weave``."""
+        origin = self.origin if self.origin and self.origin.parent.is_dir() else None
+        if docker.containers is None:
+            return origin or default
+        if origin is not None and is_in_volume(origin):
+            origin = None  # if its container is gone, nothing mounts that volume
+        return None if docker.has_weavedb or (self.unseen and not origin) else origin or default
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as err:
+        raise ConfigError(f"cannot write {path}: {err.strerror}") from err
+
+
+def _archive(files: dict[str, bytes]) -> bytes:
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w") as archive:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode, entry.mtime = len(content), 0o600, int(time.time())
+            archive.addfile(entry, io.BytesIO(content))
+    return packed.getvalue()
