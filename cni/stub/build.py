@@ -1,8 +1,10 @@
 """Compile the stub: ``python cni/stub/build.py [TARGET]``.
 
 The stub is linked statically, so that it runs on any host of this CPU family, whatever its libc.
-``WEFT_SANITIZE``, with a value for ``-fsanitize``, builds a dynamic one for tests instead. The
-build needs only a C compiler. setup.py runs it for a wheel, tools/setup.sh in the source tree.
+Where the compiler has no static libc, as on Fedora and RHEL, it is linked dynamically.
+``WEFT_SANITIZE``, with a value for ``-fsanitize``, builds one for tests instead, and
+``WEFT_WERROR=1`` turns warnings into errors. The build needs only a C compiler. setup.py runs it
+for a wheel, tools/setup.sh in the source tree.
 """
 
 from __future__ import annotations
@@ -21,12 +23,17 @@ FLAGS = [
     "-O2",
     "-Wall",
     "-Wextra",
-    "-Werror",
     "-Wconversion",
     "-Wshadow",
     "-Wpointer-arith",
     "-Wstrict-prototypes",
 ]
+
+
+def _can_link_statically(compiler: str) -> bool:
+    argv = [*shlex.split(compiler), "-static", "-x", "c", "-o", os.devnull, "-"]
+    source = b"int main(void) { return 0; }"
+    return subprocess.run(argv, input=source, capture_output=True, check=False).returncode == 0
 
 
 def build(target: Path, sanitize: str = "", compiler: str = "gcc") -> None:
@@ -35,7 +42,11 @@ def build(target: Path, sanitize: str = "", compiler: str = "gcc") -> None:
     Raises:
         subprocess.CalledProcessError: the compiler failed; its reason is on standard error.
     """
-    how = [f"-fsanitize={sanitize}", "-g", "-fno-sanitize-recover=all"] if sanitize else ["-static"]
+    how = ["-Werror"] if os.environ.get("WEFT_WERROR") == "1" else []
+    if sanitize:
+        how += [f"-fsanitize={sanitize}", "-g", "-fno-sanitize-recover=all"]
+    elif _can_link_statically(compiler):
+        how.append("-static")
     sources = [str(path) for path in sorted(HERE.glob("*.c"))]
     fresh = target.with_name(f".{target.name}.{os.getpid()}")
     try:

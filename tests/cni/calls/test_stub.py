@@ -243,6 +243,23 @@ def test_del_makes_no_odd_files(tmp_path: Path, name: str, value: str) -> None:
     assert not (tmp_path / "pending").exists()
 
 
+@pytest.mark.slow
+def test_it_builds_without_a_static_libc_and_despite_warnings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Fedora has no libc.a, and a newer compiler has more warnings."""
+    compiler = tmp_path / "cc"
+    compiler.write_text(
+        '#!/bin/sh\ncase "$*" in *-static*) exit 1; esac\nexec gcc -Wtraditional "$@" 2>/dev/null\n'
+    )
+    monkeypatch.delenv("WEFT_WERROR", raising=False)
+    build.build(tmp_path / "stub", compiler=f"sh {compiler}")
+    assert b"supportedVersions" in call(b"", tmp_path / "stub", CNI_COMMAND="VERSION").stdout
+    monkeypatch.setenv("WEFT_WERROR", "1")
+    with pytest.raises(subprocess.CalledProcessError):
+        build.build(tmp_path / "stub", compiler=f"sh {compiler}")
+
+
 # --- any bytes ------------------------------------------------------------------------------------
 
 
