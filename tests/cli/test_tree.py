@@ -24,7 +24,9 @@ from weftnet.cli.entry import main
 main()
 print("imported:", *sys.modules)
 """
-_SLOW = {"anyio", "dataclasses", "httpcore2", "logging", "pyroute2", "rich", "sqlite3"}
+_SLOW = {"anyio", "httpcore2", "logging", "pyroute2", "rich", "sqlite3"}
+if sys.version_info < (3, 14):  # from then on traceback imports it, and typer imports traceback
+    _SLOW.add("dataclasses")
 
 
 def _imported(*words: str) -> set[str]:

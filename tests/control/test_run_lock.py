@@ -27,7 +27,8 @@ signal.signal(signal.SIGTERM, {on_term})
 with RunLock(Path(sys.argv[1])):
     print("held", flush=True)
     {before}
-    time.sleep(60)
+    for _ in range(1200):  # a signal just before a sleep is handled only after it
+        time.sleep(0.05)
 """
 
 
