@@ -37,7 +37,7 @@ RUN apt-get -qq update \
 COPY . ./
 ARG COMMIT
 RUN if [ -n "$COMMIT" ]; then echo "$COMMIT" >weftnet/base/commit.txt; fi \
-    && tools/wheels.sh && tools/environment.sh /opt/weft
+    && tools/environment.sh /opt/weft
 
 # ---- the reference CNI plugins, from their source ------------------------------------------------
 FROM --platform=$BUILDPLATFORM ${BUILD_BASE} AS plugins

@@ -1,5 +1,5 @@
 # Every target does all of its own set-up; see docs/internals/setup.md. The second run is quick.
-.PHONY: help demo demo-kubernetes image deb wheel install uninstall bench docs reference lint format clean clean-cache
+.PHONY: help demo demo-kubernetes image deb rpm archive wheel install uninstall bench docs reference lint format clean clean-cache
 .PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
 .PHONY: test-ci test-daily test-system test-versions test-vm test-bare
 .NOTPARALLEL:
@@ -16,7 +16,7 @@ Try (root)
   demo-kubernetes  three nodes of a real Kubernetes, with Weftnet as their network
   bench            the figures of docs/benchmarks.md, into bench/results
 Build; ARCH=arm64 for that CPU family
-  deb              the Debian package, build/weftnet_*.deb
+  deb              the package with its own Python, build/weftnet_*.deb; the same build by rpm and archive
   image            the image for Kubernetes and Docker, build/weftnet.tar (root)
   wheel            the Python package, dist/weftnet-*.whl
   install          for this host, without a package: PREFIX=/usr/local (root); also uninstall
@@ -33,7 +33,7 @@ Test: docs/internals/testing.md
   test-all         every suite but the last two, with coverage (root)
   test-system      whole nodes and container runtimes (root)
   test-kubernetes  the image under its manifest, on a real Kubernetes (root)
-  test-package     the Debian package and the image on bare hosts that boot (root)
+  test-package     the packages and the image on bare hosts that boot (root)
   test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
   test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
   test-versions    the oldest and newest supported nft, Python and Docker (root)
@@ -102,7 +102,7 @@ test-package:
 	@$(PYTHON) -m pytest -n 3 --dist loadgroup $(or $(PYTEST_ARGS),tests/systemd)
 
 test-versions:
-	@tools/setup.sh test-versions image
+	@tools/setup.sh test-versions package image
 	@tools/image.sh
 	@$(PYTHON) -m pytest $(or $(PYTEST_ARGS),tests/versions)
 
@@ -120,9 +120,9 @@ image:
 	@tools/setup.sh image
 	@tools/image.sh
 
-deb:
+deb rpm archive:
 	@tools/setup.sh package
-	@tools/deb.sh
+	@tools/package.sh $@
 
 wheel:
 	@tools/setup.sh wheel
@@ -130,10 +130,11 @@ wheel:
 
 install:
 	@tools/setup.sh install
-	@tools/install.sh install
+	@tools/tree.sh build/install
+	@build/install/install.sh
 
 uninstall:
-	@tools/install.sh uninstall
+	@deploy/install.sh uninstall
 
 bench:
 	@tools/setup.sh bench image

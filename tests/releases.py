@@ -8,6 +8,7 @@ A release is built once, in the user's cache, and runs with today's libraries.
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from functools import partial
@@ -50,6 +51,13 @@ async def shipped(commit: str) -> tuple[Path, Path]:
     return entry / "weftnet.tar", entry / "deploy/helm/weftnet"
 
 
+def packaged(commit: str) -> Path:
+    """Return the Debian package of a commit; skip the test as :func:`built` does."""
+    require(commit)
+    (package,) = cached("packaged", commit, partial(_pack, commit)).glob("*.deb")
+    return package
+
+
 def require(commit: str) -> None:
     """Skip the test unless this checkout has a commit."""
     if not is_in_history(commit):
@@ -70,6 +78,15 @@ def _unpack(commit: str, tree: Path) -> None:
 def _ship(commit: str, tree: Path) -> None:
     _unpack(commit, tree)
     subprocess.run([ROOT / "tools/image.sh", tree], check=True)
+
+
+def _pack(commit: str, directory: Path) -> None:
+    (tree := directory / "tree").mkdir()
+    _unpack(commit, tree)
+    subprocess.run(["make", "deb"], cwd=tree, env=os.environ | {"MAKEFLAGS": ""}, check=True)
+    for package in tree.glob("build/*.deb"):
+        shutil.move(package, directory)
+    shutil.rmtree(tree)
 
 
 def _build(commit: str, flags: dict[str, str], tree: Path) -> None:

@@ -60,6 +60,7 @@ debian_name() { # print Debian's name of a CPU family
 }
 
 version=$(sed -n 's/^VERSION: Final = "\(.*\)"$/\1/p' weftnet/base/version.py)
+oldest_glibc=2.34 # that packages run on: RHEL 9 has it, and Ubuntu 22.04 has 2.35
 host_arch=$(dpkg --print-architecture 2>/dev/null || debian_name "$(uname -m)")
 arch=$(debian_name "${ARCH:-$host_arch}")
 case $arch in
@@ -72,6 +73,7 @@ triplet=$cpu-linux-gnu
 work=$PWD/build/$arch
 sysroot=$work/sysroot
 qemu=$PWD/build/packages/qemu-user-static/usr/bin/qemu-$cpu-static
+bundled_python=$PWD/build/$host_arch/cpython/bin/python # the version that packages have, for this machine's CPU
 cross=
 [[ $arch == "$host_arch" ]] || cross=yes
 
@@ -85,9 +87,9 @@ for_arch() {
     CC=$cc LDSHARED="$cc -shared" _PYTHON_HOST_PLATFORM=linux-$cpu "$@"
 }
 
-# Run the pip of build/tools for ARCH.
+# Run pip for ARCH: that of $python, by default of build/tools.
 pip_for_arch() {
-    for_arch build/tools/bin/python -m pip --quiet --disable-pip-version-check "$@"
+    for_arch "${python:-build/tools/bin/python}" -m pip --quiet --disable-pip-version-check "$@"
 }
 
 one_at_a_time() { # wait until no other script holds the lock of this name, and hold it to the end

@@ -1,27 +1,44 @@
 #!/usr/bin/env bash
 # Make a Python environment with Weftnet in it, small and quick to start.
 #
-#   tools/environment.sh DIRECTORY [STAGE]
+#   tools/environment.sh [--bundle] DIRECTORY
 #
-# STAGE is the part of DIRECTORY's path that the environment will not have where it runs. Run tools/wheels.sh
-# first: nothing else is installed than its wheels.
+# It uses this machine's Python and libraries; run tools/setup.sh install first. A bundle has its own, and needs
+# only glibc of a host; run tools/setup.sh package first.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
-directory=${1:?usage: tools/environment.sh DIRECTORY [STAGE]}
-stage=${2:-}
+(($#)) || die "usage: tools/environment.sh [--bundle] DIRECTORY"
+directory=${!#}
+options=(--no-index --no-deps --no-compile)
 rm -rf "$directory"
-mkdir -p "$(dirname "$directory")"
-"$(<build/.python)" -m venv --without-pip "$directory"
-pip_for_arch --python "$directory/bin/python" install --no-index --no-deps --no-compile "$work"/{run,product}/*.whl
+mkdir -p "$directory"
+
+if [[ $1 == --bundle ]]; then
+    python=$bundled_python
+    tools/wheels.sh bundle
+    tools/wheel.sh "$work/bundle-product" libcrypto.so.3 >/dev/null # the bundled Python has one
+    pip_for_arch install "${options[@]}" --ignore-installed --no-warn-script-location --root-user-action=ignore \
+        --prefix "$directory" "$work"/bundle-{run,product}/*.whl
+    "$python" -B tools/runtime.py "$work/cpython" "$directory"
+else
+    tools/wheels.sh
+    "$(<build/.python)" -m venv --without-pip "$directory"
+    pip_for_arch --python "$directory/bin/python" install "${options[@]}" "$work"/{run,product}/*.whl
+    python=$directory/bin/python
+    [[ $("$python" -V) =~ \ [0-9.]+$ ]] || # as Ubuntu 22.04's python3.11
+        say "warning: $("$python" -V) is a pre-release; prefer the package, which has its own Python"
+    sed -i '/^command /d' "$directory/pyvenv.cfg"
+fi
 
 # every program of the dependencies goes, and what names the place where it was built
 find "$directory/bin" -mindepth 1 ! -name 'python*' ! -name weft -delete
-sed -i "s|$directory|${directory#"$stage"}|g" "$directory/bin/weft" "$directory/pyvenv.cfg"
+sed -i -e "1c#!$directory/bin/python" -e "2{/^'''exec'/{N;d}}" "$directory/bin/weft" # pip's form for long paths
 find "$directory" -path '*.dist-info/direct_url.json' -delete
 
-# debug symbols, and the lexers that rich never uses here
-find "$directory" -name '*.so*' -type f -exec "${cross:+$triplet-}strip" --strip-unneeded {} +
+# debug symbols, and the lexers that rich never uses here. patchelf has changed those in *.libs, which strip would damage.
+find "$directory" \( -name '*.so*' -o -path '*/bin/python*' \) -type f ! -path '*.libs/*' \
+    -exec "${cross:+$triplet-}strip" --strip-unneeded {} +
 find "$directory" -path '*/pygments/lexers/*' ! -name '_*' -delete
 find "$directory" -name __pycache__ -type d -prune -exec rm -rf {} +
-"$directory/bin/python" -m compileall -q -j 0 -s "${stage:-/}" -p / --invalidation-mode unchecked-hash "$directory/lib"
+"$python" -m compileall -q -j 0 -s "$directory" --invalidation-mode unchecked-hash "$directory/lib"

@@ -20,7 +20,7 @@ sources() { # PATTERN...
 }
 
 mapfile -t c_files < <(sources '*.[ch]')
-mapfile -t scripts < <(sources '*.sh' .ci/run 'deploy/debian/p*')
+mapfile -t scripts < <(sources '*.sh' .ci/run 'deploy/package/p*')
 
 if [[ ${1:-} == --format ]]; then
     .venv/bin/ruff format --quiet .

@@ -20,7 +20,7 @@ image=${image,,} # registries want lower case, and the name of a repository need
 # The variables of the release are not for the tests.
 env -u MAKEFLAGS -u IMAGE -u TAG -u ARCH make --no-print-directory test-all test-bare
 
-# Nothing of earlier builds is reused, so that the release has Debian's latest security updates.
+# Nothing of earlier builds is reused, so that the release has the latest security updates of Debian and conda-forge.
 export WEFT_CACHE=$PWD/build/release-cache
 trap 'rm -rf --one-file-system "$WEFT_CACHE"' EXIT
 rm -rf --one-file-system "$WEFT_CACHE" build/{amd64,arm64,sdist} "$out" "$out.new"
@@ -35,12 +35,12 @@ for ARCH in ${ARCHES:-amd64 arm64}; do
     tools/setup.sh release
     tools/setup.sh image
     tools/wheel.sh
-    tools/deb.sh
+    tools/package.sh deb rpm archive | xargs cp -t "$out.new"
     tools/image.sh
-    cp dist/weftnet-*_"$cpu".whl "build/weftnet_${version}_$arch.deb" "$out.new"
+    cp dist/weftnet-*_"$cpu".whl "$out.new"
     cp "build/weftnet${cross:+-$arch}.tar" "$out.new/weftnet-$version-image-$arch.tar"
 done
-build/tools/bin/python tools/sbom.py "$out.new" "$out.new"/*.{whl,deb,tar}
+build/tools/bin/python tools/sbom.py "$out.new" "$out.new"/*{.whl,.deb,.rpm,-linux-*.tar.gz,.tar}
 cp build/sdist/*.tar.gz deploy/kubernetes/{host-keys,weave-rights}.yaml "$out.new"
 for manifest in kubernetes/weave-net.yaml kubernetes/uninstall.yaml docker/compose.yaml; do
     sed "s|image: localhost/weftnet:|image: $image:|" "deploy/$manifest" >"$out.new/${manifest#*/}"

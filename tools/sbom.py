@@ -1,4 +1,4 @@
-"""List what is inside wheels, packages and images: ``python tools/sbom.py DIRECTORY FILE...``.
+"""List what is inside delivered files: ``python tools/sbom.py DIRECTORY FILE...``.
 
 For each FILE, the directory gets ``FILE.cdx.json``, a software bill of materials in the format
 CycloneDX, and ``FILE.licenses.tar.gz`` with the licence files. Both are read from the delivered
@@ -34,9 +34,11 @@ from packageurl import PackageURL
 _PYTHON: Final = re.compile(r"(.*/site-packages/)?[^/]+\.dist-info/METADATA")
 #: dpkg's own lists, and the one that tools/licenses.sh writes.
 _DEBIAN: Final = re.compile(r"var/lib/dpkg/status|.*/licenses/bundled/packages")
+#: The list that tools/runtime.py writes.
+_CONDA: Final = re.compile(r".*/lib/weftnet/licenses/conda\.json")
 _LICENCE: Final = re.compile(
     r".*\.dist-info/(licenses/.+|(LICEN[CS]E|COPYING|NOTICE)[^/]*)"
-    r"|usr/share/(doc/[^/]+/copyright|doc/cni-plugins/.+|common-licenses/.+)"
+    r"|.*/lib/weftnet/licenses/.+|usr/share/(doc/[^/]+/copyright|doc/cni-plugins/.+|common-licenses/.+)"
 )
 #: Go programs. The linker writes the versions of Go and of all modules into them.
 _GO: Final = re.compile(r"usr/lib/cni/[^/]+")
@@ -90,9 +92,14 @@ def _records(path: Path) -> Files:
         case ".deb":
             content = subprocess.check_output(["dpkg-deb", "--fsys-tarfile", path])
             return _of_tar(io.BytesIO(content))
+        case ".rpm":
+            content = subprocess.check_output(["rpm2archive", "-"], input=path.read_bytes())
+            return _of_tar(io.BytesIO(content))
+        case ".gz":
+            return _of_tar(io.BytesIO(path.read_bytes()))
         case ".tar":
             return _of_image(path)
-    sys.exit(f"sbom: {path} is neither a wheel, nor a Debian package, nor an image")
+    sys.exit(f"sbom: {path} is no wheel, package, archive or image")
 
 
 def _library(url: PackageURL, licence: str = "") -> Component:
@@ -128,6 +135,11 @@ def _components(files: Files) -> Iterator[Component]:
             yield _library(PackageURL("golang", None, "stdlib", release.decode()))
             for module in _GO_MODULE.findall(content):
                 yield _library(PackageURL("golang", *(part.decode() for part in module)))
+        elif _CONDA.fullmatch(name):
+            for each in json.loads(content):
+                where = {"build": each["build"], "channel": "conda-forge"}
+                url = PackageURL("conda", None, each["name"], each["version"], where)
+                yield _library(url, each["license"])
         elif _DEBIAN.fullmatch(name):
             for stanza in content.decode().strip().split("\n\n"):
                 fields = email.message_from_string(stanza)
@@ -168,7 +180,8 @@ def main(directory: Path, paths: list[Path]) -> None:
         (directory / f"{path.name}.cdx.json").write_text(_bill(path, files), encoding="utf-8")
         with tarfile.open(directory / f"{path.name}.licenses.tar.gz", "w:gz") as archive:
             for name in sorted(filter(_LICENCE.fullmatch, files)):
-                entry = tarfile.TarInfo(f"licenses/{name.rpartition('site-packages/')[2]}")
+                short = re.sub(r".*(site-packages|lib/weftnet/licenses)/", "", name)
+                entry = tarfile.TarInfo(f"licenses/{short}")
                 entry.size = len(files[name])
                 archive.addfile(entry, io.BytesIO(files[name]))
 

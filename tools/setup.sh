@@ -15,6 +15,7 @@ source tools/setup/plan.sh
 source tools/setup/debian.sh
 source tools/setup/python.sh
 source tools/setup/conda.sh
+source tools/setup/nfpm.sh
 
 for target in "$@"; do add_needs "$target"; done
 
@@ -23,12 +24,14 @@ one_at_a_time setup
 
 plan_debian
 plan_conda
+plan_nfpm
 plan_python
 show_plan
 
 provide_debian
 provide_python
 provide_conda
+provide_nfpm
 [[ -z ${wants[tree]:-} ]] || build_tree
 
 if [[ -n ${wants[actionlint]:-} && ! -x build/tools/bin/actionlint ]]; then

@@ -36,15 +36,13 @@ CONF
         apt-get -qq -c "$apt/apt.conf" -y install --download-only --no-install-recommends "${packages[@]}"
 } >"$work/apt.log" 2>&1 || die "apt has no packages for $arch: $(tail -n 20 "$work/apt.log")"
 
-# With the records that dpkg would keep: the licences and the package's dependencies are read from them.
+# With the records that dpkg would keep: the licences are read from them.
 for file in "$apt"/archives/*.deb; do
     name=$(dpkg-deb --field "$file" Package)
     dpkg-deb --fsys-tarfile "$file" | tar -C "$sysroot" --keep-directory-symlink --no-same-owner -xv |
         sed -e 's/^\.//' -e 's|/$||' -e '/^$/d' >"$database/info/$name.list"
     { dpkg-deb --field "$file" | grep -v ^Multi-Arch && printf 'Status: install ok installed\n\n'; } >>"$database/status"
-    dpkg-deb --ctrl-tarfile "$file" | tar -xO ./shlibs >>"$work/shlibs.new" 2>/dev/null || true
 done
-mv "$work/shlibs.new" "$work/shlibs"
 find "$sysroot" -lname '/*' | while read -r link; do # they would lead to this machine's files
     ln -sfnr "$sysroot$(readlink "$link")" "$link"
 done

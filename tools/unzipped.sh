@@ -7,6 +7,6 @@ for file in weftnet/{capture,cni,crypto,native,router} deploy/systemd/70-weft*; 
     if [[ -f $file && ! -L $file && $(<"$file") == ../* ]]; then ln -sf "$(<"$file")" "$file"; fi
 done
 shopt -s globstar nullglob
-for file in .ci/* {native,tests,tools}/**/*.sh; do
+for file in .ci/* {deploy,native,tests,tools}/**/*.sh; do
     [[ $(head -c 2 "$file") != '#!' ]] || chmod +x "$file"
 done

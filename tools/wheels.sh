@@ -5,7 +5,8 @@
 #   build/ARCH/run/       wheels of the dependencies, by requirements.lock
 #   build/ARCH/product/   Weftnet's wheel, built from the source distribution; it uses the system's libraries
 #
-# `tools/wheels.sh dependencies` makes only the second. Run tools/setup.sh install first.
+# `tools/wheels.sh dependencies` makes only the second, and `tools/wheels.sh bundle` makes it for the Python of the
+# packages, as build/ARCH/bundle-run. Run tools/setup.sh install first, or for the bundle tools/setup.sh package.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
@@ -13,20 +14,30 @@ source tools/cache.sh
 use_ccache
 python=build/tools/bin/python
 
-make_dependencies() (
-    one_at_a_time "run-$arch"
-    "$python" tools/lock.py select run >"$work/run.txt"
-    stamp=$({ "$python" -VV && cat "$work/run.txt"; } | sha256sum)
-    ! stamp_is "$work/run/.stamp" "$stamp" || exit 0
-    say "the dependencies for $arch"
-    rm -rf "$work/run"
+make_dependencies() ( # DIRECTORY
+    one_at_a_time "$1-$arch"
+    "$python" tools/lock.py select run >"$work/$1.txt"
+    stamp=$({ "$python" -VV && cat "$work/$1.txt"; } | sha256sum)
+    ! stamp_is "$work/$1/.stamp" "$stamp" || exit 0
+    say "the dependencies for $("$python" -V) on $arch"
+    rm -rf "${work:?}/$1"
     # python-pytun is compiled, and its file would be named after this machine's CPU
     [[ -z $cross ]] || export SETUPTOOLS_EXT_SUFFIX=.so
     use_entry "wheels-$arch" "$stamp"
     fill_entry pip_for_arch wheel --require-hashes --no-deps --no-build-isolation --use-pep517 --no-cache-dir \
-        --requirement "$work/run.txt" --wheel-dir
-    cp -a "$entry" "$work/run"
-    echo "$stamp" >"$work/run/.stamp"
+        --requirement "$work/$1.txt" --wheel-dir
+    cp -a "$entry" "$work/$1"
+    echo "$stamp" >"$work/$1/.stamp"
+)
+
+make_bundled_dependencies() (
+    # The locked setuptools, which is pure Python, and the headers for ARCH.
+    only=$(mktemp -d)
+    trap 'rm -rf "$only"' EXIT
+    ln -s "$PWD"/build/tools/lib/python*/site-packages/{setuptools*,_distutils_hack} "$only"
+    headers=$(echo "$work"/cpython/include/python3*)
+    export PYTHONPATH=$only CC=gcc LDSHARED="gcc -shared" CFLAGS="-O2 -fPIC -I$headers"
+    python=$bundled_python make_dependencies bundle-run
 )
 
 make_sdist() (
@@ -55,7 +66,7 @@ make_product() (
     echo "$stamp" >"$work/product/.stamp"
 )
 
-make_dependencies
+if [[ ${1:-} == bundle ]]; then make_bundled_dependencies; else make_dependencies run; fi
 [[ ${1:-} != dependencies ]] || exit 0
 make_sdist
 make_product

@@ -15,7 +15,7 @@ jobs:
   release:
     runs-on: ubuntu-24.04
     timeout-minutes: 360
-    # Debian 12 with git and make: the package suits the system that it is built on.
+    # Debian 12 with git and make: packages that are built on it need only glibc 2.34.
     container:
       image: buildpack-deps:bookworm
       options: --privileged --init --volume /tmp --volume /var/tmp --volume /lib/modules:/lib/modules:ro

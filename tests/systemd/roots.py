@@ -18,10 +18,10 @@ from pathlib import Path
 
 from tests.cache import cached
 from tests.tree import ROOT
-from weftnet.base.version import VERSION
 
 _DIRECTORY = ROOT / "build" / "systemd"
-_DEBIAN = _DIRECTORY / "debian"
+#: Debian 12 and 13.
+OLDER, NEWER = "bookworm", "trixie"
 _PACKAGES = ("systemd-sysv", "dbus", "iproute2", "iputils-ping", "ca-certificates")
 #: What the guides' examples and their checks use besides Weftnet.
 _TOOLS = (
@@ -43,31 +43,26 @@ _APT = "apt-get -qq -y -o Dpkg::Options::=--force-unsafe-io"
 
 
 @cache
-def package() -> Path:
-    """Return the Debian package of this tree, which is built if the tree has changed."""
-    with _locked("package"):
-        _run(["tools/deb.sh"], {})
-    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    return ROOT / "build" / f"weftnet_{VERSION}_{architecture}.deb"
+def package(kind: str = "deb") -> Path:
+    """Return the deb, rpm or archive of this tree, which is built if the tree has changed."""
+    return ROOT / _run(["tools/package.sh", kind], {}).strip()
 
 
-def debian() -> Path:
+def debian(release: str = OLDER) -> Path:
     """Return the root directory of a bare Debian with systemd."""
-    with _locked("debian"):
-        if not _DEBIAN.exists():
-            release = subprocess.check_output(
-                ["sh", "-c", '. /etc/os-release; echo "$VERSION_CODENAME"'], text=True
-            ).strip()
-            new = _DIRECTORY / "new"
+    root = _DIRECTORY / release
+    with _locked(release):
+        if not root.exists():
+            new = root.with_suffix(".new")
             shutil.rmtree(new, ignore_errors=True)
             _run(["tools/bare-root.sh", str(new), release, *_PACKAGES], {})
-            new.rename(_DEBIAN)
-    return _DEBIAN
+            new.rename(root)
+    return root
 
 
-def installed() -> str:
+def installed(release: str) -> str:
     """Return the layers of a Debian with the package alone, for an overlay mount."""
-    return _with_package("installed", str(debian()))
+    return _with_package(f"installed-{release}", str(debian(release)))
 
 
 @cache
@@ -87,9 +82,18 @@ def with_docker() -> str:
     return _with_package("docker", _cached_layer(_with_tools(), script))
 
 
+def with_programs(names: str) -> str:
+    """Return the layers of a Debian with these packages of its own, and without ours."""
+    script = f"""
+        {_APT} update; {_APT} install --no-install-recommends {names}
+        systemctl enable systemd-networkd
+    """
+    return _cached_layer(str(debian()), script)
+
+
 def _with_tools() -> str:
     script = f"""
-        {_APT} update; {_APT} install --no-install-recommends {_TOOLS} python3 nftables libsodium23
+        {_APT} update; {_APT} install --no-install-recommends {_TOOLS} nftables
         systemctl disable containerd podman-restart ssh
     """
     return _cached_layer(str(debian()), script)
@@ -134,7 +138,7 @@ def _locked(name: str) -> Iterator[None]:
         yield
 
 
-def _run(argv: list[str], environ: dict[str, str]) -> None:
+def _run(argv: list[str], environ: dict[str, str]) -> str:
     done = subprocess.run(
         argv,
         cwd=ROOT,
@@ -145,3 +149,4 @@ def _run(argv: list[str], environ: dict[str, str]) -> None:
         check=False,
     )
     assert done.returncode == 0, f"{argv[0]}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
+    return done.stdout

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-
 from tests.cached_stream import CLIENT, SERVER, cached_packets
 from tests.systemd.machine import Machine
 from tests.waiting import until_sync
 
-#: The package depends on this interpreter; a bare host has no ``python3``.
-_PYTHON = f"python3.{sys.version_info.minor}"
+#: A bare host has only the package's interpreter.
+_PYTHON = "/usr/lib/weftnet/bin/python"
 
 
 def check_cached(client: tuple[Machine, str], server: tuple[Machine, str], address: str) -> None:

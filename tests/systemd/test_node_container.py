@@ -39,7 +39,7 @@ until = partial(until_sync, timeout_s=120)
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with docker_hosts(tmp_path_factory.mktemp("hosts"), newest_docker()) as (first, second):
-        first.shell("rm -r /usr/bin/weft /usr/bin/python3* /usr/sbin/nft /etc/weft")
+        first.shell("rm -r /usr/bin/weft /usr/lib/weftnet /usr/sbin/nft /etc/weft")
         first.shell("rm /usr/lib/systemd/network/70-weft.*")
         for host in (first, second):
             shutil.copy(IMAGE, host.path("/root/weftnet.tar"))

@@ -1,4 +1,4 @@
-"""Two bare hosts with the Debian package, as their operators use them, over reboots and to the end.
+"""A bare Debian 12 and 13 with the same package, in use over reboots and to the end.
 
 A test begins with hosts on which nothing was launched yet, and resets what it has launched.
 """
@@ -43,12 +43,12 @@ WantedBy=multi-user.target
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Machine, Machine]]:
-    lower, directory = roots.installed(), tmp_path_factory.mktemp("hosts")
+    directory = tmp_path_factory.mktemp("hosts")
     with ExitStack() as held:
         switch = held.enter_context(Switch())
         one, two = (
-            held.enter_context(Machine(name, f"192.0.2.{number}", lower, directory, switch))
-            for number, name in enumerate(("h1", "h2"), 1)
+            held.enter_context(Machine(f"h{number}", f"192.0.2.{number}", lower, directory, switch))
+            for number, lower in enumerate(map(roots.installed, (roots.OLDER, roots.NEWER)), 1)
         )
         yield one, two
 
@@ -85,6 +85,12 @@ def test_installing_starts_nothing(hosts: tuple[Machine, Machine]) -> None:
         assert not host.is_active("weft")
         assert traces(host) == ""
         assert host.run("systemctl", "--failed", "--plain", "--no-legend") == ""
+
+
+def test_the_hosts_have_no_python(hosts: tuple[Machine, Machine]) -> None:
+    assert [host.run("cat", "/etc/debian_version")[:3] for host in hosts] == ["12.", "13."]
+    for host in hosts:
+        assert "python" not in host.run("dpkg-query", "--show")
 
 
 def test_version_maintainer_and_documents(hosts: tuple[Machine, Machine]) -> None:

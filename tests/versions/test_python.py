@@ -13,7 +13,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.tree import METADATA, ROOT, tracked
+from tests.tree import GIT, METADATA, ROOT, tracked
 from tests.versions.programs import conda_prefix
 from tests.waiting import until
 from weftnet.lab.host import weft_argv
@@ -137,3 +137,12 @@ def test_the_demo(weft: str) -> None:
     """It runs the lab, the ciphers, IPAM with its SQLite file, and DNS on this Python."""
     pairs = json.loads(run(weft, "demo", "--nodes=2", "--encrypted", "--json"))["pairs"]
     assert [(pair["ok"], pair["by_name"]) for pair in pairs] == [(True, True)] * 2
+
+
+@pytest.mark.root
+@pytest.mark.timeout(2400)
+def test_the_quick_tests_pass_on_the_python_of_the_packages(tmp_path: Path) -> None:
+    (python,) = ROOT.glob(f"build/{run('dpkg', '--print-architecture').strip()}/cpython/bin/python")
+    run(*GIT, "clone", "--quiet", ROOT, tmp_path)
+    run("env", "MAKEFLAGS=", f"WEFT_PYTHON={python}", "make", "-C", tmp_path, "test")
+    assert run(tmp_path / ".venv/bin/python", "-V") == run(python, "-V")

@@ -23,14 +23,19 @@ fetch_micromamba() (
 )
 
 create_prefix() (
-    local specs
+    local specs options licences
     read -ra specs <<<"${prefixes[$1]}"
-    use_entry conda "${specs[@]}" "$host_arch"
-    export CONDA_PKGS_DIRS=$entry/pkgs MAMBA_ROOT_PREFIX=$entry MAMBA_REGISTER_ENVS=false
+    read -ra options <<<"${conda_options[$1]:-}"
+    use_entry conda "${specs[@]}" "${options[@]}" "$host_arch"
+    export CONDA_PKGS_DIRS=$entry/pkgs MAMBA_ROOT_PREFIX=$entry MAMBA_REGISTER_ENVS=false CONDA_OVERRIDE_GLIBC=$oldest_glibc
     # With the first solution, later runs need neither the channel's index nor the solver.
     [[ ! -e $entry/solved.txt ]] || specs=(--file "$entry/solved.txt")
     rm -rf "$1"
-    micromamba create --yes --prefix "$PWD/$1" --override-channels --channel conda-forge "${specs[@]}" &&
+    micromamba create --yes --prefix "$PWD/$1" --override-channels --channel conda-forge "${options[@]}" "${specs[@]}" ||
+        return
+    find "$entry/pkgs" -path '*/info/licenses' -prune | while read -r licences; do
+        mkdir -p "$1/licenses" && cp -r "$licences" "$1/licenses/$(basename "${licences%/info/*}")"
+    done &&
         micromamba env export --explicit --prefix "$PWD/$1" >"$entry/solved.new" &&
         mv "$entry"/solved.{new,txt} &&
         rm -rf "$entry/pkgs/cache" &&
@@ -41,7 +46,10 @@ provide_conda() {
     local prefix log
     for prefix in "${to_create[@]}"; do
         log=$prefix.log
-        { { command -v micromamba || fetch_micromamba; } && create_prefix "$prefix"; } >"$log" 2>&1 </dev/null ||
+        mkdir -p "${prefix%/*}"
+        if ! { { command -v micromamba || fetch_micromamba; } && create_prefix "$prefix"; } >"$log" 2>&1 </dev/null; then
+            [[ $prefix != */cpython ]] || die "no Python for the package: $(tail -n 1 "$log"); see $log"
             do_without "${prefixes[$prefix]}" "$(tail -n 1 "$log"); see $log"
+        fi
     done
 }

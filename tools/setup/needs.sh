@@ -8,7 +8,7 @@ optional=()
 # These are unpacked and never installed: they bring a service, or take the place of the machine's own programs.
 unpacked=()
 # Directory of a virtual environment → groups of requirements.lock; prefix → packages of conda-forge.
-declare -A venvs=() prefixes=() wants=()
+declare -A venvs=() prefixes=() conda_options=() wants=()
 
 require_root() {
     ((EUID == 0)) || die "$1 needs root: run it with sudo"
@@ -52,6 +52,18 @@ need_tree() { # GROUP...: .venv, with this tree compiled and installed in it
 need_packaging() { # GROUP...: build/tools, for making what is delivered
     need_compiler
     need_python build/tools pack "$@"
+}
+
+need_bundle() { # GROUP...: build/ARCH/cpython for the packages, and this machine's to install and compile with
+    local each
+    local -A platforms=([amd64]=linux-64 [arm64]=linux-aarch64)
+    [[ -n ${platforms[$arch]:-} ]] || die "packages are for amd64 and arm64; on $arch, use make install"
+    need_packaging repair "$@"
+    wants[nfpm]=yes
+    for each in "$arch" "$host_arch"; do
+        prefixes[build/$each/cpython]="python=3.14.*=*_cp314 libstdcxx pip"
+        conda_options[build/$each/cpython]="--platform ${platforms[$each]} --relocate-prefix /usr/lib/weftnet --no-pyc"
+    done
 }
 
 need_podman() {
@@ -131,12 +143,13 @@ add_needs() {
         unpacked+=(systemd-container:systemd-nspawn)
         ;;
     test-package)
-        add_needs package
+        add_needs release
         add_needs test-bare
         need_tree dev
         need_newer_programs
-        required+=(golang-go:go iproute2 tcpdump:tcpdump)
-        unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
+        prefixes[build/rhel9]="sysroot_linux-${cpu#x86_}=$oldest_glibc" # the C library of AlmaLinux 9
+        required+=(golang-go:go iproute2 rpm:rpm tcpdump:tcpdump)
+        unpacked+=(busybox-static systemd-container:systemd-nspawn 'libsystemd-shared?')
         ;;
     test-delivery)
         add_needs release
@@ -159,14 +172,11 @@ add_needs() {
         required+=(ca-certificates gh:gh)
         ;;
     install) need_packaging ;;
-    package)
-        need_packaging
-        required+=(dpkg-dev)
-        ;;
+    package) need_bundle ;;
     wheel | test-arm64) need_packaging repair ;;
     release)
-        need_packaging repair sbom
-        required+=(dpkg-dev git:git)
+        need_bundle sbom
+        required+=(git:git rpm2cpio:rpm2archive)
         ;;
     docs) need_python build/docs docs ;;
     lock)

@@ -8,7 +8,7 @@ lock="$PWD $(sha256sum <requirements.lock)"
 
 find_python() { # set $python
     local candidate
-    for candidate in /usr/bin/python3 python3 /usr/bin/python3.{20..11} "build/$host_arch/sysroot/usr/bin/python3"; do
+    for candidate in ${WEFT_PYTHON:+"$WEFT_PYTHON"} /usr/bin/python3 python3 /usr/bin/python3.{20..11} "build/$host_arch/sysroot/usr/bin/python3"; do
         # by its own name, since a later release of the system may give python3 to another version
         python=$("$candidate" -c '
 import ensurepip, os, sys, sysconfig, venv

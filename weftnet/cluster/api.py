@@ -58,6 +58,12 @@ _SOCKET_OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000),
 )
+#: The certificate authorities that a host trusts: on Debian, on RHEL and Fedora, and on SUSE.
+_HOST_AUTHORITIES: Final = (
+    Path("/etc/ssl/certs/ca-certificates.crt"),
+    Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),
+    Path("/etc/ssl/ca-bundle.pem"),
+)
 _DISCONNECTS: Final = (httpcore2.NetworkError, httpcore2.RemoteProtocolError)
 _FAILURES: Final = (
     httpcore2.NetworkError,
@@ -121,6 +127,9 @@ class Server(msgspec.Struct, frozen=True):
             context.load_verify_locations(cadata=given.authorities)
         else:
             context.load_default_certs()
+            if ssl.get_default_verify_paths().cafile is None:  # as in the packages' own OpenSSL
+                for path in filter(Path.exists, _HOST_AUTHORITIES):
+                    context.load_verify_locations(path)
         if given.client:  # the module reads a key only from a file
             with os.fdopen(memfd_create("client"), "wb", buffering=0) as file:
                 file.write(given.client)

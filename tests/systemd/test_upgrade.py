@@ -1,0 +1,125 @@
+"""Each form of the package replaces an installed one under traffic, and can be removed again."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests import releases
+from tests.systemd import roots
+from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
+from tests.systemd.test_package import attach, traces
+from tests.waiting import until_sync
+from weftnet.base.version import VERSION, described
+
+pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("bundle")]
+
+#: Also what the package of 0.4.0 depends on.
+PROGRAMS = "libsodium23 nftables python3 rpm socat '?name(^libipsec-mb1$)'"
+
+
+@contextmanager
+def two_hosts(directory: Path, *files: Path) -> Iterator[tuple[Machine, Machine]]:
+    """Boot two hosts without Weftnet, which have these files in /root."""
+    lower = roots.with_programs(PROGRAMS)
+    with (
+        Switch() as switch,
+        Machine("h1", "192.0.2.1", lower, directory, switch) as one,
+        Machine("h2", "192.0.2.2", lower, directory, switch) as two,
+    ):
+        for host in (one, two):
+            for file in files:
+                shutil.copy(file, host.path("/root"))
+        yield one, two
+
+
+def add_pod(host: Machine, name: str) -> str:
+    """Attach a container by the CNI plugin that is in /opt/cni, and return its address."""
+    network = json.loads(host.shell("cat /etc/cni/net.d/*weave*"))
+    host.write("/run/plugin.json", json.dumps(network.pop("plugins")[0] | network))
+    call = f"CNI_COMMAND=ADD CNI_CONTAINERID={name} CNI_NETNS=/run/netns/{name} CNI_IFNAME=eth0"
+    result = host.shell(f"ip netns add {name}; {call} /opt/cni/bin/weave-net </run/plugin.json")
+    return json.loads(result)["ips"][0]["address"].partition("/")[0]
+
+
+def check_upgrade(hosts: tuple[Machine, Machine], install: str, upgrade: str) -> None:
+    """Upgrade host by host, while one TCP connection between their containers echoes lines."""
+    one, two = hosts
+    for host in hosts:
+        host.shell(
+            f"{install}; umask 077; mkdir -p /etc/weft; echo {'long' * 9} >/etc/weft/password"
+        )
+        host.run("weft", "launch", "--detach", "--password-file=/etc/weft/password", one.address)
+    attach(one, "client")
+    two.run("weft", "setup-cni", "--wait", "30")
+    server = add_pod(two, "server")
+    two.start("ip netns exec server socat TCP-LISTEN:7007 PIPE")
+    until_sync(lambda: "7007" in two.shell("ip netns exec server ss -ltn"), "the server")
+    one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "30", server)
+    lines = "for line in $(seq 6000); do echo $line; sleep 0.1; done"
+    one.start(
+        f"{lines} | ip netns exec client socat - TCP:{server}:7007 >/run/echoed".replace("$", "$$")
+    )
+
+    def echoed() -> list[int]:
+        return [int(line) for line in one.shell("cat /run/echoed || true").split()]
+
+    main_pid = ("systemctl", "show", "-P", "MainPID", "weft")
+    until_sync(echoed, "the stream")
+    for host in hosts:
+        before = host.run(*main_pid)
+        host.shell(upgrade)
+        assert host.run(*main_pid) not in (before, "0\n")
+        assert host.run("weft", "version") == f"weft {described()}\n"
+        assert f"Version: {VERSION} " in host.run("weft", "status")
+        count = len(echoed())
+        until_sync(lambda count=count: len(echoed()) > count + 5, "the stream after the upgrade")
+    numbers = echoed()
+    assert numbers == list(range(1, len(numbers) + 1))
+    added = add_pod(two, "later")
+    assert added != server
+    one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "30", added)
+    assert "encrypted" in one.run("weft", "status", "connections")
+
+
+def check_removed(host: Machine) -> None:
+    assert traces(host) == ""
+    assert host.shell("find /usr /opt /etc -name '*weft*' -o -name '*weave*'") == "/etc/weft\n"
+
+
+def test_the_deb_replaces_that_of_0_4_0(tmp_path: Path) -> None:
+    old, new = releases.packaged(releases.RELEASES["0.4.0"]), roots.package()
+    with two_hosts(tmp_path, old, new) as hosts:
+        # the system's Python is not needed any more
+        upgrade = (
+            f"apt-get -y install /root/{new.name}; dpkg --purge --force-all python3.11-minimal"
+        )
+        check_upgrade(hosts, f"dpkg --install /root/{old.name}", upgrade)
+        assert len(hosts[0].shell("ls -d /usr/lib/weftnet/lib*/python3*").split()) == 1
+        assert hosts[0].run("dpkg", "--verify", "weftnet") == ""
+
+
+@pytest.mark.daily
+def test_the_rpm(tmp_path: Path) -> None:
+    with two_hosts(tmp_path, roots.package("rpm")) as hosts:
+        # Debian's glibc and nftables are not in rpm's database
+        check_upgrade(hosts, "rpm -i --nodeps /root/*.rpm", "rpm --reinstall --nodeps /root/*.rpm")
+        hosts[1].run("rpm", "--erase", "weftnet")
+        check_removed(hosts[1])
+
+
+@pytest.mark.daily
+def test_the_archive(tmp_path: Path) -> None:
+    with two_hosts(tmp_path, roots.package("archive")) as hosts:
+        unpack = "mkdir '/root/a b'; tar -C '/root/a b' -xf /root/*.tar.gz"
+        install = "'/root/a b'/weftnet-*/install.sh"
+        check_upgrade(hosts, f"{unpack}; {install}", f"{install}; systemctl restart weft")
+        _, host = hosts
+        host.shell(f"{install} uninstall")
+        check_removed(host)
+        assert host.shell("'/root/a b'/weftnet-*/bin/weft version") == f"weft {described()}\n"
