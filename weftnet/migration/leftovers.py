@@ -271,6 +271,14 @@ async def find_rules() -> list[str]:
     return found + [f"ipset {name}" for name in await anyio.to_thread.run_sync(_sets)]
 
 
+async def may_have_rules() -> bool:
+    """Return whether Weave Net has left rules, or may have in tables that cannot be read."""
+    try:
+        return bool(await find_rules() or (legacy_tables() and not await find_iptables("legacy")))
+    except PlatformError:
+        return True
+
+
 async def remove_rules(bridge: str) -> list[str]:
     """Remove Weave Net's rules and ipsets; describe them. Raises as :func:`find_rules`."""
     removed = await _remove_chains(bridge, CHAIN_PREFIX)

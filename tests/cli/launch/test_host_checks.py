@@ -83,10 +83,21 @@ def test_a_take_over_tries_the_rules_first(
     words: list[str], part: str, named: str, tmp_path: Path
 ) -> None:
     files = (f"--db-prefix={tmp_path}/weave", f"--control-socket={tmp_path}/control.sock")
+    weave_net = ("sh", "-ec", 'nft "add table ip nat; add chain ip nat WEAVE"; exec "$@"', "-")
     with lacking(part):
-        done = weft_apart(*words, "--adopt", *files)
+        done = weft_apart(*words, "--adopt", *files, through=weave_net)
     assert done.returncode == 1
     (line,) = done.stderr.splitlines()
     assert line.startswith("weft: --adopt: ")
     assert named in line
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.netns
+def test_a_restart_with_adopt_is_not_refused_for_its_rules() -> None:
+    script = """
+from weftnet.cli.launch.host_checks import ControlOptions, check_take_over
+check_take_over(ControlOptions(adopt=True))
+"""
+    with lacking("masquerade"):
+        subprocess.run(["unshare", "--net", sys.executable, "-c", script], check=True)

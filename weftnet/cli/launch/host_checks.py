@@ -19,7 +19,11 @@ def check_kernel() -> None:
 
 
 def check_take_over(options: ControlOptions) -> None:
-    """Raise ConfigError if the node is to replace Weave Net, and the kernel refuses its rules."""
+    """Raise ConfigError if the node is to replace Weave Net's rules, and its own are refused.
+
+    Once they are gone, a start with ``--adopt`` is one like any other: the option stays stored, and
+    a node without rules still forwards for its containers.
+    """
     if options.adopt and (problem := anyio.run(_rules_problem, options)):
         raise OptionError(
             "--adopt",
@@ -34,10 +38,11 @@ async def _rules_problem(options: ControlOptions) -> str:
     from weftnet.host.firewall.firewall import try_rules
     from weftnet.host.firewall.missing_parts import port_security_problem
     from weftnet.host.service import HostSettings
+    from weftnet.migration.leftovers import may_have_rules
 
     plan = parse_plan(options.ipalloc_range6, options.ip_families)
     settings = HostSettings.of(options, plan, HostSettings().control_ports)
-    if not settings.filters_packets:
+    if not settings.filters_packets or not await may_have_rules():
         return ""
     rules = settings.rules()
     try:  # the range may not be known yet, and any other needs the same of the kernel
