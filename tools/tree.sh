@@ -24,7 +24,9 @@ elif [[ -n $cross ]]; then
 fi
 
 # The command runs wherever the tree is unpacked. To Python the second line is a string.
-sed -i -e '1s|.*|#!/bin/sh|' -e '1a"exec" "$(dirname "$(readlink -f "$0")")/python" "$0" "$@"' "$home/bin/weft"
+sed -i -e '1s|.*|#!/bin/sh|' -e '1r /dev/stdin' "$home/bin/weft" <<'LINE'
+'''exec' "$(dirname "$(readlink -f "$0")")/python" "$0" "$@" #'''
+LINE
 mkdir "$tree/bin"
 ln -s ../lib/weftnet/bin/weft "$tree/bin/weft"
 chmod 755 "$home"/lib/python*/site-packages/weftnet/cni/stub/weft-cni
