@@ -60,7 +60,7 @@ async def _shows(host: Host, text: str) -> str:
 
 
 async def without_the_vxlan_module() -> None:
-    """Check that the routers carry all frames, and say why."""
+    """Check that the routers forward all frames and say why, until the module is loaded."""
     modprobe = ("modprobe", "-d", "/run")
     await anyio.run_process((*modprobe, "-r", "vport-vxlan", "vxlan"))
     try:
@@ -71,6 +71,10 @@ async def without_the_vxlan_module() -> None:
                 found = await _shows(host, "not-fastdp=")
                 assert " sleeve " in found, found
                 assert "load the module vxlan" in found, found
+            await anyio.run_process((*modprobe, "vxlan"))
+            for host in lab.hosts:
+                await _shows(host, "established +fastdp ")
+            await tcp_arrives(lab.containers[0], lab.containers[1])
     finally:
         await anyio.run_process((*modprobe, "-a", "vxlan", "vport-vxlan"))
 

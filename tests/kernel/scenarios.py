@@ -355,7 +355,7 @@ async def weave_net_is_taken_over_and_comes_back(hosts: Hosts) -> None:
 
 @_scenario
 async def nodes_without_the_vxlan_module(_: Hosts) -> None:
-    """Check the fall-back to the sleeve on a kernel that lacks VXLAN."""
+    """Check the fall-back to the sleeve on a kernel that lacks VXLAN, and its end."""
     await fast_path.without_the_vxlan_module()
 
 
