@@ -159,10 +159,17 @@ async def test_a_rollback_leaves_its_state_where_weave_launch_mounts_it(docker):
     argv = (*weft_argv(), "hand-back", "--no-fastdp", *places, "--plugin-dir=/run/none")
     claims = ("curl", "-fsS", "-XPOST", "--unix-socket", host.http_socket)
 
+    mtu = ("exec", "db", "cat", "/sys/class/net/ethwe0/mtu")
+    usual = await docker(*mtu)
+
+    async def has_usual_mtu():
+        return await docker(*mtu) == usual
+
     for turn in ("first", "second"):  # without the container weavedb, and with it
         await host.run(*claims, f"http://localhost/ip/{turn}")
         in_use = set(await allocated(docker))
         done = await host.run(*argv, env=weft_environment())
+        assert not await has_usual_mtu()
         assert f"({turn})" in done.stderr
         assert "(by-hand)" not in done.stderr
         if turn == "first":
@@ -179,6 +186,7 @@ async def test_a_rollback_leaves_its_state_where_weave_launch_mounts_it(docker):
         await host.start_weft("--adopt", f"--adopt-db={volume}/weavedata.db", peers=[])
         await until_serves(docker, "db")
         assert in_use <= set(await allocated(docker))
+        await until(has_usual_mtu, "db has the MTU of new containers again")
 
 
 @pytest.mark.daily

@@ -9,7 +9,7 @@ the kernel would remove its addresses.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -104,11 +104,20 @@ def _named(records: list[Attachment]) -> str:
 
 
 class MtuKeeper:
-    """The task that keeps the MTUs of containers on ``bridge`` equal."""
+    """The task that keeps the MTUs of containers on ``bridge`` equal.
+
+    ``adopted`` has the host ends of the containers that the node has found without a record.
+    """
 
     def __init__(
-        self, registry: AttachmentRegistry, host: HostAccess, state: StateStore, bridge: str
+        self,
+        registry: AttachmentRegistry,
+        host: HostAccess,
+        state: StateStore,
+        bridge: str,
+        adopted: Iterable[str],
     ) -> None:
+        self._adopted = set(adopted)
         self._registry = registry
         self._host = host
         self._state = state
@@ -123,7 +132,9 @@ class MtuKeeper:
     async def run(self, usual: Callable[[], int]) -> None:
         """Apply ``usual()``, the MTU of new containers or 0 for unknown, until cancelled."""
         while True:
-            if (mtu := usual()) not in (0, self._mtu):
+            # the Docker driver may have renamed the record of an adopted one during the last pass
+            is_due = self._adopted and any(one.host_ifname in self._adopted for one in self._ours())
+            if (mtu := usual()) and (mtu != self._mtu or is_due):
                 try:
                     await self._apply(mtu)
                 except WeftError as err:
@@ -160,8 +171,12 @@ class MtuKeeper:
             for container, ifname in [each.key for each in self._ours()]:
                 async with self._registry.lock(container) as locked:
                     record = locked.get(ifname)
-                    # an adopted container's record has no namespace
-                    if record is None or (record.netns and record.mtu != _fitted(before, record)):
+                    if record is None:
+                        continue
+                    # one that an earlier run has adopted has no namespace, unless it is Docker's
+                    is_adopted = record.host_ifname in self._adopted or not record.netns
+                    self._adopted.discard(record.host_ifname)
+                    if not is_adopted and record.mtu != _fitted(before, record):
                         continue
                     if record.mtu != (new := _fitted(mtu, record)):
                         await self._change(locked, netlink, namespaces, replace(record, mtu=new))

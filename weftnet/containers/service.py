@@ -124,7 +124,8 @@ class ContainerService:
         macs = partial(registry.macs, own_bridge)
         self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
         self._ports = PortWatch(registry, host)
-        self.mtus = MtuKeeper(registry, host, state, own_bridge)
+        adopted = (each.host_ifname for each in found.alive if each.key in found.adopted)
+        self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted)
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
         connect_host(host_service, attachments, ipam)
