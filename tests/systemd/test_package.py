@@ -356,6 +356,26 @@ def test_files_of_the_first_release(hosts: tuple[Machine, Machine]) -> None:
         host.run("systemctl", "daemon-reload")
 
 
+def test_a_state_file_outside_of_the_units_directories_is_adopted(
+    hosts: tuple[Machine, Machine],
+) -> None:
+    host, _ = hosts
+    host.run("weft", "launch", "--detach")
+    address = attach(host, "c1")
+    host.run("weft", "hand-back", "--no-fastdp")
+    volume = '/srv/a "100%" \\ volume'
+    host.run("mkdir", volume)
+    host.run("mv", "/var/lib/weave/weavedata.db", volume)
+    script = 'cd "$0"; weft launch --detach --adopt --adopt-db weavedata.db'
+    host.run("sh", "-ec", script, volume)
+    assert host.run("ls", volume) == "weavedata.db.adopted\n"
+    host.run("systemctl", "restart", "weft")
+    assert "volume" not in host.run("systemctl", "show", "-P", "ReadWritePaths", "weft")
+    assert address in host.run("weft", "ps")
+    host.run("rm", "-r", volume)
+    ends(host)
+
+
 def test_purging_leaves_nothing(hosts: tuple[Machine, Machine]) -> None:
     host, _ = hosts
     host.run("weft", "launch", "--detach")

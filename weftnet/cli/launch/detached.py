@@ -115,7 +115,10 @@ def _start_stored(
     words = [*once, *launch.arguments]
     if units:
         launch.stored.save(words)
-        service.start(units)
+        # the node renames Weave Net's file, and its units may write only to its own directories
+        adopted = launch.options().adopt_db
+        with service.writing_to(Path(adopted).parent if adopted else None, units):
+            service.start(units)
     else:
         _start(["--no-stored-options", *words], environ)
     try:

@@ -6,9 +6,11 @@ Other network namespaces of the host, such as those of a lab, have nothing to do
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -56,6 +58,31 @@ def start(names: Sequence[str]) -> None:
     except BaseException:
         _succeeds("stop", *names)
         raise
+
+
+@contextmanager
+def writing_to(directory: Path | None, names: Sequence[str]) -> Iterator[None]:
+    """Let these units write to a directory if they start in the block. Raises ConfigError."""
+    if directory is None or not str(directory).isprintable():
+        yield
+        return
+    quoted = re.sub(r'["\\]', r"\\\g<0>", str(directory)).replace("%", "%%")
+    drop_ins = [_BOOTED / f"{unit}.d" / "weft-launch.conf" for unit in names]
+    try:
+        for path in drop_ins:
+            try:
+                path.parent.mkdir(exist_ok=True)
+                path.write_text(f'[Service]\nReadWritePaths="-{quoted}"\n', "utf-8")
+            except OSError as err:
+                raise ConfigError(f"cannot write {path}: {err.strerror}") from err
+        _succeeds("daemon-reload")
+        yield
+    finally:
+        for path in drop_ins:
+            with suppress(OSError):
+                path.unlink()
+                path.parent.rmdir()
+        _succeeds("daemon-reload")
 
 
 def enable(names: Sequence[str]) -> None:

@@ -168,6 +168,8 @@ def storable(options: LaunchOptions) -> Words:
     paths: dict[str, Any] = {
         name: value.absolute() for name, value in vars(options).items() if isinstance(value, Path)
     }
+    if options.adopt_db:  # a string, since "" means no file
+        paths["adopt_db"] = str(Path(options.adopt_db).absolute())
     found = words_by_field(replace(options, password=None, **paths), LaunchOptions)
     return {name: words for name, words in found.items() if name not in _ONCE}
 
