@@ -84,7 +84,7 @@ class Membership:
             or self._stored.members.admins.keyless is not Keyless.NONE
         ):
             return ""
-        return "the network is locked, and refuses Weave Net; run 'weft admin unlock' first"
+        return "the other hosts refuse Weave Net until an admin runs 'weft admin unlock'"
 
     def leave(self, http_addr: str) -> str:
         """Have the node take its key out of the list; return what remains to do, or ""."""

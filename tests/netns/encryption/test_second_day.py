@@ -140,7 +140,7 @@ async def test_one_command_removes_a_host():
         await last.wait_established(1)
         assert await last.weft_status("targets") == ""
 
-        assert "refuses Weave Net" in Membership(f"{admin.run_path}/weft-").locked_out()
+        assert "refuse Weave Net" in Membership(f"{admin.run_path}/weft-").locked_out()
         assert "this host is the only admin of" in (await reset(admin)).stderr
         assert "all admins have left" in (await weft(last, "invite")).stderr
 
