@@ -4,7 +4,8 @@
 #   ./install.sh [install|uninstall]
 #
 # PREFIX (/usr/local) is where it goes. With DESTDIR everything is put below that directory, for a package.
-# `install` starts and restarts nothing. `uninstall` takes the node off the network first.
+# `install` starts and restarts nothing. `uninstall` takes the node off the network first, unless /usr or
+# /usr/local has another installation.
 set -eu
 umask 022
 tree=$(dirname "$(readlink -f "$0")")
@@ -12,6 +13,7 @@ prefix=${PREFIX:-/usr/local}
 prefix=${prefix%/}
 stage=${DESTDIR:-}
 home=$prefix/lib/weftnet
+units="weft.service weft-control.service weft-router.service"
 # These two programs do not look for their files below each prefix.
 network_manager=/etc/NetworkManager/conf.d/70-weft.conf
 podman_plugin=/usr/local/libexec/netavark/weave
@@ -37,11 +39,22 @@ remove_files() { # all but the environment
     (
         cd "$stage$prefix/" 2>/dev/null || exit 0
         rm -rf share/weftnet share/doc/weftnet
-        rm -f bin/weft lib/systemd/system/weft.service lib/systemd/system/weft-control.service \
-            lib/systemd/system/weft-router.service lib/systemd/network/70-weft.link lib/systemd/network/70-weft.network \
+        for unit in $units; do rm -f "lib/systemd/system/$unit"; done
+        rm -f bin/weft lib/systemd/network/70-weft.link lib/systemd/network/70-weft.network \
             share/man/man1/weft.1.gz share/man/man1/weft-*.1.gz share/bash-completion/completions/weft \
             share/zsh/site-functions/_weft share/fish/vendor_completions.d/weft.fish
     )
+}
+
+remove_copies() { # those in /etc/systemd, which would hide the units of a later installation
+    for file in $(cd "$stage$prefix/lib/systemd" 2>/dev/null && find . -name '*weft*' -type f); do
+        copy=$stage/etc/systemd/${file#./}
+        if cmp -s "$stage$prefix/lib/systemd/$file" "$copy"; then
+            rm "$copy"
+        elif [ -e "$copy" ]; then
+            say "$copy differs from the installed file, and stays"
+        fi
+    done
 }
 
 # A node that runs meanwhile finds a whole environment, and a full disk leaves the old one.
@@ -88,19 +101,31 @@ install)
     reload
     case $prefix in
     /usr | /usr/local) ;;
-    *) say "for systemd to find the units, copy $prefix/lib/systemd/* to /etc/systemd" ;;
+    *) say "for systemd to find the units, run: cp -r $prefix/lib/systemd /etc; systemctl daemon-reload" ;;
     esac
     say "done; $next"
     ;;
 uninstall)
+    other=
+    for each in /usr /usr/local; do
+        [ "$each" = "$prefix" ] || [ ! -x "$each/lib/weftnet/bin/weft" ] || other=$each
+    done
     if [ -z "$stage" ] && [ -x "$home/bin/weft" ]; then
-        "$home/bin/weft" setup-cni --uninstall
-        "$home/bin/weft" reset --force --yes
+        if [ -z "$other" ]; then
+            "$home/bin/weft" setup-cni --uninstall
+            "$home/bin/weft" reset --force --yes
+        else
+            say "the node stays on the network, with the installation in $other"
+            restart=yes
+        fi
     fi
+    remove_copies
     remove_files
     rm -rf "$stage$home" "$stage$network_manager" "$stage$podman_plugin"
     rmdir "$stage${podman_plugin%/*}" 2>/dev/null || true # other plugins may be in it
     reload
+    # shellcheck disable=SC2086
+    [ -z "${restart:-}" ] || [ ! -d /run/systemd/system ] || systemctl try-restart $units
     ;;
 *)
     echo "usage: install.sh [install|uninstall]" >&2

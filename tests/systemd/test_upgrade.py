@@ -123,3 +123,31 @@ def test_the_archive(tmp_path: Path) -> None:
         host.shell(f"{install} uninstall")
         check_removed(host)
         assert host.shell("'/root/a b'/weftnet-*/bin/weft version") == f"weft {described()}\n"
+
+
+@pytest.mark.daily
+def test_a_node_outlives_a_change_of_the_form(tmp_path: Path) -> None:
+    with two_hosts(tmp_path, roots.package(), roots.package("archive")) as (one, two):
+        for host in (one, two):
+            host.shell(f"dpkg --install /root/*.deb; weft launch --detach {one.address}")
+        address = attach(one, "c1")
+        attach(two, "c2")
+        two.shell("tar -C /root -xf /root/*.tar.gz")
+        install = "/root/weftnet-*/install.sh"
+        program = 'readlink "/proc/$(systemctl show -P MainPID weft)/exe"'
+        for change, prefix in (
+            (f"{install}; dpkg --purge weftnet", "/usr/local"),
+            (f"dpkg --install /root/*.deb; {install} uninstall", "/usr"),
+        ):
+            two.shell(change)
+            assert two.shell(program).startswith(f"{prefix}/lib/weftnet/")
+            two.run("ip", "netns", "exec", "c2", "ping", "-c", "1", "-w", "30", address)
+        two.reboot()
+        until_sync(lambda: "established" in two.run("weft", "status", "connections"), "the peer")
+
+        two.shell(f"dpkg --purge weftnet; PREFIX=/opt/weft {install} | sed -n 's/.* run: //p' | sh")
+        two.run("/opt/weft/bin/weft", "launch", "--detach")
+        assert two.shell(program).startswith("/opt/weft/")
+        two.shell(f"PREFIX=/opt/weft {install} uninstall")
+        assert traces(two) == ""
+        assert two.shell("find /etc/systemd /opt -name '*weft*' ! -type d") == ""
