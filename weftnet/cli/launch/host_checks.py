@@ -7,7 +7,7 @@ from ipaddress import IPv4Network
 import anyio
 
 from weftnet.base.errors import NftError, OptionError, StartRefusedError
-from weftnet.linux import kernel
+from weftnet.linux import capabilities, kernel
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.node import ControlOptions
 
@@ -24,7 +24,9 @@ def check_take_over(options: ControlOptions) -> None:
     Once they are gone, a start with ``--adopt`` is one like any other: the option stays stored, and
     a node without rules still forwards for its containers.
     """
-    if options.adopt and (problem := anyio.run(_rules_problem, options)):
+    if not options.adopt or capabilities.lacking("NET_ADMIN"):  # the node names that cause itself
+        return
+    if problem := anyio.run(_rules_problem, options):
         raise OptionError(
             "--adopt",
             f"the node's rules cannot replace Weave Net's, so nothing was changed: {problem}; "
