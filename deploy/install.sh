@@ -106,7 +106,7 @@ install)
     say "done; $next"
     ;;
 uninstall)
-    other=
+    other='' restart=''
     for each in /usr /usr/local; do
         [ "$each" = "$prefix" ] || [ ! -x "$each/lib/weftnet/bin/weft" ] || other=$each
     done
@@ -125,7 +125,7 @@ uninstall)
     rmdir "$stage${podman_plugin%/*}" 2>/dev/null || true # other plugins may be in it
     reload
     # shellcheck disable=SC2086
-    [ -z "${restart:-}" ] || [ ! -d /run/systemd/system ] || systemctl try-restart $units
+    [ -z "$restart" ] || [ ! -d /run/systemd/system ] || systemctl try-restart $units
     ;;
 *)
     echo "usage: install.sh [install|uninstall]" >&2

@@ -36,7 +36,7 @@ find "$directory/bin" -mindepth 1 ! -name 'python*' ! -name weft -delete
 sed -i -e "1c#!$directory/bin/python" -e "2{/^'''exec'/{N;d}}" "$directory/bin/weft" # pip's form for long paths
 find "$directory" -path '*.dist-info/direct_url.json' -delete
 
-# debug symbols, and the lexers that rich never uses here. patchelf has changed those in *.libs, which strip would damage.
+# debug symbols, and the lexers that rich never uses here. auditwheel has stripped what is in *.libs.
 find "$directory" \( -name '*.so*' -o -path '*/bin/python*' \) -type f ! -path '*.libs/*' \
     -exec "${cross:+$triplet-}strip" --strip-unneeded {} +
 find "$directory" -path '*/pygments/lexers/*' ! -name '_*' -delete

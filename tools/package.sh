@@ -14,7 +14,7 @@ declare -A files=(
     [deb]=weftnet_${version}_$arch.deb [rpm]=weftnet-$version.$cpu.rpm [archive]=weftnet-$version-linux-$arch.tar.gz
 )
 tree=$work/package/weftnet-$version
-root=$work/package/root
+stage=$work/package/stage # the tree as installed below /usr
 
 package_version() { # a pre-release sorts before its release by "~", and snapshots by the time of their commits
     sed -E 's/\.?(dev|rc)/~\1/g' <<<"$version" | tr -d '\n'
@@ -31,10 +31,10 @@ needed_glibc() { # print the highest version of glibc's symbols in the tree
 make_tree() {
     rm -rf "$work/package" build/weftnet{_*_"$arch".deb,-*."$cpu".rpm,-*-linux-"$arch".tar.gz}
     tools/tree.sh --bundle "$tree"
-    DESTDIR=$root PREFIX=/usr "$tree/install.sh" >/dev/null
-    mv "$root/usr/share/zsh" "$work/package" # the two formats have different places for it
-    gzip -9nc CHANGELOG.md >"$root/usr/share/doc/weftnet/changelog.gz"
-    install -m 644 deploy/package/copyright "$root/usr/share/doc/weftnet"
+    DESTDIR=$stage PREFIX=/usr "$tree/install.sh" >/dev/null
+    mv "$stage/usr/share/zsh" "$work/package" # the two formats have different places for it
+    gzip -9nc CHANGELOG.md >"$stage/usr/share/doc/weftnet/changelog.gz"
+    install -m 644 deploy/package/copyright "$stage/usr/share/doc/weftnet"
     [[ $(needed_glibc) == "$oldest_glibc" ]] ||
         say "this build needs glibc $(needed_glibc); one that is made on Debian 12 needs $oldest_glibc"
     [[ $(maintainer) == *@* ]] || say "the package names no address of a maintainer: set DEBEMAIL, or git's user.email"

@@ -9,10 +9,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
 umask 022
+(($#)) || die "usage: tools/tree.sh [--bundle] DIRECTORY"
 tree=$(realpath -m "${!#}")
 home=$tree/lib/weftnet
 share=$tree/share
-(($#)) || die "usage: tools/tree.sh [--bundle] DIRECTORY"
 
 rm -rf "$tree"
 tools/environment.sh "${@:1:$#-1}" "$home"
@@ -23,7 +23,8 @@ elif [[ -n $cross ]]; then
     python=(env PYTHONPATH="$(echo "$home"/lib/python*/site-packages)" "$work/python" -B -P)
 fi
 
-# The command runs wherever the tree is unpacked. To Python the second line is a string.
+# The command runs wherever the tree is unpacked. To Python the second line is a string;
+# deploy/install.sh replaces both lines by the path of the installed Python.
 sed -i -e '1s|.*|#!/bin/sh|' -e '1r /dev/stdin' "$home/bin/weft" <<'LINE'
 '''exec' "$(dirname "$(readlink -f "$0")")/python" "$0" "$@" #'''
 LINE

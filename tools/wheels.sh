@@ -32,11 +32,11 @@ make_dependencies() ( # DIRECTORY
 
 make_bundled_dependencies() (
     # The locked setuptools, which is pure Python, and the headers for ARCH.
-    only=$(mktemp -d)
-    trap 'rm -rf "$only"' EXIT
-    ln -s "$PWD"/build/tools/lib/python*/site-packages/{setuptools*,_distutils_hack} "$only"
+    backend=$(mktemp -d)
+    trap 'rm -rf "$backend"' EXIT
+    ln -s "$PWD"/build/tools/lib/python*/site-packages/{setuptools*,_distutils_hack} "$backend"
     headers=$(echo "$work"/cpython/include/python3*)
-    export PYTHONPATH=$only CC=gcc LDSHARED="gcc -shared" CFLAGS="-O2 -fPIC -I$headers"
+    export PYTHONPATH=$backend CC=gcc LDSHARED="gcc -shared" CFLAGS="-O2 -fPIC -I$headers"
     python=$bundled_python make_dependencies bundle-run
 )
 

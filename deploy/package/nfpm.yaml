@@ -15,7 +15,7 @@ description: |-
   Installing the package starts nothing: "weft launch --detach" starts a node,
   also at every boot. "weft demo" needs the suggested packages.
 contents:
-  - {src: "${FILES}/root/usr", dst: /usr, type: tree, expand: true}
+  - {src: "${FILES}/stage/usr", dst: /usr, type: tree, expand: true}
   - {dst: /etc/weft, type: dir}
   - {src: "${FILES}/zsh/site-functions/_weft", dst: /usr/share/zsh/vendor-completions/_weft, expand: true, packager: deb}
   - {src: "${FILES}/zsh/site-functions/_weft", dst: /usr/share/zsh/site-functions/_weft, expand: true, packager: rpm}

@@ -25,7 +25,7 @@ PROGRAMS = "libsodium23 nftables python3 rpm socat '?name(^libipsec-mb1$)'"
 
 @contextmanager
 def two_hosts(directory: Path, *files: Path) -> Iterator[tuple[Machine, Machine]]:
-    """Boot two hosts without Weftnet, which have these files in /root."""
+    """Boot two hosts without Weftnet, which have these files in /srv."""
     lower = roots.with_programs(PROGRAMS)
     with (
         Switch() as switch,
@@ -34,7 +34,7 @@ def two_hosts(directory: Path, *files: Path) -> Iterator[tuple[Machine, Machine]
     ):
         for host in (one, two):
             for file in files:
-                shutil.copy(file, host.path("/root"))
+                shutil.copy(file, host.path("/srv"))
         yield one, two
 
 
@@ -96,10 +96,8 @@ def test_the_deb_replaces_that_of_0_4_0(tmp_path: Path) -> None:
     old, new = releases.packaged(releases.RELEASES["0.4.0"]), roots.package()
     with two_hosts(tmp_path, old, new) as hosts:
         # the system's Python is not needed any more
-        upgrade = (
-            f"apt-get -y install /root/{new.name}; dpkg --purge --force-all python3.11-minimal"
-        )
-        check_upgrade(hosts, f"dpkg --install /root/{old.name}", upgrade)
+        upgrade = f"apt-get -y install /srv/{new.name}; dpkg --purge --force-all python3.11-minimal"
+        check_upgrade(hosts, f"dpkg --install /srv/{old.name}", upgrade)
         assert len(hosts[0].shell("ls -d /usr/lib/weftnet/lib*/python3*").split()) == 1
         assert hosts[0].run("dpkg", "--verify", "weftnet") == ""
 
@@ -108,7 +106,7 @@ def test_the_deb_replaces_that_of_0_4_0(tmp_path: Path) -> None:
 def test_the_rpm(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package("rpm")) as hosts:
         # Debian's glibc and nftables are not in rpm's database
-        check_upgrade(hosts, "rpm -i --nodeps /root/*.rpm", "rpm --reinstall --nodeps /root/*.rpm")
+        check_upgrade(hosts, "rpm -i --nodeps /srv/*.rpm", "rpm --reinstall --nodeps /srv/*.rpm")
         hosts[1].run("rpm", "--erase", "weftnet")
         check_removed(hosts[1])
 
@@ -116,28 +114,28 @@ def test_the_rpm(tmp_path: Path) -> None:
 @pytest.mark.daily
 def test_the_archive(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package("archive")) as hosts:
-        unpack = "mkdir '/root/a b'; tar -C '/root/a b' -xf /root/*.tar.gz"
-        install = "'/root/a b'/weftnet-*/install.sh"
+        unpack = "mkdir '/srv/a b'; tar -C '/srv/a b' -xf /srv/*.tar.gz"
+        install = "'/srv/a b'/weftnet-*/install.sh"
         check_upgrade(hosts, f"{unpack}; {install}", f"{install}; systemctl restart weft")
         _, host = hosts
         host.shell(f"{install} uninstall")
         check_removed(host)
-        assert host.shell("'/root/a b'/weftnet-*/bin/weft version") == f"weft {described()}\n"
+        assert host.shell("'/srv/a b'/weftnet-*/bin/weft version") == f"weft {described()}\n"
 
 
 @pytest.mark.daily
 def test_a_node_outlives_a_change_of_the_form(tmp_path: Path) -> None:
     with two_hosts(tmp_path, roots.package(), roots.package("archive")) as (one, two):
         for host in (one, two):
-            host.shell(f"dpkg --install /root/*.deb; weft launch --detach {one.address}")
+            host.shell(f"dpkg --install /srv/*.deb; weft launch --detach {one.address}")
         address = attach(one, "c1")
         attach(two, "c2")
-        two.shell("tar -C /root -xf /root/*.tar.gz")
-        install = "/root/weftnet-*/install.sh"
+        two.shell("tar -C /srv -xf /srv/*.tar.gz")
+        install = "/srv/weftnet-*/install.sh"
         program = 'readlink "/proc/$(systemctl show -P MainPID weft)/exe"'
         for change, prefix in (
             (f"{install}; dpkg --purge weftnet", "/usr/local"),
-            (f"dpkg --install /root/*.deb; {install} uninstall", "/usr"),
+            (f"dpkg --install /srv/*.deb; {install} uninstall", "/usr"),
         ):
             two.shell(change)
             assert two.shell(program).startswith(f"{prefix}/lib/weftnet/")

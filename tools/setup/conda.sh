@@ -33,6 +33,7 @@ create_prefix() (
     rm -rf "$1"
     micromamba create --yes --prefix "$PWD/$1" --override-channels --channel conda-forge "${options[@]}" "${specs[@]}" ||
         return
+    # The packages do not install their licences. tools/runtime.py reads these copies.
     find "$entry/pkgs" -path '*/info/licenses' -prune | while read -r licences; do
         mkdir -p "$1/licenses" && cp -r "$licences" "$1/licenses/$(basename "${licences%/info/*}")"
     done &&

@@ -7,7 +7,8 @@ required=()
 optional=()
 # These are unpacked and never installed: they bring a service, or take the place of the machine's own programs.
 unpacked=()
-# Directory of a virtual environment → groups of requirements.lock; prefix → packages of conda-forge.
+# Directory of a virtual environment → groups of requirements.lock; prefix → packages of conda-forge, and
+# further options of micromamba.
 declare -A venvs=() prefixes=() conda_options=() wants=()
 
 require_root() {

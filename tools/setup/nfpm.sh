@@ -1,4 +1,4 @@
-# The packager nFPM. Neither Debian 12 nor conda-forge has it, so it is built from its Go module.
+# The packager nFPM. Debian 12 lacks it, so it is built from its Go module.
 # shellcheck shell=bash disable=SC2154
 
 nfpm_version=v2.48.0
