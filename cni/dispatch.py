@@ -41,9 +41,9 @@ from weftnet.cni.config import (
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.ipams import DelegateError
 from weftnet.cni.orphans import Orphans
+from weftnet.cni.pending_releases import PendingRelease, PendingReleases
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.readiness import LastReady, Readiness
-from weftnet.cni.releases import PendingRelease, PendingReleases
 from weftnet.cni.request import (
     Request,
     Response,

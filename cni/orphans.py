@@ -1,7 +1,7 @@
 """Release of the addresses of containers that end without a DEL.
 
 Each ADD is stored as the DEL that undoes it. Once the container is gone, that file is moved to the
-pending releases (:mod:`weftnet.cni.releases`).
+pending releases (:mod:`weftnet.cni.pending_releases`).
 
 - ``weave-ipam`` and ``weft-host-local`` allocate addresses for interfaces that other plugins
   create, so the node has no port of the container. It watches the network namespace.
@@ -31,8 +31,8 @@ from weftnet.cni.config import BUILT_IN_IPAM
 from weftnet.cni.hostlocal.config import DEFAULT_DIRECTORY
 from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.ipams import HOST_LOCAL_TYPES
+from weftnet.cni.pending_releases import file_name, store_as_del
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.releases import file_name, store_as_del
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Source, Verdict

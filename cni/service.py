@@ -39,15 +39,15 @@ from weftnet.cni.gateway import Bridges, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal, StandaloneHostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.netavark.messages import DRIVER
-from weftnet.cni.netavark.networks import PodmanNetworks
 from weftnet.cni.netavark.plugin import NetavarkFront, PodmanNet
+from weftnet.cni.netavark.podman_networks import PodmanNetworks
+from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.network_lists import NETWORKS
-from weftnet.cni.networks import CniNetworks
 from weftnet.cni.orphans import Orphans
+from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.plugin import Plugin, PodAddressing
 from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import (
     LENGTH_LEN,
     Request,

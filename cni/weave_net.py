@@ -44,8 +44,8 @@ from weftnet.cni.fields import requested_names
 from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
+from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.network_lists import may_add_qdisc
-from weftnet.cni.networks import CniNetworks
 from weftnet.cni.plugin import Call, PodAddressing
 from weftnet.cni.readiness import Readiness
 from weftnet.cni.result import Ip, Result, merge

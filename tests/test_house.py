@@ -17,7 +17,7 @@ ARROWS: dict[str, set[str]] = {
     "contract": {"base"},
     "linux": {"base", "native"},
     "native": {"base"},
-    "cluster": {"base", "contract", "linux"},
+    "kube_api": {"base", "contract", "linux"},
     "ui": {"base", "contract"},
     "lab": {"base", "contract", "linux", "options"},
     "options": {"base", "linux"},
@@ -42,7 +42,7 @@ ARROWS: dict[str, set[str]] = {
     "networks": {"base", "contract", "ipam", "mesh", "state"},
     "host": {"base", "contract", "ipam", "linux", "options", "state"},
     "containers": {"base", "contract", "host", "ipam", "linux", "networks", "options", "state"},
-    "policy": {"base", "cluster", "contract", "host", "linux", "mesh"},
+    "policy": {"base", "kube_api", "contract", "host", "linux", "mesh"},
     "cni": {"base", "containers", "contract", "host", "ipam", "linux", "options", "state"},
     "api": {
         "base",
@@ -94,10 +94,10 @@ ARROWS: dict[str, set[str]] = {
         "options",
         "state",
     },
-    "kube": {
+    "kube_pod": {
         "api",
         "base",
-        "cluster",
+        "kube_api",
         "cni",
         "containers",
         "contract",
@@ -125,7 +125,7 @@ ARROWS: dict[str, set[str]] = {
         "doctor",
         "host",
         "ipam",
-        "kube",
+        "kube_pod",
         "linux",
         "members",
         "mesh",
@@ -195,7 +195,7 @@ def test_the_arrow_test_sees_arrows(tmp_path: Path) -> None:
     source = tmp_path / "sneaky.py"
     source.write_text(
         "def late():\n    import weftnet.router.pipeline\n    from weftnet.lab import plan\n"
-        "    import importlib\n    importlib.import_module('weftnet.kube.spare')\n"
+        "    import importlib\n    importlib.import_module('weftnet.kube_pod.spare')\n"
     )
     assert [line.partition(": ")[2] for line in wrong_arrows("control", [source])] == [
         "control → router",

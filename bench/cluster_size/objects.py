@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from bench.mesh.prepared import PreparedMesh
 from bench.policy.export import pod_template
-from weftnet.cluster import nodes
+from weftnet.kube_api import nodes
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.rules.labels import NAME_LABEL
 

@@ -29,9 +29,9 @@ from tests.netns.support import http_get
 from tests.waiting import until
 from weftnet.base.errors import WeftError
 from weftnet.base.names import PeerName
-from weftnet.cluster.nodes import CONTACTS
 from weftnet.cni.install import CONFLIST
 from weftnet.host.firewall.ruleset import POLICY_TABLE
+from weftnet.kube_api.nodes import CONTACTS
 from weftnet.lab.kubernetes import programs
 from weftnet.lab.kubernetes.settings import API_PORT
 from weftnet.lab.lab import Lab

@@ -20,7 +20,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.ring.delta import DELTA_CHANNEL
 from weftnet.ipam.store import Entry
-from weftnet.kube.addressing.owners import CHANNEL as LEASES
+from weftnet.kube_pod.addressing.owners import CHANNEL as LEASES
 from weftnet.mesh.connection.features import IPV6
 from weftnet.mesh.gossip import dns_wire
 from weftnet.mesh.gossip.peer_info import PeerInfo, Record

@@ -37,7 +37,7 @@ from weftnet.cni.netavark.messages import (
     parse_setup,
     status_block,
 )
-from weftnet.cni.netavark.networks import PodmanNetworks
+from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request, Response
 from weftnet.cni.result import Route, decode

@@ -6,7 +6,7 @@ from ipaddress import IPv4Interface, IPv4Network
 
 from tests.ui.network import name_of
 from weftnet.api.networks import NetworkHost
-from weftnet.api.views.networks import NetworksView
+from weftnet.api.views.network_records import NetworksView
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import Endpoint, NamedNetwork
 

@@ -10,7 +10,7 @@ from tests.control.processes import ROOT, weft
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.kube import launch_arguments
 from weftnet.cni.install import NAMES
-from weftnet.kube.prepare import DROP_INS
+from weftnet.kube_pod.prepare import DROP_INS
 
 
 def test_defaults_on_kubernetes() -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from tests.api.networks import NETWORKS, SHOP, endpoint
 from tests.api.served import Served
 from tests.ui.network import Network, name_of
-from weftnet.api.views.networks import ROWS_MAX, NetworksView
+from weftnet.api.views.network_records import ROWS_MAX, NetworksView
 from weftnet.cli import client
 from weftnet.cli.main import main
 from weftnet.ui.page import Query

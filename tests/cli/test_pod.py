@@ -13,7 +13,7 @@ import pytest
 
 from tests.control.processes import ROOT, weft
 from weftnet.cni.install import CONFLIST
-from weftnet.kube import spare
+from weftnet.kube_pod import spare
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 

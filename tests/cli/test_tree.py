@@ -67,7 +67,7 @@ def test_version_imports_little() -> None:
 def test_the_spare_does_not_import_the_parser(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WEFT_SPARE_SOCKET", raising=False)
     found = _imported("kube-spare")
-    assert "weftnet.kube.spare" in found
+    assert "weftnet.kube_pod.spare" in found
     assert not found & {*_SLOW, "typer", "msgspec"}
 
 

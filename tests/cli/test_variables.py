@@ -21,7 +21,7 @@ from weftnet.cli.legacy import variable_warnings
 from weftnet.containers.runtimes import names
 from weftnet.control.password import find_password
 from weftnet.host.firewall.third_party import Backend
-from weftnet.kube.settings import KubeSettings, node_name
+from weftnet.kube_pod.settings import KubeSettings, node_name
 from weftnet.options.node import LaunchOptions
 
 #: What the script ``weave`` of release 2.8.1 takes from its environment.

@@ -1,1 +1,1 @@
-"""Tests of a node's part in a Kubernetes cluster."""
+"""A simulated Kubernetes cluster for tests: an API server, and peers with planners."""

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from tests.cluster.collection import Collection
-from weftnet.cluster.leases import NAMESPACE
+from weftnet.kube_api.leases import NAMESPACE
 
 
 async def serve_lease(leases: Collection, request: Request) -> Response:

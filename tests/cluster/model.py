@@ -8,10 +8,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from weftnet.cluster.members import Members
-from weftnet.cluster.nodes import ClusterNode
-from weftnet.cluster.peer_list import Member, PeerList
-from weftnet.cluster.planner import LISTED_MAX, Planner, SeedRing, Step, TakeOver, Write
+from weftnet.kube_api.members import Members
+from weftnet.kube_api.nodes import ClusterNode
+from weftnet.kube_api.peer_list import Member, PeerList
+from weftnet.kube_api.planner import LISTED_MAX, Planner, SeedRing, Step, TakeOver, Write
 
 
 def peer_name(number: int) -> str:

@@ -18,7 +18,7 @@ from weftnet.base.address_plan import IPV4_ONLY, parse_plan
 from weftnet.base.errors import CniError
 from weftnet.cni import install
 from weftnet.cni.netavark.messages import as_named, create, parse_network, parse_setup
-from weftnet.cni.releases import file_name
+from weftnet.cni.pending_releases import file_name
 from weftnet.cni.request import decode_request
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.mapping import AddressMapping

@@ -12,7 +12,7 @@ from weftnet.docker.app import build_app
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.engine import EngineError, Ipam, NetworkInfo, Subnet
-from weftnet.docker.networks import Networks
+from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.networks.service import NetworkService
 

@@ -30,7 +30,7 @@ from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.joined_bridges import join_bridges
-from weftnet.kube.prepare import DROP_INS
+from weftnet.kube_pod.prepare import DROP_INS
 
 WELL = (
     "ip link add weave type bridge mcast_snooping 0 nf_call_iptables 1; ip link set weave up;"

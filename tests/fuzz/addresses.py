@@ -13,7 +13,7 @@ from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.ring.delta import Delta
 from weftnet.ipam.store import Stored
-from weftnet.kube.addressing import owners
+from weftnet.kube_pod.addressing import owners
 
 
 def ipam_delta(data: bytes) -> None:

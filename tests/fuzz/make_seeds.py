@@ -22,7 +22,7 @@ from weftnet.contract import ipc
 from weftnet.control.ping import frames as ping_frames
 from weftnet.crypto.tcp import TcpSealer
 from weftnet.ipam.allocator import outside
-from weftnet.kube.addressing.owners import Query, Response
+from weftnet.kube_pod.addressing.owners import Query, Response
 from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.topology import encode_update

@@ -11,7 +11,7 @@ from tests.helm import CHART, needs_helm
 from tests.kubernetes.test_helm_upgrade import SYSTEM, helm
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.cluster.nodes import HOST_KEY
+from weftnet.kube_api.nodes import HOST_KEY
 from weftnet.lab.kubernetes import web
 from weftnet.lab.kubernetes.cluster import Cluster
 from weftnet.lab.kubernetes.node import KubeNode

@@ -14,7 +14,7 @@ import anyio
 from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.names import PeerName
-from weftnet.cluster.api import Api, Server
+from weftnet.kube_api.api import Api, Server
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.policy.knowledge.announcements import Kind, encode

@@ -11,8 +11,8 @@ from tests.cluster import server
 from tests.cluster.server import SERVICES, ApiServer, listen
 from tests.policy.shop import CLOSED, cluster_of
 from weftnet.base.errors import ConfigError
-from weftnet.cluster.api import Api, Server
-from weftnet.cluster.nodes import ClusterNode
+from weftnet.kube_api.api import Api, Server
+from weftnet.kube_api.nodes import ClusterNode
 from weftnet.policy.queries.live import Knowledge, LiveQueries
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Pod

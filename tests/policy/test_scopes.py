@@ -13,7 +13,7 @@ from tests.host.netns_host import in_netns, ruleset
 from tests.policy.served import LOCAL, running, serving
 from tests.policy.world import World, cluster_policy, policy
 from tests.waiting import until
-from weftnet.cluster.api import Api, Server
+from weftnet.kube_api.api import Api, Server
 from weftnet.policy import service
 from weftnet.policy.knowledge import api_cache, snapshot, watched_pods
 from weftnet.policy.knowledge.node_records import Coverage

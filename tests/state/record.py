@@ -34,7 +34,7 @@ from tests.runtimes.docker import Docker, start_dockers
 from tests.runtimes.docker_driver import SERVER, until_network
 from tests.state.support import BOOT, PASSWORD, PREFIX, ROLES, STORED, write_host_key
 from tests.waiting import until
-from weftnet.kube.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
+from weftnet.kube_pod.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.boot import boot_id

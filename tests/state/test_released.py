@@ -21,22 +21,22 @@ import pytest
 from tests.state.support import BOOT, ROLES, STORED, restore, restore_dump
 from weftnet.base.ip import Interface
 from weftnet.base.names import PeerName
-from weftnet.cluster.peer_list import Member
 from weftnet.cni.cni_record import CniRecord
+from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.records import AddressRecords
-from weftnet.cni.releases import PendingReleases
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
 from weftnet.control import mac_history
 from weftnet.control.membership import configured_peers
-from weftnet.docker.networks import Networks
+from weftnet.docker.network_ids import Networks
 from weftnet.docker.settings import Network
 from weftnet.host.addresses.core import AddressCore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
-from weftnet.kube import host_keys, node_gate, state_guard
-from weftnet.kube.addressing import cache
-from weftnet.kube.service import _MEMBERS
+from weftnet.kube_api.peer_list import Member
+from weftnet.kube_pod import host_keys, node_gate, state_guard
+from weftnet.kube_pod.addressing import cache
+from weftnet.kube_pod.service import _MEMBERS
 from weftnet.linux.boot import boot_id
 from weftnet.members import storage
 from weftnet.members.roster import SignedRoster

@@ -108,7 +108,7 @@ def test_packages_of_roots_own_python_are_ignored(root: Path) -> None:
 def test_it_trusts_the_hosts_certificate_authorities(root: Path) -> None:
     """A kubeconfig without an authority relies on them."""
     script = """
-from weftnet.cluster.api import Credentials, Server
+from weftnet.kube_api.api import Credentials, Server
 server = Server("api", 443, given=Credentials("", "", None, b"", ""))
 print(server.tls_context().cert_store_stats()["x509_ca"])
 """

@@ -33,7 +33,8 @@ class Feature:
 _FILTERING: Final = (
     *("bench", "cni", "containers", "control", "doctor", "host", "ipam", "linux", "policy"),
     *("runtimes", "netns/containers", "netns/flow_cache", "netns/host", "netns/ipv6"),
-    *("netns/kubernetes", "netns/node", "netns/security", "api", "kube", "migration", "chaos"),
+    *("netns/kubernetes", "netns/node", "netns/security", "api", "kube_pod", "migration"),
+    "chaos",
 )
 _FAST_PATH: Final = ("bench", "capture", "lab", "native/fast_path", "netns", "router")
 FEATURES: Final = (

@@ -37,7 +37,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
 from weftnet.containers.inventory import read_addresses
 from weftnet.containers.liveness.origins import Origin
-from weftnet.containers.networks import Entered, NetworkHolds
+from weftnet.containers.local_networks import Entered, NetworkHolds
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment, has_link

@@ -20,7 +20,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import DEFAULT_NETWORK
 
 if TYPE_CHECKING:
-    from weftnet.api.views.networks import NetworksView
+    from weftnet.api.views.network_records import NetworksView
 
 _ABSENT: Final = (
     "this node has no networks by name, since it allocates no addresses or runs on Kubernetes"

@@ -20,7 +20,7 @@ def main() -> int:
 
             core_dumps.disable()
         if sys.argv[1:] == ["kube-spare"]:  # idles on every node, so it does not load the parser
-            from weftnet.kube import spare
+            from weftnet.kube_pod import spare
 
             return spare.main()
         from weftnet.base.importing import importing

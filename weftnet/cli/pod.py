@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import ConfigError
-from weftnet.kube import spare
+from weftnet.kube_pod import spare
 
 UNINSTALL: Final = "to remove Weftnet, delete its manifest and apply uninstall.yaml"
 RESTART: Final = "to restart the node, delete this pod"

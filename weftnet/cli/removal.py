@@ -30,8 +30,8 @@ from weftnet.control.reset import Keep, clean
 from weftnet.control.run_lock import RunLock
 from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.files import HostFiles
-from weftnet.kube.addressing import cache as addressing
-from weftnet.kube.prepare import remove_drop_ins
+from weftnet.kube_pod.addressing import cache as addressing
+from weftnet.kube_pod.prepare import remove_drop_ins
 from weftnet.members import storage
 from weftnet.members.joining import other_members
 from weftnet.members.roster import revoking

@@ -16,22 +16,22 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family
 from weftnet.base.names import PeerName
+from weftnet.containers.address_release import AttachmentReleases, CheckAlive
 from weftnet.containers.allocations import OtherIpams
 from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.interfaces import Attacher, logged
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sockets_of
+from weftnet.containers.local_networks import NetworkHolds
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.mtus import MtuKeeper
-from weftnet.containers.networks import NetworkHolds
 from weftnet.containers.outsiders import OutsiderRoutes
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
 from weftnet.containers.recovery import Recovered, prepare, reconcile
 from weftnet.containers.registry import ports_of
-from weftnet.containers.releases import AttachmentReleases, CheckAlive
 from weftnet.containers.watch import PortWatch
 from weftnet.host.addresses.actions import Use
 from weftnet.host.files import HostFiles

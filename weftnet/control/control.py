@@ -1,7 +1,7 @@
 """What every control process has: the link to its router, a state to show, and a list of parts.
 
 The kinds of node are subclasses: :mod:`weftnet.control.static_control` with a peers file,
-:mod:`weftnet.control.mesh_control` in a mesh, and :mod:`weftnet.kube.control` in a pod.
+:mod:`weftnet.control.mesh_control` in a mesh, and :mod:`weftnet.kube_pod.control` in a pod.
 """
 
 from __future__ import annotations

@@ -26,9 +26,9 @@ from weftnet.api.node_view import KnownNetworks, Membership, NodeView
 from weftnet.base.names import PeerName
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
-from weftnet.cni.netavark.networks import PodmanNetworks
+from weftnet.cni.netavark.podman_networks import PodmanNetworks
+from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.network_lists import NETWORKS
-from weftnet.cni.networks import CniNetworks
 from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import Problem
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from weftnet.api.app import Services
     from weftnet.api.networks import NetworkHost
     from weftnet.api.ping import Emit, PingRequest
-    from weftnet.api.views.networks import NetworksView
+    from weftnet.api.views.network_records import NetworksView
     from weftnet.docker.driver import DockerDriver
     from weftnet.nameserver.scopes import Scopes
     from weftnet.nameserver.service import NameService
@@ -302,7 +302,7 @@ class MeshControl(Control):
                 await self._docker.remove_network(name)
 
         def view(node: NodeView) -> NetworksView:
-            from weftnet.api.views.networks import NetworksView
+            from weftnet.api.views.network_records import NetworksView
 
             return NetworksView(node, known.networks(), known.endpoints(), known.old_peers())
 

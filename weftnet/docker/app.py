@@ -22,7 +22,7 @@ from weftnet.docker.messages import (
     PoolRequest,
     Reply,
 )
-from weftnet.docker.networks import Networks
+from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.subnets import SPACES
 

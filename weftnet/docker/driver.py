@@ -33,7 +33,7 @@ from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import Engine
 from weftnet.docker.host_routes import HostRoutes
 from weftnet.docker.messages import DRIVERS
-from weftnet.docker.networks import Networks
+from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.host.service import HostService

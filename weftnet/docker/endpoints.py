@@ -45,7 +45,7 @@ from weftnet.docker.messages import (
     options_of,
     parsed,
 )
-from weftnet.docker.networks import Networks
+from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.routes import overlap
 from weftnet.docker.sandboxes import Sandboxes

@@ -30,7 +30,7 @@ from weftnet.base.trigger import Notification
 from weftnet.containers.audit import Owned
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
-from weftnet.docker.networks import Networks
+from weftnet.docker.network_ids import Networks
 from weftnet.docker.subnets import PLACEHOLDERS, is_custom, new_token, numbers_of, require_ipv6
 from weftnet.ipam.addresses import Addresses
 

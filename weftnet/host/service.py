@@ -32,12 +32,12 @@ from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
-from weftnet.host.addresses.networks import numbers_in_networks
+from weftnet.host.addresses.isolated import numbers_in_networks
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall import missing_parts, ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
 from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
-from weftnet.host.firewall.networks import Isolation
+from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port, Ports, Published
 from weftnet.host.firewall.publisher import Publisher
 from weftnet.host.firewall.reconciler import Reconciler

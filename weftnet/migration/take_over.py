@@ -42,7 +42,7 @@ from weftnet.base.files import sync_directory
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.cni.orphans import PODS_DIRECTORY
-from weftnet.cni.releases import store_as_del
+from weftnet.cni.pending_releases import store_as_del
 from weftnet.cni.request import Request
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Range

@@ -15,9 +15,9 @@ import anyio
 
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.cluster.api import Api
-from weftnet.cluster.errors import ApiError
-from weftnet.cluster.events import timestamp
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import ApiError
+from weftnet.kube_api.events import timestamp
 from weftnet.policy.rules.cluster_policy import CONDITION, KIND, PATH, VERSION
 from weftnet.policy.rules.model import Policy
 

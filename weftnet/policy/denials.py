@@ -23,7 +23,7 @@ import anyio
 
 from weftnet.base.log import kv
 from weftnet.base.trigger import Notification, Trigger
-from weftnet.cluster.errors import ApiError
+from weftnet.kube_api.errors import ApiError
 from weftnet.linux.packet_filter.packet_log import LoggedPacket, NflogSocket
 from weftnet.mesh.timers import RateLimits
 from weftnet.policy.kernel.chains import LOG_GROUP

@@ -31,10 +31,10 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
-from weftnet.cluster.api import Api
 from weftnet.contract.warnings import NodeWarning
 from weftnet.host import bridge as bridges
 from weftnet.host.firewall.missing_parts import REMEDY
+from weftnet.kube_api.api import Api
 from weftnet.linux.packet_filter.nft_parts import describe
 from weftnet.policy import faults
 from weftnet.policy.conditions import Conditions

@@ -7,8 +7,8 @@ from typing import Final
 
 import anyio
 
-from weftnet.cluster.events import NodeEvents, timestamp
-from weftnet.cluster.node_cache import NodeCache
+from weftnet.kube_api.events import NodeEvents, timestamp
+from weftnet.kube_api.node_cache import NodeCache
 from weftnet.policy.knowledge.api_cache import ApiCache
 
 #: A view that is stale for so long gets an Event.

@@ -9,7 +9,7 @@ import pytest
 
 from tests.cni.calls.runtime import Node, Pod
 from tests.waiting import until_sync
-from weftnet.cni.releases import file_name
+from weftnet.cni.pending_releases import file_name
 from weftnet.cni.request import Request
 
 pytestmark = pytest.mark.netns

@@ -11,7 +11,7 @@ import pytest
 
 from tests.cni.calls.runtime import Node, Pod
 from tests.cni.calls.watched import Watched
-from weftnet.cni.releases import PendingReleases
+from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.liveness.sources import ENDED_S
 

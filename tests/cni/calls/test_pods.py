@@ -14,8 +14,8 @@ from tests.containers.runtimes.cri.served import FakeRuntime, hosted
 from tests.waiting import until_sync
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.cni.dispatch import Dispatcher
+from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.readiness import LastReady
-from weftnet.cni.releases import PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.liveness.sources import SANDBOX_GRACE_S, query_sandboxes
 from weftnet.containers.runtimes.names import CRI_VARIABLE

@@ -8,7 +8,7 @@ import anyio
 
 from tests.base.fake_clock import FakeClock
 from weftnet.cni.orphans import Orphans
-from weftnet.cni.releases import PendingReleases
+from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.request import Request
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sandboxes

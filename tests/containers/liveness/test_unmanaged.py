@@ -12,10 +12,10 @@ import pytest
 from tests.base.fake_clock import FakeClock
 from tests.containers.attached_node import DEFAULT_SUBNET, NAME, RANGE
 from tests.containers.runtimes.fake_docker import docker_at
+from weftnet.containers.address_release import CheckAlive
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import runtime_state, runtimes
-from weftnet.containers.releases import CheckAlive
 from weftnet.docker.engine import Engine, EngineError
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.node_addresses import owned_by

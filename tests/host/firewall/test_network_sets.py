@@ -16,7 +16,7 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall import network_sets
 from weftnet.host.firewall.firewall import TABLE_FAMILIES, Firewall, desired_tables
-from weftnet.host.firewall.networks import Isolation, merged, solicited, without
+from weftnet.host.firewall.network_spans import Isolation, merged, solicited, without
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft

@@ -19,7 +19,7 @@ from weftnet.base.ip import Family
 from weftnet.contract.networks import NamedNetwork
 from weftnet.control import reset
 from weftnet.host.firewall.firewall import Firewall
-from weftnet.host.firewall.networks import Isolation
+from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.policy.domains.interception import Diverted, Interception, delete_tables

@@ -17,11 +17,11 @@ from tests.netns.support import netns
 from tests.releases import built
 from tests.waiting import until
 from weftnet.base.names import PeerName
-from weftnet.cluster.leases import _body
 from weftnet.cni.codes import Code
-from weftnet.kube.addressing.annotations import IPS, SUBNET
-from weftnet.kube.addressing.cache import FILE, _load
-from weftnet.kube.addressing.claims import BLOCK, UNRESERVED, Claim
+from weftnet.kube_api.leases import _body
+from weftnet.kube_pod.addressing.annotations import IPS, SUBNET
+from weftnet.kube_pod.addressing.cache import FILE, _load
+from weftnet.kube_pod.addressing.claims import BLOCK, UNRESERVED, Claim
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

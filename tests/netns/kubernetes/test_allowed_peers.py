@@ -14,7 +14,7 @@ from tests.netns.kubernetes.nodes import connected, event, is_greeted
 from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.base import timer_scale
-from weftnet.kube.node_gate import ANNOTATION
+from weftnet.kube_pod.node_gate import ANNOTATION
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

@@ -12,8 +12,8 @@ from tests.netns.kube import Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected
 from tests.netns.support import netns
 from tests.waiting import until
-from weftnet.cluster.nodes import HOST_KEY, PEER
-from weftnet.kube.host_keys import OUTSIDE_HOSTS
+from weftnet.kube_api.nodes import HOST_KEY, PEER
+from weftnet.kube_pod.host_keys import OUTSIDE_HOSTS
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

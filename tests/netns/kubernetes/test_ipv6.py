@@ -11,7 +11,7 @@ from tests.netns.kubernetes.nodes import NodePod, connected, is_greeted
 from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
 from weftnet.cni.codes import Code
-from weftnet.kube.addressing.annotations import IPS
+from weftnet.kube_pod.addressing.annotations import IPS
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()

@@ -10,7 +10,7 @@ from tests.netns.kube import Cluster
 from tests.netns.support import netns
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
-from weftnet.cluster.planner import LISTED_MAX
+from weftnet.kube_api.planner import LISTED_MAX
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

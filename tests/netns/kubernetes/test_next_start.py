@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kube.test_secret import mounted
+from tests.kube_pod.test_secret import mounted
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected, event
 from tests.netns.support import netns

@@ -21,7 +21,7 @@ from tests.netns.kubernetes.workloads import Workload, open_shop, reaches
 from tests.netns.support import http_get, netns
 from tests.releases import RELEASES, built
 from tests.waiting import until
-from weftnet.cluster.nodes import DENIALS_KEY, PATH
+from weftnet.kube_api.nodes import DENIALS_KEY, PATH
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.policy.knowledge.confirmations import CONFIRM_S

@@ -12,7 +12,7 @@ from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Outcome, Pod
 from tests.netns.kube import Cluster
 from weftnet.cni.codes import Code
-from weftnet.kube.addressing.annotations import STATEFUL_LABEL
+from weftnet.kube_pod.addressing.annotations import STATEFUL_LABEL
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 

@@ -34,7 +34,7 @@ async def test_on_a_host(monkeypatch: pytest.MonkeyPatch) -> None:
             await host.start_weft(peers=[], password=PASSWORD)
         modules = imported(host)
         assert (modules.count("weftnet"), modules.count("typer.main")) == (3, 1)
-        assert not {"uvicorn", "starlette", "weftnet.cluster"}.intersection(modules)
+        assert not {"uvicorn", "starlette", "weftnet.kube_api"}.intersection(modules)
 
         await host.weft_command("expose", "--http-addr", host.http_socket)
         assert await lab.new_guest(host, "web").attach()

@@ -24,9 +24,9 @@ from weftnet.api.http_addr import listen_all
 from weftnet.api.node_view import NodeView
 from weftnet.api.policy import DenialAccess
 from weftnet.api.server import ApiServer
-from weftnet.cluster.api import Api, Server
-from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.own_node import Facts, OwnNode
+from weftnet.kube_api.api import Api, Server
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_api.own_node import Facts, OwnNode
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.policy.denials import Denials

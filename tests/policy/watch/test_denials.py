@@ -14,7 +14,7 @@ from tests.host.netns_host import in_netns, sh
 from tests.policy.served import serving
 from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, Shop, denial, packet
 from weftnet.base.address_plan import IPV4_ONLY
-from weftnet.cluster.api import Api, Server
+from weftnet.kube_api.api import Api, Server
 from weftnet.linux.packet_filter.packet_log import NflogSocket
 from weftnet.policy.denials import BURST, KEPT, Denials
 from weftnet.policy.knowledge.pod_lookup import PodLookup

@@ -21,8 +21,8 @@ from tests.policy.watch.samples import CLOSED, DB, SCANNER, WEB, denial, packet
 from tests.ui.browser import browser, missing
 from tests.waiting import until
 from weftnet.api import policy as routes
-from weftnet.cluster.nodes import DENIALS_KEY
-from weftnet.kube.uninstall import remove_annotations
+from weftnet.kube_api.nodes import DENIALS_KEY
+from weftnet.kube_pod.uninstall import remove_annotations
 from weftnet.lab.host import weft_argv
 from weftnet.policy.watch import service
 from weftnet.policy.watch.collector import Collector

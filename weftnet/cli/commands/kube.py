@@ -2,7 +2,7 @@
 
 A pod is configured by its environment, with Weave Net's variable names, so that existing manifests
 keep working. This module turns the variables into options of ``weft launch``. Control reads some of
-them itself (:mod:`weftnet.kube.settings`).
+them itself (:mod:`weftnet.kube_pod.settings`).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import options as opt
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir, writable_plugin_dir
-from weftnet.kube import spare
+from weftnet.kube_pod import spare
 from weftnet.options import variables
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX, PROC
 from weftnet.options.declaration import Option
@@ -102,7 +102,7 @@ def kube_node(context: typer.Context) -> None:
         raise typer.Exit(weft.main(words, prog_name="weft", standalone_mode=False) or 0)
     except WeftError:
         # imported late: the supervisor would keep the API client in its memory for nothing
-        from weftnet.kube.failures import reporting_failures
+        from weftnet.kube_pod.failures import reporting_failures
 
         with reporting_failures():
             raise
@@ -111,7 +111,7 @@ def kube_node(context: typer.Context) -> None:
 def _launch_words(given: list[str]) -> list[str]:
     """Return the words of ``weft launch``, and put the Secret into the environment."""
     from weftnet.host.files import HostFiles
-    from weftnet.kube.secret import password_variables
+    from weftnet.kube_pod.secret import password_variables
     from weftnet.migration.conflicts import has_weave_net
 
     adopt = has_weave_net(HostFiles.of(os.environ.get("HOST_ROOT", ""), PROC))
@@ -185,8 +185,8 @@ def kube_init(
     from weftnet.base.version import VERSION
     from weftnet.cni import install
     from weftnet.host.files import HostFiles
-    from weftnet.kube.failures import post_event, reporting_failures
-    from weftnet.kube.prepare import module_risk, prepare, raise_neighbour_limits
+    from weftnet.kube_pod.failures import post_event, reporting_failures
+    from weftnet.kube_pod.prepare import module_risk, prepare, raise_neighbour_limits
 
     directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
@@ -224,8 +224,8 @@ def kube_uninstall(
     from weftnet.control.run_lock import RunLock
     from weftnet.host.files import HostFiles
     from weftnet.host.firewall import firewalld
-    from weftnet.kube import uninstall
-    from weftnet.kube.settings import node_name
+    from weftnet.kube_pod import uninstall
+    from weftnet.kube_pod.settings import node_name
     from weftnet.state.own_bridge import last_bridge
 
     api, name = uninstall.api_of(os.environ), node_name(os.environ)

@@ -248,7 +248,7 @@ def hand_back(
     from weftnet.control.reset import Keep
     from weftnet.control.run_lock import RunLock
     from weftnet.host.files import HostFiles
-    from weftnet.kube.prepare import remove_drop_ins
+    from weftnet.kube_pod.prepare import remove_drop_ins
     from weftnet.linux.devices import index_of
     from weftnet.linux.listeners import is_port_taken
     from weftnet.migration.hand_back import fit_containers, make_datapath

@@ -2,7 +2,7 @@
 
 If the default range overlaps a route, the node does not start. A range that the user gave is used
 with a warning, as in Weave Net. A node in a pod always starts, since its pods may depend on it, and
-checks the range itself (:mod:`weftnet.kube.checks`). An IPv6 prefix is treated like
+checks the range itself (:mod:`weftnet.kube_pod.checks`). An IPv6 prefix is treated like
 the default range, and also refused on a host without IPv6. An IPv6-only network puts the IPv4 range
 on no interface, so that is not checked.
 

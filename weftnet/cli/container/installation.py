@@ -25,7 +25,7 @@ from weftnet.control.run_lock import RunLock
 from weftnet.docker.engine import Engine
 from weftnet.docker.messages import DRIVERS
 from weftnet.host.files import HostFiles
-from weftnet.kube.prepare import install_drop_ins, remove_drop_ins
+from weftnet.kube_pod.prepare import install_drop_ins, remove_drop_ins
 from weftnet.linux import capabilities
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 

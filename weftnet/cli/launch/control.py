@@ -51,11 +51,11 @@ def run_control(options: ControlOptions) -> None:
     check_static(options)
     with contextlib.ExitStack() as held:
         if options.kubernetes:
-            from weftnet.kube.failures import reporting_failures
+            from weftnet.kube_pod.failures import reporting_failures
 
             held.enter_context(reporting_failures())
         if options.kubernetes and is_standby():
-            from weftnet.kube.preflight import Preflight
+            from weftnet.kube_pod.preflight import Preflight
             from weftnet.policy.domains.predecessor import following_predecessor
 
             with following_predecessor(Path(options.db_prefix).parent):
@@ -91,11 +91,11 @@ def _import_kind(options: ControlOptions) -> MakeControl:
 
         return lambda given, _: StaticControl(given, peers_file)
     if options.kubernetes:
-        from weftnet.kube.control import KubeControl
+        from weftnet.kube_pod.control import KubeControl
 
         return KubeControl
     if options.members_kubeconfig is not None:
-        from weftnet.kube.outside import OutsideControl
+        from weftnet.kube_pod.outside import OutsideControl
 
         return OutsideControl
     from weftnet.control.mesh_control import MeshControl
@@ -106,7 +106,7 @@ def _import_kind(options: ControlOptions) -> MakeControl:
 def _check_standby(options: ControlOptions) -> None:
     """Refuse a forgotten password while the other node still runs; it may have left no record."""
     from weftnet.control.password import check_password, find_password
-    from weftnet.kube.running_node import read_report
+    from weftnet.kube_pod.running_node import read_report
 
     password = find_password(options.password_file, os.environ)
     running = None if password.value else anyio.run(read_report, options.http_addr)

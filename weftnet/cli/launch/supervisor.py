@@ -50,8 +50,8 @@ from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
 from weftnet.base.standby import EARLY, PREPARED, STANDBY, SUCCESSOR, UNREADY
 from weftnet.cli.entry import SUPERVISED
 from weftnet.cli.errors import EXIT_USER_ERROR
-from weftnet.kube import spare
-from weftnet.kube.spare_link import keep_link
+from weftnet.kube_pod import spare
+from weftnet.kube_pod.spare_link import keep_link
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
@@ -465,7 +465,7 @@ class Supervisor:
             environ = {k: v for k, v in self._environ.items() if k not in _CONTROL_ONLY}
             environ["PYTHONPATH"] = _with_our_code(environ.get("PYTHONPATH", ""))
             with suppress(OSError):
-                argv = [sys.executable, "-P", "-m", "weftnet.kube.failures", text]
+                argv = [sys.executable, "-P", "-m", "weftnet.kube_pod.failures", text]
                 self._reporter = Child.start(argv, environ)
 
     async def _await_reporter(self) -> None:

@@ -27,7 +27,7 @@ from weftnet.host.addresses import actions as do
 from weftnet.host.addresses import kernel
 from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import SETTINGS, AddressCore
-from weftnet.host.addresses.networks import NetworkAddresses
+from weftnet.host.addresses.isolated import NetworkAddresses
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import table_name

@@ -26,7 +26,7 @@ from weftnet.host.firewall.expressions import (
     saddr,
 )
 from weftnet.host.firewall.network_sets import INTERNAL, NAMED, OUTSIDERS, name_in
-from weftnet.host.firewall.networks import Isolation
+from weftnet.host.firewall.network_spans import Isolation
 from weftnet.linux.packet_filter.nft import Command
 
 #: Comment and statements of each rule.

@@ -36,7 +36,7 @@ from weftnet.host.firewall.expressions import (
     saddr,
     transport_bytes,
 )
-from weftnet.host.firewall.networks import (
+from weftnet.host.firewall.network_spans import (
     Isolation,
     Spans,
     interval,

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from weftnet.base.ip import Family, Interface
 from weftnet.host.firewall.expressions import address_type
-from weftnet.host.firewall.networks import (
+from weftnet.host.firewall.network_spans import (
     Isolation,
     Spans,
     address_at,

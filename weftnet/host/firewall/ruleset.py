@@ -54,7 +54,7 @@ from weftnet.host.firewall.expressions import (
 )
 from weftnet.host.firewall.gateway import Gateway
 from weftnet.host.firewall.network_sets import add_sets
-from weftnet.host.firewall.networks import Isolation
+from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
 from weftnet.host.firewall.ports import Ports, Published
 from weftnet.linux.interface_names import HOST_PREFIX

@@ -8,9 +8,9 @@ from typing import Final
 
 import anyio
 
-from weftnet.cluster.api import Api
-from weftnet.cluster.store import Source, Store
-from weftnet.cluster.watching import reflect
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.watching import reflect
 from weftnet.policy.domains import resolvers
 from weftnet.policy.domains.resolvers import Resolvers, find_resolvers
 

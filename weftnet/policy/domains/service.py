@@ -23,9 +23,9 @@ from weftnet.base.log import kv
 from weftnet.base.readiness import Readiness
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
-from weftnet.cluster.api import Api
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
+from weftnet.kube_api.api import Api
 from weftnet.linux.packet_filter.nft_counters import read_counters
 from weftnet.policy.domains.interception import (
     HEARTBEAT_S,

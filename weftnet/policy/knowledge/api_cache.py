@@ -17,10 +17,10 @@ import msgspec
 
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
-from weftnet.cluster import store
-from weftnet.cluster.api import Api
-from weftnet.cluster.store import Store
-from weftnet.cluster.watching import reflect, refresh, share
+from weftnet.kube_api import store
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.store import Store
+from weftnet.kube_api.watching import reflect, refresh, share
 from weftnet.policy.knowledge.node_records import Coverage
 from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.knowledge.scopes import CLUSTER, Need, Scope, Scopes, is_by_records, peers_of

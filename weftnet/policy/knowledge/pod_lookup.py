@@ -6,9 +6,9 @@ from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import Final
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.cluster import store
-from weftnet.cluster.api import Api
-from weftnet.cluster.watching import list_once
+from weftnet.kube_api import store
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.watching import list_once
 from weftnet.policy.rules.objects import KnownPod, read_pod
 
 _TIMEOUT_S: Final = 3.0

@@ -23,11 +23,11 @@ import msgspec
 from weftnet.base.backoff import Backoff
 from weftnet.base.log import kv
 from weftnet.base.trigger import Notification, Trigger
-from weftnet.cluster import store
-from weftnet.cluster.api import TIMEOUT_S, Api
-from weftnet.cluster.errors import BACKOFF_S, NOT_FOUND, ApiError
-from weftnet.cluster.store import Source, Store
-from weftnet.cluster.watching import list_once, refresh, share
+from weftnet.kube_api import store
+from weftnet.kube_api.api import TIMEOUT_S, Api
+from weftnet.kube_api.errors import BACKOFF_S, NOT_FOUND, ApiError
+from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.watching import list_once, refresh, share
 from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.rules import cluster_policy, network_policy
 from weftnet.policy.rules.objects import KnownPod

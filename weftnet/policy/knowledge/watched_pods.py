@@ -10,8 +10,8 @@ import math
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from weftnet.cluster import store
-from weftnet.cluster.store import Store
+from weftnet.kube_api import store
+from weftnet.kube_api.store import Store
 from weftnet.policy.knowledge.scopes import CLUSTER, SCOPES_MAX, Scope
 from weftnet.policy.rules.objects import KnownPod, read_pod
 

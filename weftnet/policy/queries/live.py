@@ -17,9 +17,9 @@ from msgspec.structs import replace
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
-from weftnet.cluster.api import Api
-from weftnet.cluster.errors import ApiError
-from weftnet.cluster.nodes import ClusterNode
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import ApiError
+from weftnet.kube_api.nodes import ClusterNode
 from weftnet.policy.files.documents import FieldError
 from weftnet.policy.files.metadata import Object
 from weftnet.policy.files.records import Service

@@ -13,8 +13,8 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
-from weftnet.cluster.node_cache import NodeCache
-from weftnet.cluster.nodes import ClusterNode
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_api.nodes import ClusterNode
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.watch.collector import KEPT, TICK_S, Collector

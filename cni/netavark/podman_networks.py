@@ -1,0 +1,273 @@
+"""podman's networks as named networks of this host.
+
+podman does not notify a plugin of ``network rm``. So the node watches the file that podman stores
+for each network, and releases a network only if that file is known to have existed.
+
+Source of truth: docs/protocol/cni.md#netavark. Ref: containers.conf(5).
+"""
+
+from __future__ import annotations
+
+import logging
+import tomllib
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import anyio
+import msgspec
+from anyio.abc import TaskStatus
+from anyio.to_thread import run_sync
+from msgspec.structs import replace
+
+from weftnet.base.errors import CniError, ConfigError, WeftError
+from weftnet.base.log import kv
+from weftnet.base.trigger import Trigger
+from weftnet.cni.codes import invalid
+from weftnet.cni.config import CONFIG_LEN_MAX, decode_object
+from weftnet.cni.netavark.messages import DRIVER, Network, parse_network
+from weftnet.cni.network_choice import check_outside
+from weftnet.containers.local_networks import PODMAN, NetworkHolds
+from weftnet.containers.runtimes.path_watch import PathWatch
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
+from weftnet.host.files import HostFiles
+from weftnet.state.store import StateStore
+
+log = logging.getLogger(__name__)
+
+_DIRECTORY: Final = "/etc/containers/networks"
+_CONFIGURATIONS: Final = (
+    "/usr/share/containers/containers.conf",
+    "/etc/containers/containers.conf",
+)
+_VARIABLES: Final = ("CONTAINERS_CONF", "CONTAINERS_CONF_OVERRIDE")
+#: The setting with this prefix and a network's name is the directory in which its file was seen.
+_SEEN: Final = "podman-network:"
+_RETRY_S: Final = 5.0
+
+
+class _Listing(msgspec.Struct):
+    """The networks of this node in a directory, and the names whose files cannot be read."""
+
+    ours: dict[str, dict[str, Any]] = {}
+    in_doubt: set[str] = set()
+
+
+class PodmanNetworks:
+    """The networks that podman has. Call all methods in the event loop's thread."""
+
+    def __init__(self, holds: NetworkHolds, state: StateStore, files: HostFiles) -> None:
+        self.holds = holds
+        self._state = state
+        self._files = files
+        rows = state.rows(f"SELECT key, value FROM setting WHERE key GLOB '{_SEEN}*'")
+        self._seen = {str(key).removeprefix(_SEEN): str(value) for key, value in rows}
+        self._directories = {_DIRECTORY, *self._seen.values()}
+        #: The networks whose files are awaited.
+        self._expected: set[str] = set()
+        #: Those whose files were deleted before the node could read them.
+        self._missed: set[str] = set()
+        self._watch = PathWatch()
+        self._lock = anyio.Lock()
+        self._changed = Trigger()
+        holds.before_removal.append(self._refuse_removal)
+
+    async def create(
+        self, network: Network, variables: Mapping[str, str]
+    ) -> tuple[NamedNetwork, str]:
+        """Acquire the network of ``podman network create``; return it, and a warning or "".
+
+        ``variables`` are podman's.
+
+        Raises:
+            CniError, ConfigError: it contradicts a network of any host.
+        """
+        await self._find_directories(variables)
+        async with self._lock:
+            await self._reconcile()  # a network may have been removed a moment ago
+            # podman refuses a name that it has, so an earlier network of this name is gone
+            await self._release(network.name)
+            await self.holds.release_unused()
+            named = await self.holds.acquire(_request(network), PODMAN)
+            if network.isolate not in (None, named.isolated):
+                await self._release(network.name)
+                state = "isolated from all others" if named.isolated else "not isolated"
+                raise invalid(
+                    f'--opt isolate: the network "{named.name}" is {state}', "leave it out"
+                )
+        self._expect(network.name)
+        service = self.holds.service
+        is_alone = named.isolated and network.subnet is None and named.hosts == {service.name}
+        if is_alone and not network.isolate and service.old_peers():
+            return named, (
+                f'if nodes of earlier releases have "{named.name}", this is another network; to '
+                f"join theirs, create it with --subnet {self.holds.mapping.default_subnet}"
+            )
+        return named, ""
+
+    async def enter(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork | None:
+        """Acquire a stored network for a container; with None, its own settings apply.
+
+        Raises:
+            CniError, ConfigError: it contradicts an isolated network.
+        """
+        if network.name not in self._seen and network.name not in self._expected:
+            await self._find_directories(variables)
+            self._expect(network.name)
+        return await self._acquire(network)
+
+    async def _acquire(self, network: Network) -> NamedNetwork | None:
+        request = _request(network)
+        if network.isolated:
+            try:
+                named = await self.holds.acquire(request, PODMAN)
+            except ConfigError:
+                if not network.automatic:
+                    raise
+                # the nodes have settled on another subnet, after a partition or a reset
+                named = await self.holds.acquire(replace(request, subnet=None), PODMAN)
+            return named
+        subnet = network.subnet or self.holds.mapping.default_subnet
+        await self.holds.acquire(replace(request, subnet=subnet, isolated=False), PODMAN)
+        check_outside(self.holds, network.name, [subnet])
+        return self.holds.isolated_at(subnet)
+
+    async def _find_directories(self, variables: Mapping[str, str]) -> None:
+        self._directories |= await run_sync(configured_directories, self._files, variables)
+
+    def _expect(self, name: str) -> None:
+        self._note_deletions()
+        self._expected.add(name)
+        self._watch.watch(self._paths())  # before podman writes the file
+        self._changed.set()
+
+    def _note_deletions(self) -> None:
+        deleted = {path.stem for path in self._watch.deleted() if path.suffix == ".json"}
+        self._missed |= deleted & self._expected
+
+    async def run(self, *, task_status: TaskStatus[None]) -> None:
+        """Follow podman's files until cancelled; the task counts as started once they are read."""
+        await self._find_directories({})
+        with closing(self._watch):
+            with suppress(WeftError):  # the loop reports it
+                async with self._lock:
+                    await self._reconcile()
+            task_status.started()
+            while True:
+                retry_s = None
+                try:
+                    async with self._lock:
+                        await self._reconcile()
+                except WeftError as err:
+                    log.warning("cannot follow podman's networks, will retry", extra=kv(err=err))
+                    retry_s = _RETRY_S
+                await self._wait(retry_s)
+
+    async def _wait(self, timeout_s: float | None) -> None:
+        async def notify() -> None:
+            await self._watch.wait()
+            self._changed.set()
+
+        async with anyio.create_task_group() as tasks:
+            if self._seen or self._expected:
+                tasks.start_soon(notify)
+            await self._changed.wait(timeout_s)
+            tasks.cancel_scope.cancel()
+
+    def _paths(self) -> list[Path]:
+        directories = []
+        for one in self._directories:
+            with suppress(ValueError, ConfigError):
+                directories.append(Path(self._files.path(one)))
+        names = (*self._seen, *self._expected)
+        return [directory / f"{name}.json" for directory in directories for name in names]
+
+    async def _reconcile(self) -> None:
+        self._note_deletions()
+        self._watch.watch(self._paths())
+        missed = set(self._missed)
+        listings = await run_sync(self._list, sorted(self._directories))
+        readable = {name for name, directory in self._seen.items() if directory in listings}
+        for name in sorted(readable | missed):
+            if not _may_have(listings.values(), name):
+                await self._release(name)
+                log.info("podman has removed a network", extra=kv(name=name))
+        for directory, listing in listings.items():
+            for name in sorted(listing.ours.keys() - self._seen.keys() - {DEFAULT_NETWORK}):
+                try:
+                    await self._acquire(parse_network(listing.ours[name], self.holds.mapping))
+                except (CniError, ConfigError) as err:  # its next container reports this, too
+                    log.warning("network not recorded", extra=kv(name=name, err=err))
+                await run_sync(self._state.set_setting, _SEEN + name, directory)
+                self._seen[name] = directory
+                self._expected.discard(name)
+                self._missed.discard(name)
+                self._changed.set()  # the file may not be watched yet
+
+    async def _release(self, name: str) -> None:
+        await self.holds.release(name, PODMAN)
+        self._expected.discard(name)
+        self._missed.discard(name)
+        if name in self._seen:
+            await run_sync(self._state.forget_setting, _SEEN + name)
+            del self._seen[name]
+
+    async def _refuse_removal(self, name: str) -> None:
+        listings = await run_sync(self._list, sorted(self._directories))
+        if any(name in listing.ours for listing in listings.values()):
+            raise ConfigError(f"podman has the network \"{name}\"; run 'podman network rm {name}'")
+
+    def _list(self, directories: Collection[str]) -> dict[str, _Listing]:
+        """Read the directories; leave out those that are missing, as an unmounted one is."""
+        found = {}
+        for directory in directories:
+            try:
+                paths = list(Path(self._files.path(directory)).iterdir())
+            except (OSError, ValueError, ConfigError):
+                continue
+            listing = found[directory] = _Listing()
+            for path in (one for one in paths if one.suffix == ".json"):
+                try:
+                    content = self._files.read(f"{directory}/{path.name}", CONFIG_LEN_MAX)
+                    shape = decode_object(content or b"")
+                except (OSError, WeftError):  # podman writes in place
+                    listing.in_doubt.add(path.stem)
+                    continue
+                keys = (shape.get(key) for key in ("name", "driver", "network_interface"))
+                if tuple(keys) == (path.stem, DRIVER, self.holds.bridge):
+                    listing.ours[path.stem] = shape
+        return found
+
+
+def _may_have(listings: Iterable[_Listing], name: str) -> bool:
+    return any(name in one.ours or name in one.in_doubt for one in listings)
+
+
+def _request(network: Network) -> NetworkRequest:
+    return NetworkRequest(
+        network.name,
+        network.subnet,
+        network.pool,
+        network.gateway,
+        network.internal,
+        subnet6=network.subnet6,
+        allows_custom=True,
+    )
+
+
+def configured_directories(files: HostFiles, variables: Mapping[str, str]) -> set[str]:
+    """Return each ``network_config_dir`` in podman's configuration, overridden or not. Blocks."""
+    paths = [*_CONFIGURATIONS, *(variables[key] for key in _VARIABLES if key in variables)]
+    for main in _CONFIGURATIONS:
+        with suppress(OSError, ConfigError):
+            paths += (
+                f"{main}.d/{one.name}" for one in Path(files.path(f"{main}.d")).glob("*.conf")
+            )
+    found = set()
+    for path in paths:
+        with suppress(OSError, ValueError, ConfigError):
+            match tomllib.loads((files.read(path, CONFIG_LEN_MAX) or b"").decode()):
+                case {"network": {"network_config_dir": str(named)}} if named.startswith("/"):
+                    found.add(named)
+    return found

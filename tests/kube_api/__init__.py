@@ -1,0 +1,1 @@
+"""Tests of what a node reads from the Kubernetes API and writes to it."""

@@ -1,0 +1,323 @@
+"""The reflector: pages, events, versions, and its next request after each failure."""
+
+from __future__ import annotations
+
+import json
+import random
+
+import msgspec
+import pytest
+
+from weftnet.kube_api.errors import ApiError
+from weftnet.kube_api.list_parser import ListParser
+from weftnet.kube_api.nodes import Candidates, ClusterNode, contacts_of, peers_of, read_node
+from weftnet.kube_api.reflector import PAGE_ITEMS, Reflector
+from weftnet.kube_api.store import NODES, Source, Store, pods
+
+
+def node(name: str, version: int = 1, address: str = "192.0.2.1") -> dict[str, object]:
+    return {
+        "metadata": {"name": name, "uid": f"u-{name}", "resourceVersion": str(version)},
+        "status": {"addresses": [{"type": "InternalIP", "address": address}]},
+    }
+
+
+def page(version: int, *names: str, token: str = "") -> bytes:
+    meta = {"resourceVersion": str(version), "continue": token}
+    return json.dumps({"metadata": meta, "items": [node(name) for name in names]}).encode()
+
+
+def change(kind: str, shape: object) -> bytes:
+    return json.dumps({"type": kind, "object": shape}).encode()
+
+
+class Copy(Reflector):
+    """A reflector with one store of Nodes."""
+
+    def __init__(self, source: Source) -> None:
+        super().__init__(source, random.Random(1))
+        self.store = Store(source, read_node)
+        self.items = self.store.items
+        self.add(self.store)
+
+    def page(self, body: bytes):
+        self.data(body)
+        return self.page_ended(0)
+
+
+@pytest.fixture
+def copy() -> Copy:
+    return Copy(Source(NODES.path))
+
+
+@pytest.fixture
+def watched(copy: Copy) -> Copy:
+    assert copy.page(page(10, "a", "b"))
+    copy.watching(0)
+    return copy
+
+
+def test_list_is_applied_after_its_last_page(copy: Copy) -> None:
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
+    assert not copy.page(page(10, "a", token="next"))
+    assert copy.items == {}
+    assert copy.next_request().query["continue"] == "next"
+    assert copy.page(page(10, "b"))
+    assert set(copy.items) == {"a", "b"}
+    request = copy.next_request()
+    assert request.watch
+    assert request.query["resourceVersion"] == "10"
+
+
+def test_only_the_first_list_may_have_any_version() -> None:
+    copy = Copy(NODES)
+    assert copy.next_request().query["resourceVersion"] == "0"
+    copy.page(page(10, "a"))
+    copy.add(Store(NODES, bytes))
+    assert copy.next_request().query["resourceVersion"] == "10"
+    copy.data(page(11, "x", "y")[:-5])
+    copy.failed("reset", 0, 0)
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
+    copy.page(page(12, "b"))
+    assert set(copy.items) == {"b"}
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_items_are_taken_out_as_they_arrive(seed: int) -> None:
+    rng = random.Random(seed)
+    decoys = [',{"metadata":', [{"metadata": 1}, {"metadata": 2}], "x" * 300]
+    items = [{"metadata": at, "spec": rng.choices(decoys, (9, 1, 9))} for at in range(300)]
+    parts = [("items", items), ("metadata", {"resourceVersion": "7"})]
+    body = msgspec.json.encode(dict(rng.sample(parts, 2)))
+    parser, step = ListParser(), rng.randint(1, 2000)
+    early = [one for at in range(0, len(body), step) for one in parser.feed(body[at : at + step])]
+    late, meta = parser.finish()
+    assert [msgspec.json.decode(each) for each in (*early, *late)] == items
+    assert meta.resource_version == "7"
+    assert len(late) < 100
+
+
+@pytest.mark.parametrize("status", [400, 410])
+def test_refused_continue_token_relists_in_pages(copy: Copy, status: int) -> None:
+    copy.page(page(10, "a", token="next"))
+    copy.failed("expired", status, 0)
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
+    copy.page(page(11, "b"))
+    assert set(copy.items) == {"b"}
+
+
+def test_changes(watched: Copy) -> None:
+    assert not watched.line(change("MODIFIED", node("a", 11)), 0), "a heartbeat"
+    assert watched.line(change("MODIFIED", node("a", 12, "192.0.2.9")), 0)
+    assert watched.line(change("DELETED", node("b", 13)), 0)
+    assert watched.line(change("ADDED", node("c", 14)), 0)
+    bookmark = {"kind": "Node", "metadata": {"resourceVersion": "20"}}
+    assert not watched.line(change("BOOKMARK", bookmark), 0)
+    watched.ended(1)
+    assert watched.wait_s(1) == 0
+    assert watched.next_request().query["resourceVersion"] == "20"
+    assert set(watched.items) == {"a", "c"}
+
+
+def test_a_version_that_is_too_old_costs_one_list(watched: Copy) -> None:
+    gone = {"kind": "Status", "code": 410, "message": "too old"}
+    watched.line(change("ERROR", gone), 0)
+    assert not watched.is_watching
+    from_cache = {"resourceVersion": "10", "resourceVersionMatch": "NotOlderThan"}
+    assert watched.next_request().query == from_cache
+    assert watched.wait_s(0) == 0
+    assert set(watched.items) == {"a", "b"}, "the copy holds meanwhile"
+    watched.page(page(30, "a"))
+    watched.failed("too old", 410, 0)
+    assert watched.wait_s(0) > 0, "again at once: the server is failing"
+
+
+def test_all_pods_are_always_listed_in_pages() -> None:
+    copy = Copy(pods())
+    copy.page(page(10, "a"))
+    copy.failed("too old", 410, 0)
+    assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
+
+
+def test_a_quiet_collection_without_bookmarks_is_no_failure(watched: Copy) -> None:
+    watches = 0
+    while watched.next_request().watch:
+        watched.watching(0)
+        watched.fell_silent("silent")
+        assert (watched.problem, watched.wait_s(0)) == ("", 0)
+        watches += 1
+    assert watches == 5, "then a list, since the server may have been restored from a backup"
+
+
+@pytest.mark.parametrize(
+    ("status", "has_response", "is_shared"),
+    [
+        (0, False, True),
+        (429, False, True),
+        (503, False, True),
+        (403, False, False),
+        (0, True, False),
+    ],
+)
+def test_only_an_outage_waits_for_the_clients_back_off(
+    watched: Copy, status: int, has_response: bool, is_shared: bool
+) -> None:
+    watched.next_request()
+    if has_response:
+        watched.watching(0)
+    watched.failed("why", status, 0)
+    assert (watched.is_unavailable, watched.wait_s(0) == 0) == (is_shared, is_shared)
+
+
+def test_a_refresh_ends_a_pause_but_not_a_retry_after(watched: Copy) -> None:
+    for retry_after_s in (0, 7):
+        watched.failed("why", 403, 0, retry_after_s)
+        watched.refresh()
+        assert watched.wait_s(0) == retry_after_s
+        assert not watched.next_request().watch
+
+
+def test_lower_resource_version_forces_a_list(watched: Copy) -> None:
+    watched.line(change("MODIFIED", node("a", 3)), 0)
+    assert not watched.is_watching
+    assert not watched.next_request().watch
+
+
+def test_empty_watch_forces_a_list(watched: Copy) -> None:
+    watched.ended(400)
+    assert not watched.next_request().watch
+    assert watched.wait_s(400) == 0
+
+
+def test_watch_that_ends_at_once_backs_off(copy: Copy) -> None:
+    waits = []
+    for _ in range(8):
+        copy.page(page(10, "a"))
+        copy.watching(0)
+        copy.ended(0)
+        waits.append(copy.wait_s(0))
+    assert waits[0] > 0
+    assert 10 < waits[-1] <= 30
+
+
+@pytest.mark.parametrize("status", [0, 401, 403, 429, 500])
+def test_failures_of_the_server_keep_the_version(watched: Copy, status: int) -> None:
+    watched.failed("why", status, 0, 7.0)
+    assert watched.problem == "why"
+    assert watched.wait_s(0) >= 7
+    assert watched.next_request().query["resourceVersion"] == "10"
+
+
+@pytest.mark.parametrize(
+    "line", [b"", b"{", b"[]", b'{"type":"ADDED"}', b'{"type":"ADDED","object":{}}', b"\xff"]
+)
+def test_malformed_event_forces_a_list(watched: Copy, line: bytes) -> None:
+    watched.line(line, 0)
+    assert "cannot be parsed" in watched.problem
+    assert not watched.next_request().watch
+    assert set(watched.items) == {"a", "b"}
+
+
+@pytest.mark.parametrize("body", [b"", b"{}", b'{"metadata":{}}', b'{"items":3}', b"<html>"])
+def test_malformed_list(copy: Copy, body: bytes) -> None:
+    with pytest.raises(ApiError, match="list"):
+        copy.page(body)
+    assert not copy.store.synced
+
+
+def test_addresses_of_peers() -> None:
+    def made(name: str, *addresses: tuple[str, str]) -> ClusterNode:
+        shape = {
+            "metadata": {"name": name, "uid": name},
+            "status": {"addresses": [{"type": kind, "address": one} for kind, one in addresses]},
+        }
+        return read_node(msgspec.json.encode(shape))
+
+    nodes = [
+        made("n1", ("InternalIP", "10.0.0.1")),
+        made("n4", ("ExternalIP", "192.0.2.4"), ("InternalIP", "10.0.0.4")),
+        made("n3", ("Hostname", "n3"), ("ExternalIP", "192.0.2.3")),
+        made("n2", ("InternalIP", "2001:db8::2"), ("InternalIP", "10.0.0.2")),
+        made("n5", ("InternalIP", "2001:db8::5")),
+        made("n6"),
+        made("twin", ("InternalIP", "10.0.0.1")),
+    ]
+    assert peers_of(nodes, "n1") == ["10.0.0.2", "192.0.2.3", "10.0.0.4"]
+    assert peers_of(nodes, "n2")[:-1] == ["10.0.0.1", "192.0.2.3", "10.0.0.4", "2001:db8::5"]
+    assert peers_of(nodes, "n5") == ["2001:db8::2"]
+    assert peers_of([nodes[0], nodes[4]], "n5") == ["10.0.0.1"], "no Node has both families"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 65, 66, 1000])
+def test_large_cluster_stays_connected(count: int) -> None:
+    """With every second node down, the others stay connected through their targets."""
+    nodes = [
+        ClusterNode(f"n{at:04}", str(at), f"10.0.{at // 250}.{at % 250}", None)
+        for at in range(count)
+    ]
+    dialled = {one.address: set(peers_of(nodes, one.name)) for one in nodes}
+    assert max(map(len, dialled.values())) <= min(count - 1, 64)
+    for up in (nodes, nodes[::2], random.Random(1).sample(nodes, max(1, count // 2))):
+        left = {one.address for one in up}
+        reached, new = set(), {up[0].address}
+        while new:
+            reached |= new
+            ahead = {peer for one in new for peer in dialled[one]}
+            back = {one for one in left if dialled[one] & new}
+            new = ((ahead | back) & left) - reached
+        assert reached == left
+
+
+def _islands(nodes: list[ClusterNode], dead: set[str]) -> int:
+    """Count the groups of nodes that their contacts join, while the ``dead`` addresses fail."""
+    groups: list[set[str]] = []
+    for one in nodes:
+        if one.address not in dead:
+            joined = {*one.addresses, *contacts_of(nodes, one.name, dead)} - dead
+            joined = joined.union(*(each for each in groups if each & joined))
+            groups = [*(each for each in groups if not each & joined), joined]
+    return len(groups)
+
+
+def _node(name: str, *addresses: str, is_down: bool = False) -> ClusterNode:
+    return ClusterNode(name, name, addresses[0], None, is_down=is_down, addresses=addresses)
+
+
+def test_contacts_join_all_nodes_whichever_fail() -> None:
+    nodes = [_node(f"n{at}", f"10.0.0.{at}") for at in range(1, 81)]
+    assert {len(contacts_of(nodes, one.name)) for one in nodes} == {3}
+    dead: set[str] = set()
+    for _ in range(4):
+        assert _islands(nodes, dead) == 1
+        dead |= set(contacts_of(nodes, "n1", dead))
+    assert len(dead) == 12
+
+
+def test_nodes_that_are_down_are_no_contacts() -> None:
+    nodes = [_node(f"n{at}", f"10.0.0.{at}", is_down=at > 4) for at in range(1, 81)]
+    assert contacts_of(nodes, "n1") == ["10.0.0.2", "10.0.0.3", "10.0.0.4"]
+
+
+def test_one_node_with_both_families_joins_the_contacts_of_each() -> None:
+    nodes = [_node(f"a{at}", f"10.0.0.{at}") for at in range(1, 41)]
+    nodes += [_node(f"b{at}", f"2001:db8::{at}") for at in range(1, 41)]
+    assert _islands([*nodes, _node("both", "10.0.1.1", "2001:db8::1:1")], set()) == 1
+
+
+def test_the_candidates_give_the_contacts_that_all_nodes_give() -> None:
+    rng = random.Random(1)
+    nodes: dict[str, ClusterNode] = {}
+    candidates = Candidates(nodes)
+    for turn in range(4000):
+        at = rng.randrange(1500)
+        both = (f"10.0.{at // 250}.{at % 250}", f"2001:db8::{at}")
+        has, name = rng.choice((both, both[:1], both[1:])), f"n{at}"
+        old = nodes.pop(name, None)
+        if turn % 7:
+            nodes[name] = ClusterNode(name, "", has[0], None, (), turn % 5 == 0, has)
+        candidates.node_changed(old, nodes.get(name))
+    failing = {ip for one in nodes.values() for ip in one.addresses if rng.random() < 0.95}
+    for name in list(nodes)[:6]:
+        assert len(few := candidates.of(name)) < 400
+        assert contacts_of(few, name, failing) == contacts_of(nodes.values(), name, failing)

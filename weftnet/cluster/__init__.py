@@ -1,1 +1,0 @@
-"""Kubernetes integration: peer discovery, the Node's network condition, and removed nodes."""

@@ -1,0 +1,461 @@
+"""A client of the cluster's API server that uses this pod's service account, or a kubeconfig.
+
+The pod's environment holds the server's address. The token and the server's certificate authority
+are files that the kubelet renews, so each request reads them again. The client uses httpcore2
+directly. A client library for Kubernetes would keep every object whole, and
+1,000 nodes have 15 MB of JSON.
+
+Source of truth: Kubernetes, "Accessing the Kubernetes API from a Pod".
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import random
+import socket
+import ssl
+import zlib
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, Self
+from urllib.parse import urlencode
+
+import anyio
+import anyio.lowlevel
+import httpcore2
+import msgspec
+
+from weftnet.base.errors import ConfigError
+from weftnet.kube_api.backoff import ClientBackoff
+from weftnet.kube_api.errors import ApiError, SilentWatchError, is_outage
+from weftnet.kube_api.reflector import Reflector
+from weftnet.kube_api.store import Source, Store
+from weftnet.linux.syscalls import memfd_create
+
+ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+_NAMESPACE: Final = "kube-system"
+TIMEOUT_S: Final = 15.0
+#: A server sends a bookmark each minute. Keep-alives prove nothing, since a load balancer's kernel
+#: answers them.
+SILENCE_S: Final = 75.0
+_CONNECT_S: Final = 5.0
+#: A connection that was idle for longer is not reused, as in client-go.
+_IDLE_S: Final = 90.0
+_IDLE_MAX: Final = 2
+#: Largest piece of a compressed response that is processed without a pause for other tasks.
+_PIECE_LEN: Final = 256 << 10
+#: Largest response that is read whole, and largest watch event.
+_BODY_LEN_MAX: Final = 64 << 20
+_REASON_LEN_MAX: Final = 300
+#: Keep-alive settings that detect a dead server within 30 s, even on an idle watch.
+_SOCKET_OPTIONS: Final = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4),
+    (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 30_000),
+)
+#: The certificate authorities that a host trusts: on Debian, on RHEL and Fedora, and on SUSE.
+_HOST_AUTHORITIES: Final = (
+    Path("/etc/ssl/certs/ca-certificates.crt"),
+    Path("/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem"),
+    Path("/etc/ssl/ca-bundle.pem"),
+)
+_DISCONNECTS: Final = (httpcore2.NetworkError, httpcore2.RemoteProtocolError)
+_FAILURES: Final = (
+    httpcore2.NetworkError,
+    httpcore2.ProtocolError,
+    httpcore2.TimeoutException,
+    zlib.error,
+    OSError,  # includes TLS errors and unreadable service account files
+)
+
+
+class Credentials(msgspec.Struct, frozen=True):
+    """Those of a kubeconfig, in PEM. ``client`` has a certificate and its key.
+
+    Without ``authorities`` the system's are trusted. ``token_file`` goes before ``token``.
+    """
+
+    authorities: str
+    token: str
+    token_file: Path | None
+    client: bytes
+    server_name: str
+
+    def __repr__(self) -> str:
+        return "Credentials()"
+
+
+class Server(msgspec.Struct, frozen=True):
+    """The API server's address, with the ``prefix`` of its paths.
+
+    ``account`` is the directory of the pod's service account; ``given`` takes its place.
+    """
+
+    host: str
+    port: int
+    account: Path = ACCOUNT
+    prefix: str = ""
+    given: Credentials | None = None
+
+    def token(self) -> str:
+        """Return the bearer token; "" if there is none. Raises OSError."""
+        if self.given is not None and self.given.token_file is None:
+            return self.given.token
+        path = (self.given and self.given.token_file) or self.account / "token"
+        return path.read_text(encoding="ascii").strip()
+
+    def tls_context(self) -> ssl.SSLContext:
+        """Return a context that trusts each certificate authority, root or not, as Go does.
+
+        Python's default flags differ by release: before 3.13 they want a self-signed root, and
+        since then key identifiers, which the CAs of older clusters lack.
+
+        Raises:
+            OSError: a file cannot be read, or a certificate is not valid.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+        if (given := self.given) is None:
+            context.load_verify_locations(self.account / "ca.crt")
+            return context
+        if given.authorities:
+            context.load_verify_locations(cadata=given.authorities)
+        else:
+            context.load_default_certs()
+            if ssl.get_default_verify_paths().cafile is None:  # as in the packages' own OpenSSL
+                for path in filter(Path.exists, _HOST_AUTHORITIES):
+                    context.load_verify_locations(path)
+        if given.client:  # the module reads a key only from a file
+            with os.fdopen(memfd_create("client"), "wb", buffering=0) as file:
+                file.write(given.client)
+                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")
+        return context
+
+    @property
+    def authority(self) -> str:
+        """The host and port as in a URL."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def namespace(self) -> str:
+        """Return the pod's namespace, in which the nodes keep their shared ConfigMap."""
+        try:
+            return (self.account / "namespace").read_text(encoding="ascii").strip() or _NAMESPACE
+        except OSError:
+            return _NAMESPACE
+
+    @classmethod
+    def of(cls, environ: Mapping[str, str]) -> Self:
+        """Read the server's address from the environment that the kubelet gives to each container.
+
+        Raises:
+            ConfigError: the environment lacks the address, or its port is not valid.
+        """
+        host = environ.get("KUBERNETES_SERVICE_HOST", "").strip("[] ")
+        port = environ.get("KUBERNETES_SERVICE_PORT", "").strip() or "443"
+        if not host:
+            raise ConfigError(
+                "KUBERNETES_SERVICE_HOST: not set, so this is not a Kubernetes pod; use "
+                "weft launch, or set it to the API server's address"
+            )
+        if not port.isdecimal() or not 0 < int(port) < 65536:
+            raise ConfigError(f"KUBERNETES_SERVICE_PORT: {port!r} is not a port")
+        return cls(host, int(port), Path(environ.get("KUBERNETES_SERVICE_ACCOUNT") or ACCOUNT))
+
+
+class _Connection:
+    """At most one connection to the server, which is opened when a request needs it.
+
+    httpcore2's own pool would keep one TLS context, and so miss a renewed certificate authority.
+    """
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._plain: httpcore2.AsyncNetworkStream | None = None
+        self._http: httpcore2.AsyncHTTP11Connection | None = None
+
+    @property
+    def is_reusable(self) -> bool:
+        """Whether the connection can take another request, unless the server has ended it."""
+        return self._http is not None and self._http.is_available() and not self._http.has_expired()
+
+    @asynccontextmanager
+    async def stream(
+        self, method: str, url: str, headers: dict[bytes | str, bytes | str], content: bytes
+    ) -> AsyncIterator[httpcore2.Response]:
+        """Send a request and yield its response.
+
+        A server or a load balancer may have ended an idle connection; a new one is opened then.
+        If it does so at the moment of the reuse, only a GET is sent once more (RFC 9112, section
+        9.3.1).
+        """
+        async with AsyncExitStack() as stack:
+
+            async def send(http: httpcore2.AsyncHTTP11Connection) -> httpcore2.Response:
+                exchange = http.stream(method, url, headers=headers, content=content)
+                return await stack.enter_async_context(exchange)
+
+            response = None
+            if self._http is not None and self.is_reusable:
+                retried = _DISCONNECTS if method == "GET" else ()
+                with suppress(httpcore2.ConnectionNotAvailable, *retried):
+                    response = await send(self._http)
+            yield response or await send(await self._connect())
+
+    async def _connect(self) -> httpcore2.AsyncHTTP11Connection:
+        await self.aclose()
+        server = self._server
+        trusted, name = server.tls_context(), server.given and server.given.server_name
+        try:
+            self._plain = await httpcore2.AnyIOBackend().connect_tcp(
+                server.host, server.port, timeout=_CONNECT_S, socket_options=_SOCKET_OPTIONS
+            )
+        except AttributeError as err:  # httpcore2 sets options on a socket that uvloop has dropped
+            raise httpcore2.ConnectError("connection reset by peer") from err
+        tls = await self._plain.start_tls(trusted, name or server.host, timeout=_CONNECT_S)
+        origin = httpcore2.Origin(b"https", server.host.encode("ascii"), server.port)
+        self._http = httpcore2.AsyncHTTP11Connection(origin, tls, keepalive_expiry=_IDLE_S)
+        return self._http
+
+    async def aclose(self) -> None:
+        """Close the connection, even in a cancelled task."""
+        plain, self._plain, self._http = self._plain, None, None
+        if plain is not None:
+            with anyio.CancelScope(shield=True):
+                await plain.aclose()
+
+
+class SharedWatch:
+    """A reflector with its subscribers, of which one at a time sends the requests for all."""
+
+    def __init__(self, reflector: Reflector) -> None:
+        self.reflector = reflector
+        self.subscribers: dict[Store[Any], Callable[[], object]] = {}
+        self.turn = anyio.Lock()
+        #: The scope of the request that is under way.
+        self.request = anyio.CancelScope()
+        self.is_listing = False
+        #: True if a subscriber has asked for a new list.
+        self.is_behind = False
+
+
+class Api:
+    """A client of one server. A request has its own connection, except during a :meth:`session`.
+
+    A process has one client, so that its parts share the ``backoff`` and the ``watches``; see
+    :func:`weftnet.kube_api.watching.reflect`.
+    """
+
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.watches: dict[Source, SharedWatch] = {}
+        self.backoff = ClientBackoff(random.SystemRandom())
+        self._sessions = 0
+        self._idle: list[_Connection] = []
+
+    @asynccontextmanager
+    async def session(self) -> AsyncIterator[Self]:
+        """Keep connections open for the next requests of any task, until the last session ends."""
+        self._sessions += 1
+        try:
+            yield self
+        finally:
+            self._sessions -= 1
+            if not self._sessions:
+                await self.close_idle()
+
+    async def close_idle(self) -> None:
+        """Close the idle connections, which may lead to a server that hangs."""
+        while self._idle:
+            await self._idle.pop().aclose()
+
+    @asynccontextmanager
+    async def deadline(self, timeout_s: float) -> AsyncIterator[anyio.CancelScope]:
+        """Limit the time of requests. Raises ApiError when it is over."""
+        with anyio.move_on_after(timeout_s) as scope:
+            yield scope
+        if scope.cancelled_caught:
+            await self.close_idle()
+            raise self._error(f"no response in {timeout_s:g} s")
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        *,
+        query: Mapping[str, str] | None = None,
+        body: Any = None,
+        content_type: str = "application/json",
+        timeout_s: float = TIMEOUT_S,
+    ) -> bytes:
+        """Send a request and return the response body.
+
+        Raises:
+            ApiError: there is no response, or its status is not 2xx.
+        """
+        content = b"" if body is None else json.dumps(body).encode()
+        async with (
+            self.deadline(timeout_s),
+            self._send(method, path, query, content, content_type) as response,
+        ):
+            return await _read(response)
+
+    @asynccontextmanager
+    async def stream(
+        self, path: str, query: Mapping[str, str]
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Yield a response of any length piece by piece. Raises as :meth:`request`."""
+        async with self._send("GET", path, query, b"", "") as response:
+            yield _body(response)
+
+    @asynccontextmanager
+    async def watch(
+        self, path: str, query: Mapping[str, str]
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Open a watch and yield its lines as the server sends them.
+
+        Raises:
+            ApiError: as :meth:`request`.
+            SilentWatchError: the watch has been silent for longer than between two bookmarks.
+        """
+        query = {**query, "watch": "true", "allowWatchBookmarks": "true"}
+        async with (
+            self.deadline(TIMEOUT_S) as opening,
+            self._send("GET", path, query, b"", "") as response,
+        ):
+            opening.deadline = math.inf
+            yield self._lines(response)
+
+    async def _lines(self, response: httpcore2.Response) -> AsyncIterator[bytes]:
+        """Split a stream into lines; drop an unfinished last line."""
+        rest, parts = b"", _body(response)
+        while True:
+            with anyio.move_on_after(SILENCE_S) as silence:
+                part = await anext(parts, None)
+            if silence.cancelled_caught:
+                await self.close_idle()
+                raise SilentWatchError(
+                    f"API server {self.server.authority}: a watch has fallen silent"
+                )
+            if part is None:
+                return
+            *lines, last = part.split(b"\n")
+            if lines:
+                lines[0] = rest + lines[0]
+                rest = last
+            else:
+                rest += last
+            for line in lines:
+                if line.strip():
+                    yield line
+            if len(rest) > _BODY_LEN_MAX:
+                raise ApiError(f"a watch event from the API server exceeds {_BODY_LEN_MAX} bytes")
+
+    @asynccontextmanager
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        query: Mapping[str, str] | None,
+        content: bytes,
+        content_type: str,
+    ) -> AsyncIterator[httpcore2.Response]:
+        """Send a request and yield the response if its status is 2xx."""
+        target = f"{path}?{urlencode(query)}" if query else path
+        try:
+            token = self.server.token()
+            async with (
+                self._connection() as connection,
+                connection.stream(
+                    method,
+                    f"https://{self.server.authority}{self.server.prefix}{target}",
+                    headers={
+                        "Accept": "application/json",
+                        "Accept-Encoding": "gzip",
+                        **({"Authorization": f"Bearer {token}"} if token else {}),
+                        "User-Agent": "weft",
+                        **({"Content-Type": content_type} if content else {}),
+                    },
+                    content=content,
+                ) as response,
+            ):
+                if not is_outage(response.status):
+                    self.backoff.end()
+                if not 200 <= response.status < 300:
+                    raise self._status_error(response, await _read(response))
+                yield response
+        except _FAILURES as err:
+            raise self._error(str(err) or type(err).__name__) from err
+
+    @asynccontextmanager
+    async def _connection(self) -> AsyncIterator[_Connection]:
+        """Yield an idle connection or a new one, and keep it afterwards if it can be reused."""
+        connection = self._idle.pop(0) if self._idle else _Connection(self.server)
+        try:
+            yield connection
+        finally:
+            if self._sessions and connection.is_reusable and len(self._idle) < _IDLE_MAX:
+                self._idle.append(connection)
+            else:
+                await connection.aclose()
+
+    def _error(self, reason: str) -> ApiError:
+        return ApiError(f"API server {self.server.authority}: {reason}")
+
+    def _status_error(self, response: httpcore2.Response, body: bytes) -> ApiError:
+        try:
+            reason = msgspec.json.decode(body, type=_Status).message
+        except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+            reason = ""
+        after = dict(response.headers).get(b"Retry-After", b"")
+        return ApiError(
+            f"API server {self.server.authority}: {reason[:_REASON_LEN_MAX] or 'no reason given'} "
+            f"({response.status})",
+            response.status,
+            float(after) if after.isdigit() else 0.0,
+        )
+
+
+class _Status(msgspec.Struct):
+    """The body of an error response."""
+
+    message: str = ""
+
+
+async def _body(response: httpcore2.Response) -> AsyncIterator[bytes]:
+    """Yield the pieces of a body, decompressed."""
+    headers = {name.lower(): value for name, value in response.headers}
+    is_gzip = headers.get(b"content-encoding") == b"gzip"
+    gzip = None
+    async for part in response.aiter_stream():
+        if not is_gzip:
+            yield part
+            continue
+        rest, is_full = part, False
+        while rest or is_full:
+            if gzip is None or gzip.eof:  # a stream may have several members (RFC 1952)
+                gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
+            piece = gzip.decompress(rest, _PIECE_LEN)
+            rest = gzip.unused_data if gzip.eof else gzip.unconsumed_tail
+            yield piece
+            if is_full := len(piece) == _PIECE_LEN:
+                await anyio.lowlevel.checkpoint()
+
+
+async def _read(response: httpcore2.Response) -> bytes:
+    """Read a body to its end.
+
+    Raises:
+        ApiError: the body is longer than 64 MiB.
+    """
+    parts, length = [], 0
+    async for part in _body(response):
+        parts.append(part)
+        length += len(part)
+        if length > _BODY_LEN_MAX:
+            raise ApiError(f"a response from the API server exceeds {_BODY_LEN_MAX} bytes")
+    return b"".join(parts)

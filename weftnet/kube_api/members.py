@@ -1,0 +1,153 @@
+"""The cluster's routers, from the Nodes' annotations and from the ConfigMap. Sans-IO.
+
+A peer is *gone* if a Node or the ConfigMap has named it, and no Node does now. An owner in the ring
+that was never named is an outside peer, or a node of an earlier release, and is never gone.
+
+The cost of a Node's change does not depend on the number of Nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+
+from weftnet.kube_api.nodes import ClusterNode, Groups
+from weftnet.kube_api.peer_list import Member, PeerList
+
+
+class Members:
+    """What the router ``peer`` on the Node ``node`` knows of the others.
+
+    Report each change of ``nodes`` by :meth:`node_changed`. ``stored`` is :attr:`seen` of the last
+    run, since Nodes may be deleted while no node runs.
+    """
+
+    def __init__(
+        self, peer: str, node: str, nodes: Mapping[str, ClusterNode], stored: Iterable[Member] = ()
+    ) -> None:
+        self.peer = peer
+        self.node = node
+        self.nodes = nodes
+        self.listed = PeerList()
+        #: The peers that annotations have named, until they are gone and own no addresses.
+        self.seen: dict[str, Member] = {}
+        self.gone: dict[str, Member] = {}
+        self._seen_on: Groups[str] = Groups()
+        self._listed_on: Groups[str] = Groups()
+        self._by_peer: Groups[str] = Groups()
+        self._by_mtu: Groups[int] = Groups()
+        self._with_ring: Groups[bool] = Groups()
+        #: These two group the other Nodes by whether they are up.
+        self._routers: Groups[bool] = Groups()
+        self._legacy: Groups[bool] = Groups()
+        for member in stored:
+            self._see(member)
+            self._review_peer(member.peer)
+
+    def node_changed(self, name: str) -> None:
+        """Take note that a Node was added, changed or deleted."""
+        node = self.nodes.get(name)
+        before = self._by_peer.put(name, (node and node.peer) or None)
+        if node is not None and node.peer:
+            self._see(Member(node.peer, name, node.uid))
+        listed = self._listed_on[name]
+        for peer in filter(None, {before, *self._seen_on[name], *listed}):
+            self._review_peer(peer)
+        if node is None:
+            for groups in (self._by_mtu, self._with_ring, self._routers, self._legacy):
+                groups.put(name, None)
+            return
+        entries = [self.listed.entries[peer] for peer in listed if peer not in self.gone]
+        is_legacy = node.is_legacy or (bool(entries) and not node.peer)
+        mtu = min((each.mtu for each in entries if is_legacy and each.mtu), default=0)
+        self._by_mtu.put(name, mtu or node.mtu or None)
+        if name != self.node:
+            self._with_ring.put(name, node.has_ring or None)
+            self._routers.put(name, not node.is_down if entries or node.peer else None)
+            self._legacy.put(name, not node.is_down if is_legacy else None)
+
+    def set_list(self, listed: PeerList) -> None:
+        """Replace the content of the ConfigMap."""
+        changed = {*self.listed.entries.values()} ^ {*listed.entries.values()}
+        self.listed = listed
+        for peer in {each.peer for each in changed}:
+            entry = listed.entries.get(peer)
+            self._listed_on.put(peer, None if entry is None else entry.node)
+            self._review_peer(peer)
+        for name in {each.node for each in changed}:
+            self.node_changed(name)
+
+    def forget(self, peer: str) -> None:
+        """Forget a peer that owns no addresses any more, unless it has returned."""
+        if peer in self.gone:
+            self.seen.pop(peer, None)
+            self._seen_on.put(peer, None)
+            self._review_peer(peer)
+
+    def _see(self, member: Member) -> None:
+        self.seen[member.peer] = member
+        self._seen_on.put(member.peer, member.node)
+
+    def _review_peer(self, peer: str) -> None:
+        seen, listed = self.seen.get(peer), self.listed.entries.get(peer)
+        member = listed or seen
+        if member is None or peer == self.peer or self.node_of(peer) is not None:
+            self.gone.pop(peer, None)
+        else:
+            self.gone[peer] = member
+
+    def node_of(self, peer: str) -> ClusterNode | None:
+        """Return the other Node on which a peer runs; None if there is none."""
+        for name in self._by_peer[peer]:
+            if name != self.node:
+                return self.nodes[name]
+        # The list outranks the annotation, which a rollback may have left. Only the Node's own
+        # router knows for certain that a listed peer was its predecessor.
+        if node := self._other_node(self.listed.entries.get(peer)):
+            return node
+        node = self._other_node(self.seen.get(peer))
+        return None if node is None or node.peer else node  # its annotation was removed
+
+    def _other_node(self, member: Member | None) -> ClusterNode | None:
+        if member is None or member.node == self.node:
+            return None
+        node = self.nodes.get(member.node)
+        return node if node is not None and member.uid in ("", node.uid) else None
+
+    def is_annotated(self, entry: Member) -> bool:
+        """Return whether a listed peer describes itself on its Node, and so needs no entry."""
+        node = self.nodes.get(entry.node)
+        return node is not None and node.peer == entry.peer and not node.is_legacy
+
+    def legacy_entries(self) -> Iterator[Member]:
+        """Yield the entries of the other Nodes that run Weave Net or an earlier release."""
+        for name in chain(self._legacy[False], self._legacy[True]):
+            peers = self._listed_on[name]
+            yield from (self.listed.entries[peer] for peer in peers if peer not in self.gone)
+
+    @property
+    def is_mixed(self) -> bool:
+        """Whether a Node that is up runs Weave Net or an earlier release."""
+        return bool(self._legacy[True])
+
+    @property
+    def routers(self) -> Sequence[str]:
+        """The other Nodes that have a router and are not down."""
+        return self._routers[True]
+
+    @property
+    def with_ring(self) -> Sequence[str]:
+        """The other Nodes that show that they have the ring."""
+        return self._with_ring[True]
+
+    @property
+    def seed(self) -> Member | None:
+        """The peer that the ConfigMap names as having the ring, unless its Node is gone."""
+        entry = self.listed.entries.get(self.listed.seed)
+        return None if entry is None or entry.peer in self.gone else entry
+
+    @property
+    def lowest_mtu(self) -> tuple[int, str] | None:
+        """The smallest MTU, and a Node that has it; None while no MTU is known."""
+        mtu = min(self._by_mtu, default=None)
+        return None if mtu is None else (mtu, self._by_mtu[mtu][0])

@@ -1,0 +1,126 @@
+"""A cache of the cluster's Nodes, which stays usable while the API server is unreachable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+from urllib.parse import quote
+
+from weftnet.base.trigger import Trigger
+from weftnet.kube_api import store
+from weftnet.kube_api.api import TIMEOUT_S, Api
+from weftnet.kube_api.errors import DENIED, MALFORMED, NOT_FOUND, ApiError
+from weftnet.kube_api.nodes import PATH, ClusterNode, read_node
+from weftnet.kube_api.store import Store
+from weftnet.kube_api.watching import reflect
+
+_STORED_PER_S: Final = 50
+#: Takes a Node before and after a change; None stands for one that does not exist.
+Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
+
+
+async def request_node(api: Api, name: str, timeout_s: float = TIMEOUT_S) -> ClusterNode | None:
+    """Request a Node as it is now; return None if there is none. Raises ApiError."""
+    path = f"{PATH}/{quote(name, safe='')}"
+    try:
+        return read_node(await api.request("GET", path, timeout_s=timeout_s))
+    except MALFORMED as err:
+        raise ApiError(f"the Node {name} cannot be parsed: {err}") from err
+    except ApiError as err:
+        if err.status != NOT_FOUND:
+            raise
+        return None
+
+
+class NodeCache:
+    """The cluster's nodes by name. ``name`` is that of this node, "" on a host that is no Node."""
+
+    def __init__(self, api: Api, name: str) -> None:
+        self._api = api
+        self.name = name
+        self._store: Store[ClusterNode] = Store(store.NODES, read_node, journal=True)
+        self._nodes: dict[str, ClusterNode] = {}
+        self._followers: list[Follower] = []
+        self._had_own = False
+
+    def follow(self, follower: Follower) -> None:
+        """Call ``follower`` for each known Node now, and for each change from now on.
+
+        A kubelet's heartbeat is no change.
+        """
+        self._followers.append(follower)
+        for node in self._nodes.values():
+            follower(None, node)
+
+    def subscribe(self, part: Callable[[ClusterNode], object] = lambda node: node) -> Trigger:
+        """Return a trigger that is set when ``part`` of a Node changes, appears or disappears."""
+        trigger = Trigger()
+
+        def compare(old: ClusterNode | None, new: ClusterNode | None) -> None:
+            if (old and part(old)) != (new and part(new)):
+                trigger.set()
+
+        self._followers.append(compare)
+        return trigger
+
+    def subscribe_own(self) -> Trigger:
+        """Return a trigger that is set when this host's Node changes."""
+        return self.subscribe(lambda node: node if node.name == self.name else None)
+
+    @property
+    def nodes(self) -> Mapping[str, ClusterNode]:
+        """All known nodes by name."""
+        return self._nodes
+
+    @property
+    def own(self) -> ClusterNode | None:
+        """This host's Node; None if it is not listed, as when the list is another cluster's."""
+        return self._nodes.get(self.name)
+
+    @property
+    def is_deleted(self) -> bool:
+        """True if this host's Node was listed in this run, and no longer is."""
+        return self._had_own and self.own is None
+
+    @property
+    def is_synced(self) -> bool:
+        """True once a complete list was read."""
+        return self._store.synced
+
+    @property
+    def store_interval_s(self) -> float:
+        """The pause between two writes of a record of all Nodes; it grows with that record."""
+        return len(self._nodes) / _STORED_PER_S
+
+    def problem(self) -> str:
+        """Return why the cache may be stale or unusable; "" if it is neither."""
+        if self.is_deleted:
+            return f"the Node {self.name} was deleted; restart its kubelet to register it again"
+        if not self._store.problem and self._store.synced and self.name and self.own is None:
+            return (
+                f"the cluster has no node {self.name}; NODE_NAME has to be the pod's spec.nodeName"
+            )
+        return self._store.problem
+
+    def access_problem(self) -> str:
+        """Return why the pod has no API access; "" if it has, or had before an outage."""
+        if self.own is None:
+            return self.problem() or "the list of Nodes has not arrived from the API server"
+        return self._store.problem if self._store.failure_status in DENIED else ""
+
+    async def run(self) -> None:
+        """Keep the cache up to date until cancelled."""
+        await reflect(self._api, self._store, self._changed)
+
+    def _changed(self) -> None:
+        changes = self._store.take_changes()
+        # this Node first, since followers do not trust a list that lacks it
+        for name, new in sorted(changes.items(), key=lambda each: each[0] != self.name):
+            old = self._nodes.pop(name, None)
+            if new is not None:
+                self._nodes[name] = new
+                self._had_own |= name == self.name
+            if old != new:
+                for follower in self._followers:
+                    follower(old, new)
+        self._api.backoff.nodes = len(self._nodes)

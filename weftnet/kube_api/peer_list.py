@@ -1,0 +1,139 @@
+"""The ConfigMap in which Weave Net and Weftnet up to 0.3 list their peers. Without I/O.
+
+These annotations are Weave Net's:
+
+    kube-peers.weave.works/peers     {"Peers":[{"PeerName":"ce:…","NodeName":"n1"}]}
+    kube-peers.weave.works/<peer>    name of the peer that is removing this one: a lock. In the key
+                                     "_" stands for ":"
+
+Weftnet's own data has separate annotations, since Weave Net drops unknown keys when it writes the
+list:
+
+    weft/nodes   {"ce:…": "<UID of the Node>"}: distinguishes Nodes that reuse a name
+    weft/mtus    {"ce:…": 1438}: the MTU of each node's bridge
+    weft/seed    name of a peer that has the IPAM ring, or is about to seed it
+
+Each patch carries the resourceVersion that it is based on. If another node has written since, the
+server rejects it (409); the node then reads the ConfigMap and decides again.
+
+Source of truth: Weave Net 2.8 prog/kube-utils, annotations.go and peerlist.go.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Self
+
+import msgspec
+
+from weftnet.kube_api.errors import decode
+from weftnet.kube_api.nodes import MTUS, PEER_NAME
+
+NAME: Final = "weave-net"
+_PREFIX: Final = "kube-peers.weave.works/"
+_PEERS: Final = f"{_PREFIX}peers"
+_NODES: Final = "weft/nodes"
+_MTUS: Final = "weft/mtus"
+_SEED: Final = "weft/seed"
+
+
+class _Peer(msgspec.Struct, rename="pascal"):
+    peer_name: str = ""
+    node_name: str = ""
+
+
+class _Peers(msgspec.Struct, rename="pascal"):
+    peers: list[_Peer] | None = None
+
+
+class _Meta(msgspec.Struct, rename="camel"):
+    resource_version: str = ""
+    annotations: dict[str, str] | None = None
+
+
+class _ConfigMap(msgspec.Struct):
+    metadata: _Meta = msgspec.field(default_factory=_Meta)
+
+
+class Member(msgspec.Struct, frozen=True, array_like=True):
+    """A peer and its Node.
+
+    ``uid`` is that of the Node, "" where Weave Net runs. ``mtu`` is 0 while it is not known.
+    """
+
+    peer: str
+    node: str
+    uid: str = ""
+    mtu: int = 0
+
+
+class PeerList(msgspec.Struct, frozen=True):
+    """The content of the ConfigMap; ``version`` is "" if there is none.
+
+    ``locks`` maps a peer that is being removed to the peer that removes it. ``lowest_mtu`` is
+    that of the entries as they were read.
+    """
+
+    version: str = ""
+    entries: Mapping[str, Member] = msgspec.field(default_factory=dict)
+    locks: Mapping[str, str] = msgspec.field(default_factory=dict)
+    seed: str = ""
+    lowest_mtu: int = MTUS.stop
+
+    @classmethod
+    def read(cls, body: bytes) -> Self:
+        """Parse a ConfigMap; a malformed annotation counts as empty.
+
+        Raises:
+            ApiError: ``body`` is not a ConfigMap.
+        """
+        meta = decode(body, _ConfigMap).metadata
+        stored = meta.annotations or {}
+        uids = _decoded(stored.get(_NODES), dict[str, str], {})
+        mtus = _decoded(stored.get(_MTUS), dict[str, int], {})
+        listed = _decoded(stored.get(_PEERS), _Peers, _Peers()).peers or []
+        locks = {
+            key.removeprefix(_PREFIX).replace("_", ":"): value
+            for key, value in stored.items()
+            if key.startswith(_PREFIX) and key != _PEERS
+        }
+        mtus = {peer: mtu for peer, mtu in mtus.items() if mtu in MTUS}
+        entries = {
+            name: Member(name, one.node_name, uids.get(name, ""), mtus.get(name, 0))
+            for one in listed
+            if PEER_NAME.fullmatch(name := one.peer_name)
+        }
+        lowest = min((each.mtu for each in entries.values() if each.mtu), default=MTUS.stop)
+        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""), lowest)
+
+    def body(self, before: PeerList) -> dict[str, Any]:
+        """Return a merge patch from ``before`` to this content; a new ConfigMap if none exists."""
+        locks = {_lock(peer): self.locks.get(peer) for peer in (*before.locks, *self.locks)}
+        annotations = {**_listed(self.entries.values()), **locks, _SEED: self.seed}
+        which = {"resourceVersion": self.version} if self.version else {"name": NAME}
+        metadata = {**which, "annotations": annotations}
+        return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}
+
+
+def _lock(peer: str) -> str:
+    return _PREFIX + peer.replace(":", "_")
+
+
+def _listed(entries: Iterable[Member]) -> dict[str, str]:
+    ordered = sorted(entries, key=lambda one: one.peer)
+    peers = [{"PeerName": one.peer, "NodeName": one.node} for one in ordered]
+    uids = {one.peer: one.uid for one in ordered if one.uid}
+    mtus = {one.peer: one.mtu for one in ordered if one.mtu}
+    return {
+        _PEERS: json.dumps({"Peers": peers}, separators=(",", ":")),
+        _NODES: json.dumps(uids, separators=(",", ":")),
+        _MTUS: json.dumps(mtus, separators=(",", ":")),
+    }
+
+
+def _decoded(text: str | None, kind: Any, otherwise: Any) -> Any:
+    try:
+        return otherwise if text is None else msgspec.json.decode(text, type=kind)
+    except (msgspec.DecodeError, RecursionError):
+        return otherwise

@@ -1,0 +1,261 @@
+"""The I/O shell of the planner, with the Lease of the node that seeds or takes over.
+
+The Lease exists only during that work, so an idle cluster makes no request for it. All nodes see
+the same work at once. Each waits a random time that grows with the mesh, and most then find that
+the work is done.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import time
+from collections.abc import Awaitable
+from typing import Final, Protocol
+
+import anyio
+from msgspec.structs import replace
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import WeftError
+from weftnet.base.log import kv
+from weftnet.base.timer_scale import scaled
+from weftnet.contract.warnings import NodeWarning
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import BACKOFF_S, CONFLICT, NOT_FOUND, ApiError
+from weftnet.kube_api.events import NodeEvents
+from weftnet.kube_api.leases import Lease, Leases
+from weftnet.kube_api.members import Members
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_api.nodes import ClusterNode
+from weftnet.kube_api.peer_list import NAME, Member, PeerList
+from weftnet.kube_api.planner import LISTED_MAX, LocalPeer, Planner, SeedRing, Step, TakeOver, Write
+
+log = logging.getLogger(__name__)
+
+LEASE: Final = "weft-ring"
+#: A Lease that has not changed for so long is free. Its holder renews it before each step.
+LEASE_S: Final = scaled(30.0)
+#: The mean time between two nodes' attempts at the same work.
+_TURN_S: Final = 0.2
+#: Interval at which the ConfigMap is read while others may change it; longer in a large cluster.
+_RESYNC_S: Final = scaled(60.0)
+_NODES_PER_RESYNC: Final = 200
+#: Interval of the checks, without any request, while the node has no ring or a peer is gone.
+_WAITING_S: Final = 1.0
+#: Maximum number of consecutive steps; more would mean that another program reverts them.
+_STEPS_MAX: Final = 100
+
+
+class LocalNode(LocalPeer, Protocol):
+    """This host's peer and its addresses."""
+
+    @property
+    def peer(self) -> str:
+        """The name of this host's peer in the mesh."""
+
+    def count_peers(self) -> int:
+        """Return the number of peers in the mesh."""
+
+    def load_members(self) -> list[Member]:
+        """Return the members that the last run has stored."""
+
+    async def store_members(self, members: list[Member]) -> None:
+        """Store the members for the next run. Raises WeftError."""
+
+    def seed_ring(self) -> None:
+        """Initialise the ring with this peer as the owner of the whole range."""
+
+    def is_thin_with(self, nodes: int) -> bool:
+        """Return whether the mesh is thin, or will be with so many nodes."""
+
+    def failing_peers(self) -> frozenset[str]:
+        """Return the IP addresses whose last connection attempt has failed."""
+
+    async def connect(self, peers: list[str]) -> None:
+        """Replace the targets with these peers.
+
+        Waits, with a timeout, for the first connection attempt to each peer.
+
+        Raises:
+            WeftError: the peers cannot be changed now.
+        """
+
+    async def take_over(self, peer: str) -> int:
+        """Take over the addresses of a removed peer; return their number.
+
+        Raises:
+            TakeOverRefusedError: the peer is reachable.
+            AllocationError: the addresses cannot be taken over now.
+        """
+
+    def warnings(self) -> Awaitable[list[NodeWarning]]:
+        """Return the warnings that are worth an Event."""
+
+
+class Reconciler:
+    """The task that seeds the ring, takes over removed peers' addresses, and keeps the ConfigMap.
+
+    ``namespace`` is that of the ConfigMap. ``may_seed`` is explained at :class:`Planner`.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        namespace: str,
+        node_cache: NodeCache,
+        local: LocalNode,
+        events: NodeEvents,
+        rng: random.Random,
+        *,
+        may_seed: bool,
+    ) -> None:
+        self._api = api
+        self._maps = f"/api/v1/namespaces/{namespace}/configmaps"
+        self._node_cache = node_cache
+        self._changed = node_cache.subscribe()
+        self._local = local
+        self._events = events
+        self._rng = rng
+        self.members = Members(local.peer, node_cache.name, node_cache.nodes, local.load_members())
+        self._planner = Planner(self.members, local, may_seed=may_seed)
+        self._leases = Leases(api)
+        #: The Lease as it was last seen, and since when it has been so.
+        self._lease, self._lease_since = Lease(LEASE), 0.0
+        #: When the ConfigMap was read; None before the first time.
+        self.read_at: float | None = None
+        self._is_stale = True
+        #: The last failure; "" after a success.
+        self.problem = ""
+        node_cache.follow(self._node_changed)
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        members, node = self.members, new or old
+        assert node is not None
+        members.node_changed(node.name)
+        # those that have to be listed also notice if the ConfigMap was emptied
+        is_listed = len(members.nodes) <= LISTED_MAX or members.listed.seed == members.peer
+        self._is_stale |= node.is_legacy or (is_listed and not (old and new))
+
+    async def run(self) -> None:
+        """Do what is due until cancelled."""
+        backoff = Backoff(*BACKOFF_S, self._rng)
+        while True:
+            is_done, retry_after_s = False, 0.0
+            try:
+                is_done = await self._take_steps()
+                self.problem = ""
+            except ApiError as err:
+                if str(err) != self.problem:
+                    log.warning("cannot reconcile the cluster's peers", extra=kv(reason=err))
+                self.problem, self._is_stale = str(err), True
+                retry_after_s = err.retry_after_s
+            if is_done:
+                backoff.reset()
+            else:
+                await anyio.sleep(retry_after_s)
+                await self._api.backoff.sleep(backoff.next_delay())
+            if self.read_at is not None:
+                await self._wait_for_turn(self.read_at)
+
+    async def _wait_for_turn(self, read_at: float) -> None:
+        """Wait until there is work, and no other node has done it during this node's delay."""
+        members, has_waited = self.members, False
+        resync_s = _RESYNC_S * max(1.0, len(members.nodes) / _NODES_PER_RESYNC)
+        while True:
+            is_waiting = bool(members.gone) or not self._local.has_ring()
+            left_s = read_at + resync_s - anyio.current_time()
+            resyncs = members.is_mixed or bool(members.listed.locks) or not self._local.has_ring()
+            if (step := self._next_step()) or self._is_stale or (resyncs and left_s <= 0):
+                if has_waited or self._planner.is_exclusive(step):
+                    return
+                await anyio.sleep(self._rng.uniform(0.0, _TURN_S * self._local.count_peers()))
+                has_waited = True
+                continue
+            has_waited = False
+            if is_waiting or self._node_cache.problem():
+                await anyio.sleep(_WAITING_S)
+            else:
+                await self._changed.wait(left_s if resyncs else None)
+
+    def _next_step(self) -> Step | None:
+        """Return the next step; None while the Nodes may be stale."""
+        return None if self._node_cache.problem() else self._planner.next_step(anyio.current_time())
+
+    async def _take_steps(self) -> bool:
+        """Execute the steps that are due; return False if some have to be tried again.
+
+        Raises:
+            ApiError: a request failed, or its response is malformed.
+        """
+        for _ in range(_STEPS_MAX):
+            self._is_stale = False
+            self.members.set_list(await self._read())
+            self.read_at = anyio.current_time()
+            if (step := self._next_step()) is None or not await self._execute(step):
+                break
+        if self._lease.holder == self._local.peer:
+            held, self._lease = self._lease, Lease(LEASE)
+            await self._leases.delete(held)
+        return step is None
+
+    async def _execute(self, step: Step) -> bool:
+        needs_lease = not isinstance(step, Write) or step.needs_lease
+        if needs_lease and not (await self._acquire() and step == self._next_step()):
+            return False
+        match step:
+            case Write(content):
+                return await self._write(content)
+            case TakeOver(member):
+                return await self._take_over(member)
+            case SeedRing():
+                self._local.seed_ring()
+                log.info("IPAM ring initialised", extra=kv(peer=self._local.peer))
+                return True
+
+    async def _acquire(self) -> bool:
+        """Take or renew the Lease. Expiry is judged by this host's clock alone."""
+        lease, now = await self._leases.get(LEASE) or Lease(LEASE), anyio.current_time()
+        if lease != self._lease:
+            self._lease, self._lease_since = lease, now
+        if lease.holder not in ("", self._local.peer) and now - self._lease_since < LEASE_S:
+            return False
+        ours = replace(lease, holder=self._local.peer, renewed=time.time(), duration_s=int(LEASE_S))
+        self._lease = await self._leases.write(ours) or Lease(LEASE)
+        return bool(self._lease.holder)
+
+    async def _take_over(self, member: Member) -> bool:
+        peer, node = member.peer, member.node
+        try:
+            count = await self._local.take_over(peer)
+        except WeftError as err:
+            log.warning("addresses not taken over yet", extra=kv(node=node, reason=err))
+            return False
+        log.info("removed node taken over", extra=kv(node=node, peer=peer, addresses=count))
+        if count and (own := self._node_cache.own) is not None:
+            text = f"{count:,} addresses of the removed node {node} taken over"
+            await self._events.record("AddressesReclaimed", text, own.uid)
+        return (step := self._planner.taken(peer)) is None or await self._write(step.content)
+
+    async def _read(self) -> PeerList:
+        try:
+            return PeerList.read(await self._api.request("GET", f"{self._maps}/{NAME}"))
+        except ApiError as err:
+            if err.status != NOT_FOUND:
+                raise
+            return PeerList()
+
+    async def _write(self, content: PeerList) -> bool:
+        """Write the ConfigMap; return False if another node has written since."""
+        body = content.body(self.members.listed)
+        try:
+            if content.version:
+                path, kind = f"{self._maps}/{NAME}", "application/merge-patch+json"
+                await self._api.request("PATCH", path, body=body, content_type=kind)
+            else:
+                await self._api.request("POST", self._maps, body=body)
+        except ApiError as err:
+            if err.status not in (CONFLICT, NOT_FOUND):
+                raise
+            return False
+        return True

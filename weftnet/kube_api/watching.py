@@ -1,0 +1,266 @@
+"""The I/O shell of reflectors: one list and watch for each source, shared by all of its stores.
+
+A collection that is not found may be of a custom resource that the cluster does not define. The
+server responds with 404 both if there is no such resource and if it is not served in the requested
+version. Discovery, which every account may read, lists the versions that are served. The definition
+itself (CRD) may only be watched, and a watch proves its absence only by timing out. While it is
+absent, that watch is the only request.
+
+Source of truth: Kubernetes, "The Kubernetes API" (Discovery API) and "Versions in
+CustomResourceDefinitions".
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+from urllib.parse import quote
+
+import anyio
+import msgspec
+
+from weftnet.base.log import kv
+from weftnet.kube_api.api import TIMEOUT_S, Api, SharedWatch
+from weftnet.kube_api.errors import NOT_FOUND, ApiError, SilentWatchError, decode
+from weftnet.kube_api.reflector import ApiRequest, Changed, Reflector
+from weftnet.kube_api.store import Source, Store
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+#: So many quick events without a change make a watch pause, once it has read all that has arrived.
+_NEEDLESS_MIN: Final = 10
+#: An event that is read within this time had arrived already.
+_BUFFERED_S: Final = 0.01
+
+_DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+_WATCH_S: Final = 2
+#: Statuses that another attempt would get too, so they must not keep a node from starting.
+_NO_EVIDENCE: Final = (403, NOT_FOUND)
+
+
+def share(api: Api, store: Store[Any], on_change: Callable[[], object]) -> SharedWatch:
+    """Let a store be updated whenever its source is watched, so that one list serves all parts."""
+    if store.source not in api.watches:
+        api.watches[store.source] = SharedWatch(Reflector(store.source, random.SystemRandom()))
+    shared = api.watches[store.source]
+    if store not in shared.subscribers:
+        shared.request.cancel()
+    shared.subscribers[store] = on_change
+    return shared
+
+
+async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) -> None:
+    """Keep a store up to date until cancelled; call ``on_change`` after each change."""
+    shared = share(api, store, on_change)
+    try:
+        async with shared.turn, api.session():
+            await _reflect(api, shared)
+    finally:
+        shared.reflector.remove(store)
+        del shared.subscribers[store]
+        if not shared.subscribers:
+            del api.watches[store.source]
+
+
+async def refresh(api: Api, store: Store[Any]) -> None:
+    """Replace a store's watch, which has turned out to be behind, by a new list and watch."""
+    await api.close_idle()
+    if (shared := api.watches.get(store.source)) is not None and not shared.is_listing:
+        shared.is_behind = True
+        shared.request.cancel()
+
+
+async def list_once(
+    api: Api, source: Source, read: Callable[[msgspec.Raw], T | None], timeout_s: float
+) -> dict[str, T]:
+    """Return the records of a source without watching it.
+
+    Raises:
+        ApiError: the list fails, or takes too long.
+    """
+    store, reflector = Store(source, read), Reflector(source, random.SystemRandom())
+    reflector.add(store)
+    async with api.deadline(timeout_s):
+        while not store.synced:
+            await _list(api, reflector.next_request(), reflector)
+    return store.items
+
+
+async def _reflect(api: Api, shared: SharedWatch) -> None:
+    reflector, path = shared.reflector, shared.reflector.source.path
+    logged, definition = "", b""
+
+    def log_problem() -> None:
+        nonlocal logged
+        if reflector.problem != logged:
+            logged = reflector.problem
+            if logged:
+                log.warning("API watch failed", extra=kv(path=path, reason=logged))
+            else:
+                log.info("API watch restored", extra=kv(path=path))
+
+    def notify(changed: Changed) -> None:
+        log_problem()
+        for each in changed:
+            shared.subscribers[each]()
+
+    while True:
+        for store in shared.subscribers:
+            reflector.add(store)
+        if shared.is_behind:
+            shared.is_behind = False
+            reflector.refresh()
+        with anyio.CancelScope() as shared.request:
+            try:
+                if reflector.is_missing:
+                    definition = await _await_definition(api, reflector, definition)
+                await anyio.sleep(reflector.wait_s(anyio.current_time()))
+                if reflector.is_unavailable:
+                    await api.backoff.wait()
+                await _update(api, shared, notify)
+            except SilentWatchError as err:
+                reflector.fell_silent(str(err))
+            except ApiError as err:
+                reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
+        log_problem()
+
+
+async def _update(api: Api, shared: SharedWatch, notify: Callable[[Changed], None]) -> None:
+    """Send the next request; if an optional collection is not found, find out why."""
+    reflector = shared.reflector
+    request = reflector.next_request()
+    shared.is_listing = not request.watch
+    try:
+        async with api.deadline(request.timeout_s):
+            if request.watch:
+                await _watch(api, request, reflector, notify)
+            else:
+                notify(await _list(api, request, reflector))
+    except ApiError as err:
+        if err.status != NOT_FOUND or not reflector.source.optional:
+            raise
+        defined = await is_defined(api, reflector.source.path, thorough=reflector.has_items)
+        notify(reflector.missing(anyio.current_time(), is_defined=defined))
+    finally:
+        shared.is_listing = False
+
+
+async def _list(api: Api, request: ApiRequest, reflector: Reflector) -> Changed:
+    async with api.stream(reflector.source.path, request.query) as body:
+        async for part in body:
+            reflector.data(part)
+    return reflector.page_ended(anyio.current_time())
+
+
+async def _watch(
+    api: Api, request: ApiRequest, reflector: Reflector, notify: Callable[[Changed], None]
+) -> None:
+    async with api.watch(reflector.source.path, request.query) as lines:
+        reflector.watching(anyio.current_time())
+        notify([])
+        batch_s, read_at, needless = reflector.source.batch_s, 0.0, 0
+        async for line in lines:
+            waited_s = (now := anyio.current_time()) - read_at
+            notify(changed := reflector.line(line, now))
+            if not reflector.is_watching:
+                return
+            needless = 0 if changed or waited_s >= batch_s / 3 else needless + 1
+            if needless >= _NEEDLESS_MIN and waited_s > _BUFFERED_S:
+                await anyio.sleep(batch_s)
+            read_at = anyio.current_time()
+        reflector.ended(anyio.current_time())
+
+
+class _Version(msgspec.Struct):
+    version: str
+
+
+class _Group(msgspec.Struct):
+    versions: list[_Version] | None = None
+
+
+class _Resource(msgspec.Struct):
+    name: str
+
+
+class _Resources(msgspec.Struct):
+    resources: list[_Resource] | None = None
+
+
+class _Event(msgspec.Struct):
+    type: str
+
+
+async def is_defined(api: Api, path: str, *, thorough: bool) -> bool:
+    """Return whether the resource of the collection at ``path`` exists in any version.
+
+    With ``thorough`` a definition that serves no version counts too, which takes some seconds.
+
+    Raises:
+        ApiError: the server gives no usable response.
+    """
+    group, _, plural = path.split("/")[-3:]
+    for each in (await _discover(api, f"/apis/{group}", _Group)).versions or ():
+        found = await _discover(api, f"/apis/{group}/{quote(each.version, safe='')}", _Resources)
+        if any(resource.name == plural for resource in found.resources or ()):
+            return True
+    return thorough and await _has_definition(api, path)
+
+
+async def _await_definition(api: Api, reflector: Reflector, known: bytes) -> bytes:
+    """Wait until a missing collection is worth another request; return its definition's last event.
+
+    Without a definition, only an event ends the wait. A ``known`` one may be about to be served,
+    so the end of the reflector's pause does too. An account that may not watch does not wait.
+
+    Raises:
+        ApiError: the watch fails.
+    """
+    query = {**_watch_query(reflector.source.path), "resourceVersion": "0"}
+    with anyio.CancelScope() as waiting:
+        try:
+            async with api.watch(_DEFINITIONS, query) as lines:
+                async for line in lines:
+                    if line == known:
+                        waiting.deadline = (now := anyio.current_time()) + reflector.wait_s(now)
+                    elif (kind := decode(line, _Event).type) == "ERROR":
+                        break
+                    elif kind != "BOOKMARK":
+                        reflector.definition_changed(anyio.current_time())
+                        return line
+        except ApiError as err:
+            if err.status not in _NO_EVIDENCE:
+                raise
+    return known
+
+
+async def _discover(api: Api, path: str, kind: type[T]) -> T:
+    try:
+        return decode(await api.request("GET", path), kind)
+    except ApiError as err:
+        if err.status not in _NO_EVIDENCE:
+            raise
+        return kind()
+
+
+async def _has_definition(api: Api, path: str) -> bool:
+    query = {**_watch_query(path), "timeoutSeconds": str(_WATCH_S)}
+    try:
+        async with api.deadline(TIMEOUT_S), api.watch(_DEFINITIONS, query) as lines:
+            kinds = [decode(line, _Event).type async for line in lines]
+    except ApiError as err:
+        if err.status not in _NO_EVIDENCE:
+            raise
+        return False
+    if "ERROR" in kinds:
+        raise ApiError("the API server ended the watch")
+    return next((each for each in kinds[::-1] if each != "BOOKMARK"), "DELETED") != "DELETED"
+
+
+def _watch_query(path: str) -> dict[str, str]:
+    group, _, plural = path.split("/")[-3:]
+    return {"fieldSelector": f"metadata.name={plural}.{group}"}

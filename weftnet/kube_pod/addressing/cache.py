@@ -1,0 +1,309 @@
+"""What a node knows of the annotations in its cluster, and which addresses its allocator skips.
+
+It watches the namespaces, its own pods, and the Leases of addresses that no namespace reserves. An
+object that a watch has not delivered yet is requested. What is annotated is also saved, for a start
+while the API server is unreachable.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, TypeVar
+
+import anyio
+import anyio.to_thread
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.files import replace_file
+from weftnet.base.log import kv
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
+from weftnet.ipam.address import Range
+from weftnet.ipam.allocator.reservations import Reservations
+from weftnet.ipam.rangeset import RangeSet
+from weftnet.kube_api import leases, store
+from weftnet.kube_api.api import SILENCE_S, Api
+from weftnet.kube_api.errors import ApiError
+from weftnet.kube_api.node_cache import request_node
+from weftnet.kube_api.nodes import ClusterNode
+from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.watching import list_once, reflect, share
+from weftnet.kube_pod.addressing.annotations import (
+    NONE,
+    Annotations,
+    Pod,
+    read_namespace,
+    read_pod,
+    read_running_pod,
+    reserved_by,
+)
+from weftnet.kube_pod.addressing.claims import UNRESERVED, name_of, read_claim
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+FILE: Final = "annotations.state"
+#: How long a pod's start waits for the API server.
+TIMEOUT_S: Final = 3.0
+#: After a failed request, pods do not wait for the API server for this long, unless a watch works.
+_RETRY_S: Final = 30.0
+#: The pause in which further changes are collected, and what each reserved range adds to it.
+_PAUSE_S: Final = 0.2
+_PAUSE_PER_RANGE_S: Final = 0.0005
+#: The time within which a watch delivers a Lease, or is found to be broken.
+_INTERIM_S: Final = SILENCE_S + 15.0
+_INTERIM_MAX: Final = 4096
+
+
+class Hold(msgspec.Struct, frozen=True):
+    """An address that is kept for ``pod``; Weftnet 0.3 reads it after a rollback."""
+
+    pod: str
+    vacant_since: float | None = None
+
+
+class Holding(msgspec.Struct, frozen=True):
+    """A leased address on this node. ``is_confirmed``: its owner in the ring knows of it."""
+
+    ident: str
+    pod: str
+    uid: str
+    is_fixed: bool
+    is_confirmed: bool
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    pods: dict[str, Pod] = {}
+    namespaces: dict[str, Annotations] = {}
+    leases: dict[int, Hold] = {}
+    #: Unset in a file of Weftnet 0.3.
+    holdings: dict[int, Holding] | msgspec.UnsetType = msgspec.UNSET
+
+
+def _read_hold(raw: msgspec.Raw) -> tuple[int, Hold] | None:
+    if (claim := read_claim(raw)) is None:
+        return None
+    return claim.addr, Hold(claim.pod, None if claim.node else claim.since)
+
+
+def _encoded(value: object) -> msgspec.Raw:
+    return msgspec.Raw(msgspec.msgpack.encode(value))
+
+
+class AnnotationCache:
+    """The annotations that concern the Node ``node``. The constructor blocks.
+
+    ``network`` is the subnet of all pods, which no namespace can reserve.
+    """
+
+    def __init__(
+        self, api: Api, node: str, directory: Path, plan: AddressPlan, network: Range
+    ) -> None:
+        self._api = api
+        self._plan = plan
+        self._network = network
+        self._path = directory / FILE
+        self._changed = Trigger()
+        self._saving = anyio.Lock()
+        self._failure: tuple[float, ApiError] | None = None
+        self._namespaces = Store(store.NAMESPACES, read_namespace, journal=True)
+        self._own = Store(store.pods_on(node), read_pod)
+        self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_hold, journal=True)
+        #: Set once ``skipped`` comes from the API server.
+        self.synced = anyio.Event()
+        #: The pods of this node, or ``reserved``, have changed.
+        self.pods_changed = Signal[[]]()
+        self.skipped_changed = Signal[[]]()
+        #: No namespace reserves this range any longer.
+        self.range_released = Signal[[Range]]()
+        #: The ranges of namespaces, each with its namespace.
+        self.reserved: list[tuple[Range, str]] = []
+        self.reservations = Reservations()
+        #: All ranges that the allocator has to skip.
+        self.skipped: list[Range] = []
+        self._annotated: dict[str, Annotations] = {}
+        self._in_namespaces = RangeSet()
+        self._holds: dict[int, Hold] = {}
+        #: Ranges with Leases that the watch may not show yet, each with the end of that time.
+        self._interim: dict[Range, float] = {}
+        #: The file's content, in parts that are encoded when they change.
+        self._parts = dict.fromkeys(_Saved.__struct_fields__, _encoded({}))
+        self._written = {} if self._path.exists() else dict(self._parts)
+
+        saved = _load(self._path)
+        #: The leased addresses of this node's pods; call :meth:`save_soon` after a change.
+        self.holdings = {} if saved.holdings is msgspec.UNSET else saved.holdings
+        #: The fixed addresses that Weftnet 0.3 has kept without Leases.
+        self.inherited = saved.leases if saved.holdings is msgspec.UNSET else {}
+        self._own.replace_items(saved.pods)
+        self._namespaces.replace_items(saved.namespaces)
+        self._unreserved.replace_items(
+            {f"{leases.NAMESPACE}/{name_of(each[0])}": each for each in saved.leases.items()}
+        )
+        self._update()
+        share(api, self._own, self.pods_changed.emit)
+        share(api, self._namespaces, self._watched)
+
+    async def run(self) -> None:
+        """Watch the API until cancelled."""
+        self.pods_changed.connect(self.save_soon)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(reflect, self._api, self._own, self.pods_changed.emit)
+            for each in (self._namespaces, self._unreserved):
+                tasks.start_soon(reflect, self._api, each, self._watched)
+            while True:
+                await self._changed.wait(_INTERIM_S / 4 if self._interim else None)
+                self._update()
+                await self.save()
+                await anyio.sleep(_PAUSE_S + _PAUSE_PER_RANGE_S * len(self.skipped))
+
+    # --- reservations ----------------------------------------------------------------------------
+
+    def is_reserved(self, addr: int) -> bool:
+        """Return whether an address lies in the range of a namespace."""
+        return addr in self._in_namespaces
+
+    def withhold(self, addr: int) -> bool:
+        """Skip an address that has just been leased; return False if there are too many."""
+        if not self.is_reserved(addr):
+            if len(self._interim) >= _INTERIM_MAX:
+                return False
+            self._interim[Range(addr, addr + 1)] = time.monotonic() + _INTERIM_S
+            self._list_skipped()
+            self.save_soon()
+        return True
+
+    def _watched(self) -> None:
+        self._changed.set()
+        if not self.synced.is_set() and self._namespaces.synced and self._unreserved.synced:
+            self._update()
+            self.synced.set()
+
+    def _update(self) -> None:
+        now, count = time.monotonic(), len(self._interim)
+        if not self.synced.is_set() or self._namespaces.problem or self._unreserved.problem:
+            self._interim = dict.fromkeys(self._interim, now + _INTERIM_S)
+        self._interim = {one: until for one, until in self._interim.items() if until > now}
+        has_expired = len(self._interim) != count
+        if any((self._update_namespaces(now), self._unreserved.take_changes(), has_expired)):
+            self._list_skipped()
+
+    def _update_namespaces(self, now: float) -> bool:
+        """Follow the namespaces; return whether their annotations have changed."""
+        if not (changes := self._namespaces.take_changes()):
+            return False
+        has_changed = False
+        for name, values in changes.items():
+            has_changed |= self._annotated.pop(name, NONE) != (values or NONE)
+            if values:
+                self._annotated[name] = values
+        self._parts["namespaces"] = _encoded(self._namespaces.items if self._annotated else {})
+        if has_changed:
+            found = reserved_by(self._annotated, self._plan)
+            self.reserved = [each for each in found if not each[0].covers(self._network)]
+            self.reservations = Reservations(one for one, _ in self.reserved)
+            before = self._in_namespaces
+            self._in_namespaces = RangeSet(one for one, _ in self.reserved)
+            for released in before.clipped_except(self._network, self._in_namespaces):
+                self._interim[released] = now + _INTERIM_S
+                self.range_released.emit(released)
+            self.pods_changed.emit()
+        return has_changed
+
+    def _list_skipped(self) -> None:
+        holds = dict(self._unreserved.items.values())
+        for addr in self._holds.keys() - holds.keys():
+            if self._holds[addr].vacant_since is None:  # relabelled, or deleted by hand
+                self._interim[Range(addr, addr + 1)] = time.monotonic() + _INTERIM_S
+        self._holds = holds
+        singles = (Range(addr, addr + 1) for addr in holds)
+        self.skipped = [*(one for one, _ in self.reserved), *singles, *self._interim]
+        promised = {one.start: Hold("", 0.0) for one in self._interim if one.size == 1}
+        self._parts["leases"] = _encoded(promised | holds)
+        self.skipped_changed.emit()
+
+    def save_soon(self) -> None:
+        """Have the file written."""
+        self._changed.set()
+
+    async def save(self) -> bool:
+        """Write the file if its content has changed; return whether it is up to date."""
+        async with self._saving:
+            pods = {key: pod for key, pod in self._own.items.items() if pod.annotations}
+            parts = self._parts | {"pods": _encoded(pods), "holdings": _encoded(self.holdings)}
+            if parts != self._written:
+                content = msgspec.msgpack.encode(parts)
+                try:
+                    await anyio.to_thread.run_sync(replace_file, self._path, content)
+                except OSError as err:
+                    log.warning("cannot save the annotations", extra=kv(file=self._path, err=err))
+                    return False
+                self._written = parts
+            return True
+
+    # --- objects ---------------------------------------------------------------------------------
+
+    async def namespace(self, name: str) -> Annotations:
+        """Return the annotations of a namespace.
+
+        Raises:
+            ApiError: the request for an unknown namespace failed, and other ones have annotations.
+        """
+        if (known := self._namespaces.items.get(name)) is not None:
+            return known
+        try:
+            source = replace(store.NAMESPACES, fields=f"metadata.name={name}")
+            found = await self._list(source, read_namespace)
+        except ApiError:
+            if self._annotated:
+                raise
+            return NONE
+        return found.get(name, NONE)
+
+    def watched_pod(self, key: str, uid: str) -> Pod | None:
+        """Return a pod of this node, if the watch has delivered the one with this UID."""
+        pod = self._own.items.get(key)
+        return pod if pod is not None and uid and uid in (pod.uid, pod.static_uid) else None
+
+    async def request_pod(self, key: str, uid: str = "") -> Pod | None:
+        """Request a pod; return None if the API has none with this UID. Raises ApiError."""
+        namespace, _, name = key.partition("/")
+        source = store.pods(namespace, fields=f"metadata.name={name}")
+        pod = (await self._list(source, read_pod)).get(key)
+        return pod if pod is not None and uid in ("", pod.uid, pod.static_uid) else None
+
+    async def request_pods(self, source: Source) -> dict[str, Pod]:
+        """Request the pods that have or need an address of the pod network. Raises ApiError."""
+        return await self._list(source, read_running_pod)
+
+    async def request_node(self, name: str) -> ClusterNode | None:
+        """Request a Node, since the watch may lag. Raises ApiError."""
+        return await request_node(self._api, name, TIMEOUT_S)
+
+    async def _list(self, source: Source, read: Callable[[msgspec.Raw], T | None]) -> dict[str, T]:
+        """Request objects as they are now, which needs no right to ``get``."""
+        if self._failure is not None and (self._own.problem or not self._own.synced):
+            failed_at, error = self._failure
+            if anyio.current_time() - failed_at < _RETRY_S:
+                raise error.with_traceback(None)
+        try:
+            return await list_once(self._api, replace(source, cached=False), read, TIMEOUT_S)
+        except ApiError as err:
+            self._failure = anyio.current_time(), err
+            raise
+
+
+def _load(path: Path) -> _Saved:
+    try:
+        return msgspec.msgpack.decode(path.read_bytes(), type=_Saved)
+    except FileNotFoundError:
+        return _Saved()
+    except (OSError, msgspec.DecodeError, ValueError, RecursionError) as err:
+        log.warning("cannot read the saved annotations", extra=kv(file=path, err=err))
+        return _Saved()

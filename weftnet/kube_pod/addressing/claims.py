@@ -1,0 +1,166 @@
+"""The Lease of an annotated address, and the rules for who may have it next. Sans-IO.
+
+A Lease is *vacant* after its pod has released the address. It then stays while the address rests,
+or for the next pod of that name if the address is the *fixed* one of a StatefulSet's pod.
+
+Source of truth: docs/design/address-leases.md.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.names import PeerName
+from weftnet.ipam.address import AddressError, format_address, parse_address
+from weftnet.ipam.allocator.resting import REST_S
+from weftnet.kube_api.leases import Lease, read_lease
+
+#: Labels: the address's /24, its holder's peer name, and a mark if no namespace reserves it.
+BLOCK: Final = "weft/block"
+_PEER: Final = "weft/peer"
+UNRESERVED: Final = "weft/unreserved"
+_POD, _UID = "weft/pod", "weft/pod-uid"
+_PREFIX: Final = "weft-"
+_BLOCKS_MAX: Final = 64
+
+#: For this long after its pod has gone, no other pod gets a fixed address by asking for it.
+EXCLUSIVE_S: Final = 60.0
+#: For this long after its pod has gone, no other pod gets a fixed address without asking for it.
+RESERVED_S: Final = 3600
+#: The limit of vacant fixed addresses in one namespace, since no quota counts them.
+VACANT_MAX: Final = 256
+
+
+class Claim(msgspec.Struct, frozen=True):
+    """The content of an address's Lease. ``pod`` is namespace/name, and ``uid`` that pod's.
+
+    ``node`` is the name of the holder's Node, and "" if the Lease is vacant. ``since`` is the Unix
+    time at which it was taken or vacated. ``version`` is the UID and version of the stored Lease.
+    """
+
+    addr: int
+    peer: PeerName
+    node: str
+    pod: str
+    uid: str = ""
+    is_fixed: bool = False
+    is_reserved: bool = False
+    since: float = 0.0
+    version: tuple[str, str] = ("", "")
+
+    @classmethod
+    def of(cls, lease: Lease) -> Claim | None:
+        """Read a Lease; return None if it is not one that a node has written for an address."""
+        try:
+            addr = parse_address(lease.name.removeprefix(_PREFIX))
+            peer = PeerName.parse(lease.labels.get(_PEER, "").replace("-", ":"))
+        except (AddressError, ValueError):
+            return None
+        return cls(
+            addr,
+            peer,
+            lease.holder,
+            lease.annotations.get(_POD, ""),
+            lease.annotations.get(_UID, ""),
+            lease.duration_s == RESERVED_S,
+            UNRESERVED not in lease.labels,
+            lease.renewed,
+            (lease.uid, lease.version),
+        )
+
+    def lease(self) -> Lease:
+        """Return the Lease to write."""
+        labels = {BLOCK: format_address(_block(self.addr)), _PEER: _peer_label(self.peer)}
+        return Lease(
+            name_of(self.addr),
+            self.node,
+            self.since,
+            self._duration_s,
+            labels if self.is_reserved else {**labels, UNRESERVED: "true"},
+            {_POD: self.pod, _UID: self.uid},
+            *self.version,
+        )
+
+    @property
+    def _duration_s(self) -> int:
+        return RESERVED_S if self.is_fixed else int(REST_S)
+
+    @property
+    def expires(self) -> float:
+        """The Unix time at which the Lease is deleted, if it is vacant."""
+        return self.since + self._duration_s
+
+    def vacated(self, now: float) -> Claim:
+        """Return the claim as it is once its pod has gone."""
+        return replace(self, node="", since=now)
+
+    def excludes(self, pod: str, now: float, *, is_asked_for: bool) -> bool:
+        """Return whether the time since it became vacant is too short for ``pod`` to have it."""
+        hold_s = EXCLUSIVE_S if is_asked_for else RESERVED_S
+        return self.is_fixed and pod != self.pod and now - self.since < hold_s
+
+
+def name_of(addr: int) -> str:
+    """Return the name of an address's Lease, which is the same for both families."""
+    return _PREFIX + format_address(addr)
+
+
+def read_claim(raw: msgspec.Raw | bytes) -> Claim | None:
+    """Read a Lease's JSON. Raises msgspec.DecodeError."""
+    return Claim.of(read_lease(raw))
+
+
+def of_peer(peer: PeerName) -> str:
+    """Return the selector of the Leases that a peer has taken."""
+    return f"{_PEER}={_peer_label(peer)}"
+
+
+def around(addresses: Iterable[int]) -> str:
+    """Return a selector that includes the Leases of these addresses."""
+    blocks = sorted(set(map(_block, addresses)))
+    listed = ",".join(map(format_address, blocks))
+    return f"{BLOCK} in ({listed})" if len(blocks) <= _BLOCKS_MAX else BLOCK
+
+
+def batches(pool: Sequence[int], rng: random.Random) -> Iterator[list[int]]:
+    """Yield a list's addresses in order, or a range's at random, so that nodes seldom collide.
+
+    The first batch is one address, which is free as a rule. Each later one takes one list of
+    Leases, and they grow, so a full pool needs few requests.
+    """
+    if not isinstance(pool, range):
+        yield [pool[0]]
+        yield from (list(pool[at : at + _BLOCKS_MAX]) for at in range(1, len(pool), _BLOCKS_MAX))
+        return
+    yield [rng.choice(pool)]
+    blocks, count = list(range(_block(pool.start), pool.stop, 256)), 1
+    rng.shuffle(blocks)
+    while blocks:
+        found = [addr for one in blocks[:count] for addr in range(one, one + 256) if addr in pool]
+        rng.shuffle(found)
+        yield found
+        blocks, count = blocks[count:], min(4 * count, _BLOCKS_MAX)
+
+
+def surplus(claims: Iterable[Claim]) -> Iterator[Claim]:
+    """Yield the vacant fixed addresses beyond the newest ones of each namespace."""
+    counts: Counter[str] = Counter()
+    for claim in sorted(claims, key=lambda each: -each.since):
+        if claim.is_fixed and not claim.node:
+            counts[namespace := claim.pod.partition("/")[0]] += 1
+            if counts[namespace] > VACANT_MAX:
+                yield claim
+
+
+def _block(addr: int) -> int:
+    return addr & ~0xFF
+
+
+def _peer_label(peer: PeerName) -> str:
+    return str(peer).replace(":", "-")

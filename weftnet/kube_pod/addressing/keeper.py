@@ -1,0 +1,361 @@
+"""The upkeep of addresses' Leases: this node's follow its pods, and abandoned ones are vacated.
+
+CNI DEL, garbage collection and recovery only free the allocation. The keeper compares allocations
+and Leases, so a crash or an outage of the API server only delays a release.
+
+Source of truth: docs/design/address-leases.md#release.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import time
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from typing import Final
+
+import anyio
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import WeftError
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
+from weftnet.cni.cni_record import CniRecord
+from weftnet.containers.attachments import Attachments
+from weftnet.ipam.address import Range, format_address
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.store import Change
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import BACKOFF_S, ApiError
+from weftnet.kube_api.leases import PATH, Leases
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.watching import reflect
+from weftnet.kube_pod.addressing import claims
+from weftnet.kube_pod.addressing.annotations import asks_for, fixed_address
+from weftnet.kube_pod.addressing.cache import TIMEOUT_S, AnnotationCache, Holding
+from weftnet.kube_pod.addressing.claims import Claim
+from weftnet.kube_pod.addressing.owners import Owners
+
+log = logging.getLogger(__name__)
+
+#: The interface of the pod network; those that Multus adds have other names.
+IFNAME: Final = "eth0"
+#: The interval at which a conflict, or an owner that is not certain, is checked again.
+_RECHECK_S: Final = 5.0
+#: The interval at which one node of the cluster reads all Leases.
+_SWEEP_S: Final = 900.0
+
+
+class LeaseKeeper:
+    """The Leases of addresses, as one node reads and writes them. Requests raise ApiError."""
+
+    def __init__(
+        self,
+        api: Api,
+        nodes: NodeCache,
+        cache: AnnotationCache,
+        owners: Owners,
+        ipam: IpamService,
+        attachments: Attachments,
+        plan: AddressPlan,
+    ) -> None:
+        self._api, self._nodes, self._cache, self._owners = api, nodes, cache, owners
+        self._ipam, self._attachments, self._plan = ipam, attachments, plan
+        self._leases = Leases(api, TIMEOUT_S)
+        self._holdings = cache.holdings
+        own = Source(PATH, labels=claims.of_peer(owners.peer), cached=True)
+        self._own = Store(own, claims.read_claim)
+        #: The addresses that a CNI ADD is taking; True once it needs no claim through the ring.
+        self.taking: dict[int, bool] = {}
+        #: Holdings whose Lease another pod has, and those that their owners in the ring use too.
+        self._rivalled: set[int] = set()
+        self._denied: set[int] = set()
+        #: The selectors of the Leases that are to be swept.
+        self._to_sweep: set[str] = set()
+        self._changed, self._unconfirmed, self._sweep_due = Trigger(), Trigger(), Trigger()
+        ipam.committed.connect(self._committed)
+        ipam.peer_removed.connect(self._peer_removed)
+        cache.pods_changed.connect(self._changed.set)
+        cache.range_released.connect(self._range_released)
+        owners.peers_changed.connect(self._peers_changed)
+        self.update()
+
+    async def run(self) -> None:
+        """Reconcile until cancelled."""
+        backoff = Backoff(*BACKOFF_S, random.SystemRandom())
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(reflect, self._api, self._own, self._changed.set)
+            tasks.start_soon(self._confirm)
+            tasks.start_soon(self._sweep_when_due)
+            await self._cache.synced.wait()
+            while True:
+                try:
+                    wait_s = await self._reconcile()
+                except WeftError as err:
+                    log.warning("cannot update the Leases of addresses", extra=kv(err=err))
+                    await self._changed.wait(backoff.next_delay(), debounce_s=BACKOFF_S[0])
+                else:
+                    backoff.reset()
+                    await self._changed.wait(wait_s)
+
+    # --- requests --------------------------------------------------------------------------------
+
+    async def get(self, addr: int) -> Claim | None:
+        """Request the Lease of an address."""
+        lease = await self._leases.get(claims.name_of(addr))
+        return None if lease is None else Claim.of(lease)
+
+    async def select(self, labels: str) -> AsyncIterator[list[Claim]]:
+        """Request the Leases that match a label selector, page by page."""
+        async for page in Leases(self._api).pages(labels):
+            yield list(filter(None, map(Claim.of, page)))
+
+    async def write(self, claim: Claim, before: Claim | None) -> Claim | None:
+        """Replace the Lease ``before``, or create one; return None if another node was faster."""
+        version = ("", "") if before is None else before.version
+        claim = replace(claim, version=version, is_reserved=self._cache.is_reserved(claim.addr))
+        lease = await self._leases.write(claim.lease())
+        return None if lease is None else Claim.of(lease)
+
+    async def delete(self, claim: Claim) -> None:
+        """Delete a Lease, unless it has changed."""
+        await self._leases.delete(claim.lease())
+
+    def claim_for(self, addr: int, pod: str, uid: str, *, is_fixed: bool) -> Claim:
+        """Return this node's claim for a pod."""
+        return Claim(
+            addr, self._owners.peer, self._nodes.name, pod, uid, is_fixed, since=time.time()
+        )
+
+    def is_ours(self, claim: Claim) -> bool:
+        """Return whether this host holds a Lease, even under an earlier Node or peer name."""
+        return claim.node == self._nodes.name or bool(
+            claim.node and claim.peer == self._owners.peer
+        )
+
+    def may_be_abandoned(self, claim: Claim) -> bool:
+        """Return whether the watch of Nodes suggests that a Lease's holder cannot release it."""
+        node = self._nodes.nodes.get(claim.node)
+        return node is None or node.is_down or node.is_legacy or node.peer != str(claim.peer)
+
+    async def why_held(self, claim: Claim) -> str | None:
+        """Return why a pod may still use a Lease's address ("": it exists); None if none can."""
+        if self.is_ours(claim):
+            return None if self._ipam.allocator.holder(claim.addr) is None else ""
+        is_up = self._owners.is_reachable(claim.peer)
+        # after an outage of this host, its watch and its ring both lack the nodes that have joined
+        node = await self._cache.request_node(claim.node)
+        if node is None and self._nodes.own is not None and not is_up:
+            peer = int(claim.peer)
+            if all(entry.peer != peer for entry in self._ipam.allocator.durable_ring):
+                return None  # it has been taken over
+        if await self._cache.request_pod(claim.pod, claim.uid) is not None:
+            return ""
+        if node is not None and node.peer not in ("", str(claim.peer)) and not is_up:
+            return None  # the host was installed anew
+        if is_up:
+            # after a rollback the holder releases nothing, but the ring protects its addresses
+            is_old = node is not None and node.is_legacy and not self._owners.has_leases(claim.peer)
+            return None if is_old else f"{claim.node} has not released it yet"
+        return f"{claim.node} is unreachable, but still Ready" if node and node.is_ready else None
+
+    async def is_awaited(self, claim: Claim) -> bool:
+        """Request whether the next pod of a vacant Lease's name waits for the address."""
+        pod = await self._cache.request_pod(claim.pod) if claim.is_fixed else None
+        return pod is not None and fixed_address(pod, self._plan) == claim.addr
+
+    # --- this node's Leases ----------------------------------------------------------------------
+
+    def update(self) -> None:
+        """Follow a change of the holdings or of ``taking``."""
+        for addr, holding in list(self._holdings.items()):
+            if self._ipam.allocator.holder(addr) != holding.ident:
+                del self._holdings[addr]
+        self._rivalled &= self._holdings.keys()
+        self._denied &= self._holdings.keys()
+        self._peers_changed()
+        self._cache.save_soon()
+        self._changed.set()
+
+    def _committed(self, change: Change) -> None:
+        if change.addrs_gone and (self._holdings or self._own.items):
+            self.update()
+
+    def _peers_changed(self) -> None:
+        self._set_leased()
+        self._unconfirmed.set()
+
+    def _set_leased(self) -> None:
+        """Keep holdings out of the ring, unless it has to protect them or to report a conflict."""
+        leased = [*self._holdings, *(addr for addr, is_free in self.taking.items() if is_free)]
+        contested = self._rivalled | self._denied
+        self._ipam.set_leased({addr: self._owners.is_mixed or addr in contested for addr in leased})
+
+    async def _reconcile(self) -> float:
+        """Bring this node's Leases in line with its pods; return the seconds to the next time."""
+        if not self._own.synced:
+            return math.inf
+        self._adopt()
+        await self._inherit()
+        watched = {each.addr: each for each in self._own.items.values()}
+        addresses = [*watched.keys() | self._holdings.keys()]
+        random.shuffle(addresses)  # a Lease that keeps failing must not always stop the same others
+        for addr in addresses:
+            claim = watched.get(addr)
+            if addr in self.taking:
+                continue
+            if (holding := self._holdings.get(addr)) is not None:
+                if not self._is_current(claim, holding) or addr in self._rivalled:
+                    await self._restore(addr, holding)
+            elif claim is not None:
+                await self._expire(claim)
+        for claim in claims.surplus(watched.values()):
+            await self.delete(claim)
+        due = [each.expires - time.time() for each in watched.values() if not each.node]
+        return max(1.0, min([_RECHECK_S if self._rivalled else math.inf, *due]))
+
+    def _adopt(self) -> None:
+        """Make holdings of the annotated addresses that came from the ring, as before an update."""
+        allocator, network = self._ipam.allocator, self._ipam.default_subnet.range
+        for record in self._attachments.registry.records:
+            uid = CniRecord.of(record).pod.get("K8S_POD_UID", "")
+            if record.ifname != IFNAME or not (pod := self._cache.watched_pod(record.label, uid)):
+                continue
+            for addr, _ in allocator.held(record.ident):
+                is_new = addr not in self._holdings and addr not in self.taking
+                if not is_new or not self._ipam.universe.range.contains(addr):
+                    continue
+                if self._cache.is_reserved(addr) or asks_for(pod, addr, network, self._plan):
+                    is_fixed = fixed_address(pod, self._plan) == addr
+                    holding = Holding(record.ident, record.label, uid, is_fixed, is_confirmed=False)
+                    self._holdings[addr] = holding
+                    self.update()
+
+    async def _inherit(self) -> None:
+        """Create the vacant Leases of fixed addresses that were last used here without a Lease."""
+        allocator = self._ipam.allocator
+        for addr, hold in list(self._cache.inherited.items()):
+            if allocator.owns(addr) and allocator.holder(addr) is None:
+                claim = self.claim_for(addr, hold.pod, "", is_fixed=True)
+                await self.write(claim.vacated(hold.vacant_since or claim.since), None)
+            del self._cache.inherited[addr]
+
+    def _is_current(self, claim: Claim | None, holding: Holding) -> bool:
+        return (
+            claim is not None
+            and (claim.node, claim.peer) == (self._nodes.name, self._owners.peer)
+            and (claim.uid, claim.is_fixed) == (holding.uid, holding.is_fixed)
+            and claim.is_reserved == self._cache.is_reserved(claim.addr)
+        )
+
+    async def _restore(self, addr: int, holding: Holding) -> None:
+        """Write the Lease of a holding; detach a deleted pod that has lost its Lease."""
+        claim, is_rivalled = await self.get(addr), False
+        fields = kv(pod=holding.pod, addr=format_address(addr))
+        if claim is None or not self.is_ours(claim):
+            if await self._cache.request_pod(holding.pod, holding.uid) is None:
+                log.warning("a deleted pod has lost its address, and is detached", extra=fields)
+                container = holding.ident.removesuffix(f":{IFNAME}")
+                await self._attachments.detach(container, IFNAME, everything=True)
+                return
+            is_rivalled = bool(claim and claim.node and await self.why_held(claim) is not None)
+        if self._ipam.allocator.holder(addr) != holding.ident:
+            return
+        if is_rivalled != (addr in self._rivalled):
+            if is_rivalled:
+                log.warning("another pod has the Lease of an address in use", extra=fields)
+            self._rivalled ^= {addr}
+            self._set_leased()
+        if not is_rivalled and not self._is_current(claim, holding):
+            wanted = self.claim_for(addr, holding.pod, holding.uid, is_fixed=holding.is_fixed)
+            if await self.write(wanted, claim) is None:
+                raise ApiError(f"another client has written the Lease {claims.name_of(addr)}")
+
+    async def _expire(self, claim: Claim) -> None:
+        """Vacate a Lease that no pod uses, delete one whose time is up, or correct its labels."""
+        now = time.time()
+        if not claim.node and claim.expires <= now:
+            if await self.is_awaited(claim):
+                await self.write(claim.vacated(now), claim)
+            else:
+                await self.delete(claim)
+        elif (
+            claim.node
+            and (self.is_ours(claim) or self.may_be_abandoned(claim))
+            and await self.why_held(claim) is None
+        ):
+            # as its last holder this node watches the Lease, and deletes it in time
+            await self.write(replace(claim.vacated(now), peer=self._owners.peer), claim)
+        elif claim.is_reserved and not self._cache.is_reserved(claim.addr):
+            await self.write(claim, claim)
+
+    async def _confirm(self) -> None:
+        """Notify the owners in the ring that were down when this node leased their addresses."""
+
+        async def confirm(owner: PeerName, addr: int, holding: Holding) -> None:
+            response = await self._owners.query(owner, addr)
+            if response is None or self._holdings.get(addr) != holding:
+                return
+            if addr in response.used and owner != self._owners.peer:
+                self._denied.add(addr)
+            elif response.is_certain:
+                self._denied.discard(addr)
+                self._holdings[addr] = replace(holding, is_confirmed=True)
+                self._cache.save_soon()
+            self._set_leased()
+
+        while True:
+            waiting = [each for each in self._holdings.items() if not each[1].is_confirmed]
+            async with anyio.create_task_group() as tasks:
+                for addr, holding in waiting if self._ipam.allocator.has_ring else ():
+                    owner = PeerName.from_int(self._owners.state_of(addr).owner)
+                    if self._owners.has_leases(owner):
+                        tasks.start_soon(confirm, owner, addr, holding)
+            await self._unconfirmed.wait(_RECHECK_S if waiting else None)
+
+    # --- the Leases of nodes that are down -------------------------------------------------------
+
+    def _peer_removed(self, name: str) -> None:
+        labels = claims.BLOCK
+        with suppress(ValueError):  # a nickname
+            labels = claims.of_peer(PeerName.parse(name))
+        self._to_sweep.add(labels)
+        self._sweep_due.set()
+
+    def _range_released(self, released: Range) -> None:
+        if self._owners.is_first():
+            self._to_sweep.add(claims.around([*range(*released, 256), released.end - 1]))
+            self._sweep_due.set()
+
+    async def _sweep_when_due(self) -> None:
+        await self._cache.synced.wait()
+        due = anyio.current_time() + _SWEEP_S
+        while True:
+            await self._sweep_due.wait(due - anyio.current_time())
+            if anyio.current_time() >= due:
+                due = anyio.current_time() + _SWEEP_S
+                if self._owners.is_first():
+                    self._to_sweep.add(claims.BLOCK)
+            while self._to_sweep:
+                try:
+                    await self._sweep(labels := self._to_sweep.pop())
+                except ApiError as err:
+                    log.warning("cannot check the Leases of other nodes", extra=kv(err=err))
+                    self._to_sweep.add(labels)
+                    await anyio.sleep(BACKOFF_S[1])
+
+    async def _sweep(self, labels: str) -> None:
+        vacant: list[Claim] = []
+        async for page in self.select(labels):
+            vacant += (claim for claim in page if not claim.node)
+            for claim in page:
+                if claim.peer != self._owners.peer and claim.addr not in self.taking:
+                    await self._expire(claim)
+        for claim in claims.surplus(vacant):
+            await self.delete(claim)

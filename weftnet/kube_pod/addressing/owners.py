@@ -1,0 +1,168 @@
+"""The check that the ring has not given a leased address to anybody else, and never will.
+
+The node that has taken the Lease queries the address's owner in the ring. The owner withholds the
+address before it responds, so no allocation falls between its response and its watch of Leases.
+
+Source of truth: docs/design/address-leases.md#leases-and-the-ring.
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+import time
+from typing import Annotated, Final
+
+import anyio
+import msgspec
+
+from weftnet.base.names import PeerName
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Notification, Trigger
+from weftnet.ipam.allocator.context import AddressState
+from weftnet.ipam.service import IpamService
+from weftnet.kube_pod.addressing.cache import AnnotationCache
+from weftnet.mesh.gossip.gossip import UnicastOnly
+from weftnet.mesh.interface import Mesh
+
+#: The name of the channel, and of the feature: the peer respects the Leases of addresses.
+CHANNEL: Final = "WeftLeases"
+_RESPONSE_S: Final = 2.0
+_RESPONSES_MAX: Final = 4096
+#: Pause after a comparison of all peers' records, for each peer.
+_PAUSE_PER_PEER_S: Final = 0.0001
+
+_Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
+_Addresses = Annotated[tuple[_Number, ...], msgspec.Meta(max_length=256)]
+
+
+class Query(msgspec.Struct, frozen=True, tag=1):
+    """A notice that the sender has the Lease of ``addr``."""
+
+    number: _Number
+    addr: _Number
+
+
+class Response(msgspec.Struct, frozen=True, tag=2):
+    """The addresses in the /24 of a query that the sender uses, and those that rest there.
+
+    ``is_certain``: the sender owns the address, not in hold-down, and withholds it from now on.
+    """
+
+    number: _Number
+    is_certain: bool = False
+    used: _Addresses = ()
+    resting: _Addresses = ()
+
+
+_messages: Final[msgspec.msgpack.Decoder[Query | Response]] = msgspec.msgpack.Decoder(
+    Query | Response
+)
+
+
+def decode(data: bytes) -> Query | Response | None:
+    """Decode a message; return None if it is malformed, or of a later release."""
+    try:
+        return _messages.decode(data)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+
+
+class Owners(UnicastOnly):
+    """The handler of the channel ``WeftLeases``; it also sets the allocator's reservations."""
+
+    def __init__(self, mesh: Mesh, ipam: IpamService, cache: AnnotationCache) -> None:
+        self._mesh = mesh
+        self._ipam = ipam
+        self._cache = cache
+        self.peer = mesh.options.name
+        #: True while the mesh has a peer that knows only the ring.
+        self.is_mixed = False
+        #: Set it when the peers' records have changed; ``peers_changed`` follows.
+        self.records_changed = Trigger()
+        self.peers_changed = Signal[[]]()
+        self._numbers = itertools.count(random.SystemRandom().getrandbits(60))
+        self._awaited: dict[tuple[PeerName, int], Response | None] = {}
+        self._received = Notification()
+        self._unsent: list[tuple[PeerName, Response]] = []
+        self._queried = Trigger()
+        self._channel = mesh.channel(CHANNEL, self)
+        own = mesh.own_info()
+        mesh.describe(features=(*(own.features if own else ()), CHANNEL))
+        cache.skipped_changed.connect(self._reserve)
+        self._reserve()
+
+    async def run(self) -> None:
+        """Respond to queries and follow the peers until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._send_responses)
+            while True:
+                infos = self._mesh.peer_infos().values()
+                lacking = (CHANNEL not in each.features for each in infos)
+                if self.is_mixed != (any(lacking) or bool(self._mesh.old_routers())):
+                    self.is_mixed = not self.is_mixed
+                    self._reserve()
+                self.peers_changed.emit()
+                await anyio.sleep(_PAUSE_PER_PEER_S * len(infos))
+                await self.records_changed.wait()
+
+    def _reserve(self) -> None:
+        self._ipam.allocator.set_reserved(self._cache.skipped, exclusive=not self.is_mixed)
+
+    def state_of(self, addr: int) -> AddressState:
+        """Return what the ring, which must exist, says of an address."""
+        return self._ipam.allocator.address_state(addr, time.monotonic())
+
+    def is_reachable(self, peer: PeerName) -> bool:
+        """Return whether a peer is this one, or in the mesh."""
+        return peer in self._mesh.peers.reachable()
+
+    def has_leases(self, peer: PeerName) -> bool:
+        """Return whether a peer is known to respect Leases."""
+        info = self._mesh.peer_info(peer)
+        return peer == self.peer or (info is not None and CHANNEL in info.features)
+
+    def is_first(self) -> bool:
+        """Return whether this peer has the lowest name of the reachable ones with Leases."""
+        lower = (peer for peer in self._mesh.peers.reachable() if peer < self.peer)
+        return not any(map(self.has_leases, lower))
+
+    async def query(self, owner: PeerName, addr: int) -> Response | None:
+        """Notify the owner of an address that it is leased; return None without a response."""
+        query = Query(next(self._numbers), addr)
+        if owner == self.peer:
+            return self._response(query)
+        self._awaited[key := (owner, query.number)] = None
+        try:
+            if self._channel.send(owner, msgspec.msgpack.encode(query)):
+                with anyio.move_on_after(_RESPONSE_S):
+                    while self._awaited[key] is None:
+                        await self._received.wait()
+            return self._awaited[key]
+        finally:
+            del self._awaited[key]
+
+    def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
+        """Take a query or a response."""
+        match decode(data):
+            case Query() as query if len(self._unsent) < _RESPONSES_MAX:
+                self._unsent.append((source, self._response(query)))
+                self._queried.set()
+            case Response() as response if (source, response.number) in self._awaited:
+                self._awaited[source, response.number] = response
+                self._received.notify_all()
+
+    def _response(self, query: Query) -> Response:
+        if not self._ipam.allocator.owns(query.addr) or not self._cache.withhold(query.addr):
+            return Response(query.number)
+        state = self.state_of(query.addr)
+        is_certain = not state.is_held_down
+        return Response(query.number, is_certain, tuple(state.used), tuple(state.resting))
+
+    async def _send_responses(self) -> None:
+        while True:
+            await self._queried.wait()
+            unsent, self._unsent = self._unsent, []
+            if await self._cache.save():
+                for peer, response in unsent:
+                    self._channel.send(peer, msgspec.msgpack.encode(response))

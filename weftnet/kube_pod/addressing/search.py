@@ -1,0 +1,286 @@
+"""The search for an annotated pod's address: take a Lease, check the ring, attach.
+
+Source of truth: docs/design/address-leases.md#taking-an-address.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from ipaddress import ip_address
+from typing import Final, NamedTuple
+
+import anyio
+import anyio.lowlevel
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.errors import ClaimConflictError, NoAddressError
+from weftnet.base.names import PeerName
+from weftnet.containers.records import Attachment
+from weftnet.ipam.allocator.context import AddressState
+from weftnet.ipam.allocator.resting import REST_S
+from weftnet.ipam.rangeset import RangeSet
+from weftnet.ipam.service import IpamService
+from weftnet.kube_api import store
+from weftnet.kube_api.errors import ApiError
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_pod.addressing import claims
+from weftnet.kube_pod.addressing.annotations import Pod, fixed_address, spellings
+from weftnet.kube_pod.addressing.cache import AnnotationCache, Holding
+from weftnet.kube_pod.addressing.claims import Claim
+from weftnet.kube_pod.addressing.keeper import LeaseKeeper
+from weftnet.kube_pod.addressing.owners import Owners
+
+#: The number of addresses for which one CNI ADD sends requests.
+_TRIES_MAX: Final = 16
+#: After so many, a list is no longer tried in its order, in which all nodes collide.
+_ORDERED_TRIES: Final = 3
+#: A node allocates its lowest free address, so its pods are this close to the start of a piece.
+_LOWEST: Final = 256
+_POLL_S: Final = 0.25
+_HOLD_DOWN_MAX_S: Final = 10.0
+
+
+class Parts(NamedTuple):
+    """The parts of a node that a search uses."""
+
+    nodes: NodeCache
+    cache: AnnotationCache
+    owners: Owners
+    keeper: LeaseKeeper
+    ipam: IpamService
+    plan: AddressPlan
+    #: The names of the Nodes by their addresses, those of their bridges included.
+    node_addresses: Mapping[str, str]
+
+
+class Search:
+    """One attempt to attach the pod ``key``. ``pool`` is a list, or the range of a subnet."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        key: str,
+        pod: Pod,
+        pool: Sequence[int],
+        attach: Callable[[int], Awaitable[Attachment]],
+    ) -> None:
+        self._nodes, self._cache, self._owners = parts.nodes, parts.cache, parts.owners
+        self._keeper, self._ipam, self._plan = parts.keeper, parts.ipam, parts.plan
+        self._node_addresses = parts.node_addresses
+        self._key, self._pod, self._pool, self._attach = key, pod, pool, attach
+        self._uid = pod.static_uid or pod.uid
+        self._is_listed = not isinstance(pool, range)
+        self._rng = random.Random()
+        self._tries = 0
+        #: Why the last address was refused.
+        self._cause = "all its addresses are reserved for other namespaces"
+        #: Addresses that are in use without a Lease, each with the text of its refusal.
+        self._used: dict[int, str] = {}
+        #: Addresses that rest at their owners in the ring; None once they are acceptable.
+        self._resting: set[int] | None = set() if len(pool) > 1 else None
+        #: The pods of owners that do not respond.
+        self._pods_of: dict[int, dict[str, Pod]] = {}
+
+    async def run(self, foreign: RangeSet) -> Attachment:
+        """Attach the pod with an address of the pool that is not ``foreign``.
+
+        Raises:
+            ClaimConflictError: all addresses are taken.
+            NoAddressError: too many attempts have failed.
+            ApiError: a request has failed.
+        """
+        async with aclosing(self._candidates(foreign)) as candidates:
+            async for addr, before in candidates:
+                try:
+                    self._check_locally(addr)
+                    return await self._take(addr, before)
+                except ClaimConflictError as err:
+                    self._cause = str(err)
+                if self._tries >= _TRIES_MAX:
+                    raise NoAddressError(f"{self._tries} addresses were taken; {self._cause}")
+        raise ClaimConflictError(self._cause)
+
+    async def _candidates(self, foreign: RangeSet) -> AsyncGenerator[tuple[int, Claim | None]]:
+        """Yield addresses with their Leases: free ones, then resting ones, then abandoned ones."""
+        later: dict[int, Claim | None] = {}
+        for number, whole in enumerate(claims.batches(self._pool, self._rng)):
+            if number == 1 and self._owners.is_mixed:
+                self._note(await self._cache.request_pods(store.pods(self._key.partition("/")[0])))
+            batch = [addr for addr in reversed(whole) if addr not in foreign]
+            leased = await self._leases_of(batch)
+            while batch:
+                is_ordered = self._tries < _ORDERED_TRIES
+                addr = batch.pop(-1 if is_ordered else self._rng.randrange(len(batch)))
+                claim = leased.get(addr)
+                if claim is not None and self._is_unavailable(claim):
+                    self._cause = self._belongs(claim)
+                elif claim is not None and not self._is_free(claim):
+                    later[addr] = claim
+                else:
+                    if addr not in (self._resting or ()):
+                        yield addr, claim
+                    if addr in (self._resting or ()):  # the attempt may have shown that
+                        later[addr] = claim
+            await anyio.lowlevel.checkpoint()
+        self._resting = None
+        for each in sorted(later.items(), key=lambda each: self._rank(each[1])):
+            yield each
+
+    def _rank(self, claim: Claim | None) -> tuple[bool, float]:
+        """Put vacant Leases in the order of age, and held ones in another order each time."""
+        if claim is not None and claim.node:
+            return True, self._rng.random()
+        return False, 0.0 if claim is None else claim.since
+
+    async def _leases_of(self, batch: list[int]) -> dict[int, Claim | None]:
+        if len(batch) <= 1:
+            return {addr: await self._keeper.get(addr) for addr in batch}
+        pages = self._keeper.select(claims.around(batch))
+        return {claim.addr: claim async for page in pages for claim in page}
+
+    def _is_unavailable(self, claim: Claim) -> bool:
+        if not claim.node:
+            return claim.excludes(self._key, time.time(), is_asked_for=self._is_listed)
+        keeper = self._keeper
+        return not (len(self._pool) == 1 or keeper.is_ours(claim) or keeper.may_be_abandoned(claim))
+
+    def _is_free(self, claim: Claim) -> bool:
+        if claim.uid == self._uid:  # the pod gets a new sandbox
+            return True
+        return not claim.node and time.time() - claim.since >= REST_S
+
+    def _check_locally(self, addr: int) -> None:
+        """Refuse an address that is known to be in use."""
+        addresses = spellings(addr, self._plan)
+        if addr in self._used:
+            raise ClaimConflictError(f"{addresses[0]} {self._used[addr]}")
+        if (holding := self._cache.holdings.get(addr)) is not None:
+            raise ClaimConflictError(f"{addresses[0]} belongs to the pod {holding.pod}")
+        if addr in self._keeper.taking or self._ipam.allocator.holder(addr) is not None:
+            raise ClaimConflictError(f"{addresses[0]} is in use on {self._nodes.name}")
+        if (user := self._owners.state_of(addr).user) is not None:
+            raise ClaimConflictError(f"{addresses[0]} is in use on {user or 'another host'}")
+        for each in addresses:
+            if (node := self._node_addresses.get(each)) is not None:
+                raise ClaimConflictError(f"{each} is an address of the Node {node}")
+
+    async def _take(self, addr: int, before: Claim | None) -> Attachment:
+        """Take the Lease and attach the pod; after a failure, leave the Lease as it was."""
+        keeper, taken = self._keeper, None
+        self._tries += 1
+        keeper.taking[addr] = False
+        try:
+            before = before and await self._vacant(before)
+            # a new Lease becomes a fixed one only once the pod has the address
+            is_kept = before is not None and before.is_fixed and before.pod == self._key
+            claim = keeper.claim_for(addr, self._key, self._uid, is_fixed=is_kept)
+            if (taken := await keeper.write(claim, before)) is None:
+                raise ClaimConflictError(f"{self._text(addr)} has just gone to another pod")
+            is_confirmed = await self._check_ring(addr, was_leased=before is not None)
+            keeper.update()
+            record = await self._attach(addr)
+            is_fixed = fixed_address(self._pod, self._plan) == addr
+            holding = Holding(record.ident, self._key, self._uid, is_fixed, is_confirmed)
+            self._cache.holdings[addr], taken = holding, None
+            return record
+        finally:
+            if taken is not None:
+                with anyio.CancelScope(shield=True), suppress(ApiError):
+                    await (keeper.delete(taken) if before is None else keeper.write(before, taken))
+            del keeper.taking[addr]
+            keeper.update()
+
+    async def _vacant(self, claim: Claim) -> Claim | None:
+        """Return a Lease as a vacant one that the pod may take, or refuse it."""
+        keeper = self._keeper
+        if claim.node and (reason := await keeper.why_held(claim)) is not None:
+            if len(self._pool) == 1:  # its holder may be releasing it at this moment
+                await anyio.sleep(_POLL_S)
+                if (again := await keeper.get(claim.addr)) is None or not again.node:
+                    return again and await self._vacant(again)
+            raise ClaimConflictError("; ".join(filter(None, (self._belongs(claim), reason))))
+        vacant = claim.vacated(time.time()) if claim.node else claim
+        if self._is_unavailable(vacant) or (
+            claim.pod != self._key and await keeper.is_awaited(claim)
+        ):
+            if claim.node:
+                await keeper.write(vacant, claim)  # the time of the hold begins
+            raise ClaimConflictError(self._belongs(claim))
+        return vacant
+
+    async def _check_ring(self, addr: int, *, was_leased: bool) -> bool:
+        """Refuse an address that the ring has allocated; return whether its owner is informed.
+
+        Where the check is left to a claim through the ring, ``taking`` stays False.
+        """
+        owners = self._owners
+        with anyio.move_on_after(_HOLD_DOWN_MAX_S):
+            while owners.state_of(addr).is_held_down:  # noqa: ASYNC110  rare
+                await anyio.sleep(_POLL_S)
+        state = owners.state_of(addr)
+        if state.is_held_down or state.user is not None:
+            raise ClaimConflictError(f"{self._text(addr)} may be in use on another host")
+        owner, response = PeerName.from_int(state.owner), None
+        if owners.is_reachable(owner) and state.owner not in self._pods_of:
+            if not owners.has_leases(owner):
+                return True
+            response = await owners.query(owner, addr)
+        if response is None:
+            await self._check_absent_owner(addr, state, was_leased=was_leased)
+        else:
+            self._used |= dict.fromkeys(response.used, f"is in use on {state.nick}")
+            if self._resting is not None and not was_leased:
+                self._resting.update(response.resting)
+        if addr in self._used or addr in (self._resting or ()):
+            cause = self._used.get(addr, "has just been freed")
+            raise ClaimConflictError(f"{self._text(addr)} {cause}")
+        self._keeper.taking[addr] = response is None or (
+            response.is_certain and not owners.is_mixed
+        )
+        return response is not None
+
+    async def _check_absent_owner(
+        self, addr: int, state: AddressState, *, was_leased: bool
+    ) -> None:
+        """Note the addresses that the API shows in use, or cannot vouch for, at a silent owner."""
+        cache, nodes, peer = self._cache, self._nodes.nodes, str(PeerName.from_int(state.owner))
+        node = next((each for each in nodes.values() if each.peer == peer), nodes.get(state.nick))
+        node = node and await cache.request_node(node.name)  # the watch may lack its last changes
+        if node is not None and set(node.bridge_addresses) & set(spellings(addr, self._plan)):
+            self._used[addr] = f"is an address of the Node {node.name}"
+        if state.owner not in self._pods_of:
+            found = {} if node is None else await cache.request_pods(store.pods_on(node.name))
+            self._pods_of[state.owner] = found
+            self._note(found)
+        for each in spellings(addr, self._plan):
+            self._note(await cache.request_pods(store.pods(fields=f"status.podIP={each}")))
+        is_unreported = any(not pod.address for pod in self._pods_of[state.owner].values())
+        if node is None:
+            count = 0 if was_leased else _LOWEST
+        elif node.peer == peer and node.bridge_addresses:  # an earlier release shows none
+            count = _LOWEST if is_unreported and not (was_leased or cache.is_reserved(addr)) else 0
+        elif (is_unreported and state.piece.size > 1) or node.is_ready:
+            count = _LOWEST
+        else:  # its Node does not show the bridge's address, which it has allocated first
+            count = 2 if state.piece.size > 1 and not was_leased else 0
+        cause = (
+            f"may be in use on {state.nick or peer}, which is unreachable; delete its Node if it "
+            "is gone for good"
+        )
+        self._used = dict.fromkeys(range(*state.piece)[:count], cause) | self._used
+
+    def _note(self, pods: dict[str, Pod]) -> None:
+        """Note the addresses that the API shows at other pods."""
+        for key, pod in pods.items():
+            with suppress(ValueError):
+                if key != self._key and (number := self._plan.number(ip_address(pod.address))):
+                    self._used[int(number)] = f"belongs to the pod {key}"
+
+    def _text(self, addr: int) -> str:
+        return spellings(addr, self._plan)[0]
+
+    def _belongs(self, claim: Claim) -> str:
+        return f"{self._text(claim.addr)} belongs to the pod {claim.pod}"

@@ -1,0 +1,178 @@
+"""The control plane of a node in a pod of Kubernetes.
+
+Only such a node imports this module, so that others save the memory of the cluster's code.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import anyio
+from msgspec.structs import replace
+
+from weftnet.api.node_view import NodeView
+from weftnet.base.errors import CniError
+from weftnet.base.sdnotify import Notifier
+from weftnet.base.standby import report_unready
+from weftnet.cni.codes import Code
+from weftnet.cni.plugin import Call
+from weftnet.cni.request import Request
+from weftnet.cni.service import CniService
+from weftnet.control.control import Part
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.control.mesh_control import MeshControl, filters
+from weftnet.kube_pod.addressing.service import AnnotatedPods
+from weftnet.kube_pod.host_keys import SETTING, ClusterKeys
+from weftnet.kube_pod.node_gate import NodeGate
+from weftnet.kube_pod.policy import PolicyPart
+from weftnet.kube_pod.remedies import PodRemedies
+from weftnet.kube_pod.service import KubeService
+from weftnet.kube_pod.settings import KubeSettings
+from weftnet.kube_pod.state_guard import StateGuard
+from weftnet.kube_pod.stored_settings import StoredSettings
+from weftnet.options.node import ControlOptions
+from weftnet.policy.knowledge import old_nodes
+from weftnet.state.key_files import KeyFiles
+from weftnet.state.store import StateStore
+
+if TYPE_CHECKING:
+    from weftnet.api.app import Services
+
+
+class KubeControl(MeshControl):
+    """A node in a mesh that also watches the cluster, and may enforce its network policies."""
+
+    remedies = PodRemedies()
+
+    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+        settings = KubeSettings.of(os.environ, options)
+        self._networks = settings.networks
+        self._guard = StateGuard(options, settings)
+        copy = Path(f"{options.control_socket}.passwords")
+        self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
+        super().__init__(options, held)
+        mesh, host = self.mesh, self.host
+        features = own.features if (own := mesh.node.own_info()) else ()
+        mesh.node.describe(node=settings.node[:253], features=(*features, old_nodes.FEATURE))
+        keys = self._members if isinstance(self._members, ClusterKeys) else None
+        self._kube = KubeService(
+            options,
+            mesh,
+            self.ipam,
+            self.plan,
+            host,
+            self.cni_problem,
+            self.bridge_mtu,
+            self.observe,
+            self._store,
+            str if keys is None else keys.annotation,
+        )
+        if keys is not None:
+            keys.follow(self._kube.api, self._kube.node_cache, settings.namespace)
+        self._gate: NodeGate | None = None
+        if mesh.node.options.password is None:
+            self._gate = NodeGate(settings, mesh.node, self._store, self._kube.node_cache)
+            mesh.node.restrict(self._gate)
+        self._policy: PolicyPart | None = None
+        if filters(options) and not options.expect_npc:
+            self._policy = PolicyPart(
+                options, self._kube, mesh, self.containers.attachments, host, self.ipam
+            )
+        self._annotated: AnnotatedPods | None = None
+        if self.ipam is not None:
+            kube, state = self._kube, Path(options.db_prefix).parent
+            self._annotated = AnnotatedPods(
+                kube.api,
+                kube.node_cache,
+                mesh,
+                self.ipam,
+                self.containers.attachments,
+                self.plan,
+                state,
+            )
+
+    def _open_members(
+        self, options: ControlOptions, mesh: MeshService, store: StateStore
+    ) -> ClusterKeys | None:
+        if options.host_keys:
+            return ClusterKeys(mesh, store, options.db_prefix, self._owner_names)
+        if store.setting(SETTING) is not None:
+            KeyFiles(options.db_prefix).remove()
+            store.forget_setting(SETTING)
+        return None
+
+    def parts(self, api: Part) -> list[Part]:
+        """List the parts of a node in a mesh, then the cluster's."""
+        cluster = [] if self._guard.is_suspicious else [Part(self._kube.run)]
+        if self._annotated is not None:
+            cluster.append(Part(self._annotated.run))
+        cluster += [] if self._gate is None else [Part(self._gate.run)]
+        cluster.append(Part(partial(self._stored.run, self.mesh.change_password)))
+        return [*super().parts(api), Part(partial(self._guard.run, self._store)), *cluster]
+
+    def services(self) -> Services:
+        """Return the services of this node, with network policy."""
+        if self._policy is None:
+            return super().services()
+        from weftnet.api.policy import DenialAccess
+
+        part = self._policy
+        return replace(
+            super().services(),
+            policy=part.service,
+            denials=DenialAccess(part.service.denials, part.cluster_denials),
+            policy_queries=part.queries,
+        )
+
+    async def observe(self, macs_max: int) -> NodeView:
+        """Gather the node's state, with the policies and the warnings about the cluster."""
+        view = await super().observe(macs_max)
+        policy = None if self._policy is None else await self._policy.view()
+        warnings = (*view.membership.warnings, *self._guard.warnings(), *self._kube.warnings())
+        membership = replace(view.membership, warnings=(*warnings, *self._stored.warnings))
+        if self._gate is not None:
+            membership = self._gate.describe(membership)
+        return replace(view, membership=membership, policy=policy)
+
+    def _container_mtu(self) -> int:
+        return (self._kube.pod_mtu() or self.bridge_mtu()) if self._kube.knows_mtus else 0
+
+    def _mesh_part(self) -> Part:
+        return Part(self._join_later) if self._guard.is_suspicious else super()._mesh_part()
+
+    async def _join_later(self) -> None:
+        """Join mesh and cluster once the state is known to be this node's."""
+        for warning in self._guard.warnings():
+            report_unready(Notifier(), warning.text)
+        await self._guard.wait_confirmed()
+        async with anyio.create_task_group() as tasks:
+            await tasks.start(self.mesh.run)
+            await self._kube.run()
+
+    def _policy_parts(self) -> list[Part]:
+        if self._policy is None:
+            return super()._policy_parts()
+        return [
+            Part(self._policy.run, awaited=True),
+            Part(partial(self._replace_weave_net, self._policy.has_taken_over)),
+        ]
+
+    def _make_cni(self) -> CniService:
+        return self._cni_service(
+            self._networks, self._kube.pod_mtu, self._admit, self._annotated, self._require_serving
+        )
+
+    async def _require_serving(self, call: Call) -> None:
+        for warning in self._guard.warnings():
+            raise CniError(Code.TRY_AGAIN, warning.text)
+        await self._kube.admit()
+        if self._policy is not None:
+            await self._policy.verify(call.environment.args)
+
+    async def _admit(self, request: Request) -> None:
+        if self._policy is not None:
+            await self._policy.admit(request)

@@ -1,0 +1,354 @@
+"""The shell of :mod:`weftnet.kube_pod.node_roster`: its watches, its stored copy, and its status.
+
+The key belongs to the state. A node whose state is new, or was set aside as that of a clone, makes
+a new key.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.base.text import list_some
+from weftnet.base.timer_scale import scaled
+from weftnet.base.trigger import Trigger
+from weftnet.contract.members import Member, MembersView, Role
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import ApiError
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_api.nodes import HOST_KEY, PATH, ClusterNode
+from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.watching import reflect
+from weftnet.kube_pod.node_roster import OUTSIDE, Cached, Listed, Lock, NodeRoster
+from weftnet.members import status, storage
+from weftnet.mesh import events
+from weftnet.mesh.connection.key_handshake import Hello, Keyless
+from weftnet.migration.take_over import has_taken_over
+from weftnet.state.key_files import KeyFiles
+from weftnet.state.password_record import PasswordRecord
+from weftnet.state.store import StateStore
+
+#: The ConfigMap with the keys of hosts that are no Nodes. The pods may only read it.
+OUTSIDE_HOSTS: Final = "weave-net-host-keys"
+SETTING: Final = "kube_host_keys"
+_POLL_S: Final = 1.0
+#: The pauses between two tests of the admission policy: if it is missing, and if it is there.
+_CONFINEMENT_S: Final = scaled(60.0), 6 * 3600.0
+_NO_TOKENS: Final = "the members of this network are the Nodes of a cluster; it takes no tokens"
+
+log = logging.getLogger(__name__)
+
+
+class _ConfigMap(msgspec.Struct):
+    data: dict[str, str] | None = None
+
+
+def _read_hosts(raw: msgspec.Raw) -> dict[str, str]:
+    return msgspec.json.decode(raw, type=_ConfigMap).data or {}
+
+
+class ClusterKeys:
+    """The member list of a pod, or of an outside host. The constructor blocks.
+
+    ``owners`` returns the peers that own addresses. Call :meth:`follow` before :meth:`run`.
+
+    Raises:
+        ConfigError: the key or the state cannot be read or written.
+    """
+
+    def __init__(
+        self,
+        mesh: MeshService,
+        store: StateStore,
+        db_prefix: str,
+        owners: Callable[[], Collection[PeerName]],
+    ) -> None:
+        self._service, self._mesh, self._store, self._owners = mesh, mesh.node, store, owners
+        has_password = mesh.node.options.password is not None
+        if (cached := _load(store)) is None:
+            key = storage.replace_key(KeyFiles(db_prefix))
+            is_new = store.is_new and not has_taken_over(store)
+            was_open = not (has_password or PasswordRecord(db_prefix).exists())
+            cached = Cached(Lock.LOCKED if is_new else Lock.UNLOCKED, was_open)
+            _write(store, cached)
+        else:
+            key = storage.load_key(KeyFiles(db_prefix))
+        self.roster = NodeRoster(key, cached, has_password=has_password)
+        #: The text by which this host is listed.
+        self.own = str(Listed(mesh.node.options.name, key.public))
+        self._outside: Store[dict[str, str]] | None = None
+        self._is_following = self._is_unconfined = False
+        #: The Nodes whose routers have no key.
+        self._keyless: set[str] = set()
+        self._changed, self._unstored, self._urgent = Trigger(), Trigger(), Trigger()
+        mesh.set_roster(self.roster)
+        mesh.signals.mesh_event.connect(self._refuse_token)
+
+    def annotation(self) -> str:
+        """Return the text by which this host's Node lists its key and its lock."""
+        if not self._is_following and self._advance():  # the lock is known only after that
+            self._changed.set()
+        return f"{self.own} {self.roster.lock}"
+
+    def follow(self, api: Api, nodes: NodeCache, namespace: str) -> None:
+        """Take the list from this cluster. A host that is no Node has a cache without a name."""
+        self._api, self._nodes, self._namespace = api, nodes, namespace
+        path = f"/api/v1/namespaces/{namespace}/configmaps"
+        self._outside = Store(Source(path, f"metadata.name={OUTSIDE_HOSTS}"), _read_hosts)
+        nodes.follow(self._node_changed)
+
+    async def run(self) -> None:
+        """Keep the list up to date until cancelled."""
+        assert self._outside is not None
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(reflect, self._api, self._outside, self._outside_changed)
+            tasks.start_soon(self._save)
+            if self._nodes.name:
+                tasks.start_soon(self._test_confinement)
+            while True:
+                is_settled = self._is_following and self.roster.lock is Lock.LOCKED
+                has_changed = await self._changed.wait(None if is_settled else _POLL_S)
+                if self._advance() or has_changed:
+                    self._service.set_roster(self.roster)
+                    self._unstored.set()
+
+    # --- the list --------------------------------------------------------------------------------
+
+    @property
+    def _is_trusted(self) -> bool:
+        """False while the list lacks this host's own Node, as that of another cluster does."""
+        return self._nodes.own is not None if self._nodes.name else self._nodes.is_synced
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        if self._is_following and self._is_trusted:
+            if _key_fields(old) == _key_fields(new):
+                return
+            if new is not None:
+                self._put(new)
+            elif old is not None:
+                self._remove(old.name)
+        else:
+            self._is_following = False
+        self._changed.set()
+
+    def _put(self, node: ClusterNode) -> None:
+        # a Node that was rolled back has a stale annotation, whose lock must not count
+        words = node.host_key.split()
+        self.roster.put(node.name, " ".join(words[:2] if node.is_legacy else words))
+        if node.peer:
+            self.roster.returned(PeerName.parse(node.peer))
+        if node.is_legacy or (node.peer and node.name not in self.roster.listed):
+            self._keyless.add(node.name)
+        else:
+            self._keyless.discard(node.name)
+
+    def _remove(self, source: str) -> None:
+        if (gone := self.roster.listed.get(source)) is not None:
+            log.info("host revoked", extra=kv(peer=gone.name, nick=source.removeprefix(OUTSIDE)))
+        self.roster.remove(source)
+        self._keyless.discard(source)
+        self._urgent.set()
+
+    def _outside_changed(self) -> None:
+        assert self._outside is not None
+        if not self._outside.synced:
+            return
+        hosts = {
+            OUTSIDE + name: text
+            for each in self._outside.items.values()
+            for name, text in each.items()
+        }
+        for source in self.roster.sources(outside=True):
+            if Listed.parse(hosts.get(source, "")) != self.roster.listed[source]:
+                self._remove(source)
+        for source, text in hosts.items():
+            self.roster.put(source, text)
+        self._changed.set()
+
+    def _advance(self) -> bool:
+        """Read all Nodes if that is due, and lock or unlock; return True for a change."""
+        roster, was_following = self.roster, self._is_following
+        if not self._is_trusted:
+            return False
+        before = roster.lock
+        if not was_following:
+            self._is_following, self._keyless = True, set()
+            for source in roster.sources(outside=False).difference(self._nodes.nodes):
+                self._remove(source)
+            for node in self._nodes.nodes.values():
+                self._put(node)
+            roster.adopt(keyless_nodes=bool(self._keyless))
+        if roster.lock is not Lock.LOCKED:
+            roster.advance(bool(self._keyless or self._keyless_peers()), self._mesh.now())
+        if roster.lock is not before:
+            log.info("host keys", extra=kv(state=roster.lock))
+            self._urgent.set()
+        return roster.lock is not before or not was_following
+
+    def _keyless_peers(self) -> set[PeerName]:
+        # an owner that was gone before this node came does not count in a locked cluster
+        owners = () if self.roster.has_locked_node else self._owners()
+        names = {*self._mesh.peers.names(), *owners} - {self._mesh.options.name}
+        return set(self.roster.without_keys(names))
+
+    async def _save(self) -> None:
+        """Store a revocation or a lock at once, and other changes at intervals and at the end."""
+        stored = self.roster.cached
+        try:
+            while True:
+                await self._unstored.wait()
+                self._urgent.clear()
+                try:
+                    cached = self.roster.cached
+                    await anyio.to_thread.run_sync(_write, self._store, cached)
+                except ConfigError:  # a full disk is reported elsewhere
+                    self._unstored.set()
+                    await anyio.sleep(_POLL_S)
+                    continue
+                stored = cached
+                await self._urgent.wait(self._nodes.store_interval_s)
+        finally:
+            with suppress(ConfigError):
+                if (cached := self.roster.cached) != stored:
+                    _write(self._store, cached)
+
+    def _refuse_token(self, event: events.Event) -> None:
+        if isinstance(event, events.JoinRequested):
+            response = Hello(self._mesh.options.name.octets, refusal=_NO_TOKENS)
+            self._mesh.respond_to_join(event.conn, response)
+
+    async def _test_confinement(self) -> None:
+        """Find out by a dry run whether this pod could replace the key of another Node."""
+        while True:
+            listed = self.roster.listed
+            others = [
+                name for name in self._nodes.nodes if name in listed and name != self._nodes.name
+            ]
+            pause_s = _CONFINEMENT_S[0]
+            if others:
+                node = random.choice(others)
+                # with the same key, in case a server should take no dry runs
+                body = {"metadata": {"annotations": {HOST_KEY: f"{listed[node]} test"}}}
+                try:
+                    await self._api.request(
+                        "PATCH",
+                        f"{PATH}/{node}/status",
+                        query={"dryRun": "All"},
+                        body=body,
+                        content_type="application/strategic-merge-patch+json",
+                    )
+                    self._is_unconfined = True
+                except ApiError as err:
+                    if HOST_KEY in str(err):
+                        self._is_unconfined, pause_s = False, _CONFINEMENT_S[1]
+            await anyio.sleep(max(pause_s, self._nodes.store_interval_s * 10))
+
+    # --- status ----------------------------------------------------------------------------------
+
+    def view(self) -> MembersView:
+        """Return the list for status."""
+        roster, reachable = self.roster, self._mesh.peers.reachable()
+
+        def row(source: str, host: Listed, role: Role) -> Member:
+            is_reachable = role is Role.MEMBER and host.name in reachable
+            return Member(
+                str(host.name), source.removeprefix(OUTSIDE), host.key.hex(), role, is_reachable
+            )
+
+        rows = [row(source, host, Role.MEMBER) for source, host in roster.listed.items()]
+        rows += (row(source, host, Role.REVOKED) for source, host in roster.former.values())
+        is_locked = roster.keyless is Keyless.NONE
+        if not is_locked:
+            rows += (
+                Member(
+                    str(name), status.nick_of(self._mesh, name), "", Role.KEYLESS, name in reachable
+                )
+                for name in self._keyless_peers()
+            )
+        return MembersView("", is_locked, roster.key.public.hex(), status.in_order(rows))
+
+    def warnings(self) -> list[NodeWarning]:
+        """Return the warnings about the lock, this host's place in the list, and the cluster."""
+        found = []
+        if self.roster.keyless is not Keyless.NONE:
+            found.append(self._unlocked())
+        if not self._nodes.name and not self._mesh.is_member:
+            entry = f'{{"data":{{"{self._mesh.options.nick}":"{self.own}"}}}}'
+            found.append(
+                NodeWarning(
+                    WarningCode.NOT_A_MEMBER,
+                    f"the ConfigMap {OUTSIDE_HOSTS} does not list this host",
+                    f"run: kubectl -n {self._namespace} patch configmap {OUTSIDE_HOSTS} "
+                    f"-p '{entry}'",
+                )
+            )
+        # a pod reports the watch of the Nodes with its other problems
+        problem = self._outside and self._outside.problem
+        if problem := problem or ("" if self._nodes.name else self._nodes.problem()):
+            text = (
+                f"the list of members cannot be watched, so a revocation would be missed: {problem}"
+            )
+            found.append(NodeWarning(WarningCode.API_UNREACHABLE, text))
+        entries = {} if self._outside is None else next(iter(self._outside.items.values()), {})
+        if invalid := sorted(name for name, text in entries.items() if not Listed.parse(text)):
+            text = (
+                f"the ConfigMap {OUTSIDE_HOSTS} has no peer name and key for {list_some(invalid)}"
+            )
+            remedy = "copy the entry from 'weft status' on that host"
+            found.append(NodeWarning(WarningCode.KEY_REFUSED, text, remedy))
+        if self._is_unconfined:
+            text = f"the pod of each Node may replace the annotation {HOST_KEY} of every other Node"
+            remedy = "apply host-keys.yaml, which needs Kubernetes 1.30"
+            found.append(NodeWarning(WarningCode.HOST_KEYS_UNCONFINED, text, remedy))
+        return found
+
+    def _unlocked(self) -> NodeWarning:
+        text = "the network is unlocked, and accepts peers without a key"
+        if given_up := sorted(self.roster.given_up):
+            return NodeWarning(
+                WarningCode.NETWORK_UNLOCKED,
+                f"{text}: these Nodes gave theirs up: {list_some(given_up)}",
+            )
+        of_nodes = {
+            self._nodes.nodes[name].peer for name in self._keyless & self._nodes.nodes.keys()
+        }
+        peers = [name for name in sorted(self._keyless_peers()) if str(name) not in of_nodes]
+        missing = [*sorted(self._keyless), *(status.describe(self._mesh, name) for name in peers)]
+        if not missing:
+            return NodeWarning(WarningCode.NETWORK_UNLOCKED, text)
+        remedy = f"update or delete those Nodes, and list other hosts in {OUTSIDE_HOSTS}"
+        return NodeWarning(
+            WarningCode.NETWORK_UNLOCKED,
+            f"{text}, until these have one: {list_some(missing)}",
+            remedy,
+        )
+
+
+def _key_fields(node: ClusterNode | None) -> object:
+    return node and (node.host_key, node.peer, node.is_legacy)
+
+
+def _load(store: StateStore) -> Cached | None:
+    if (text := store.setting(SETTING)) is None:
+        return None
+    try:
+        # release 0.4 had a third state, which counted as locked
+        return msgspec.json.decode(text.replace('"lock":"new"', '"lock":"locked"'), type=Cached)
+    except msgspec.DecodeError:
+        return Cached(Lock.LOCKED, was_open=False)
+
+
+def _write(store: StateStore, cached: Cached) -> None:
+    store.set_setting(SETTING, msgspec.json.encode(cached).decode())

@@ -1,0 +1,36 @@
+"""The control plane of a host that is no Node, in the network of a cluster with host keys."""
+
+from __future__ import annotations
+
+import contextlib
+
+from weftnet.control.control import Part
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.control.mesh_control import MeshControl
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.kubeconfig import read_kubeconfig
+from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_pod.host_keys import ClusterKeys
+from weftnet.options.node import ControlOptions
+from weftnet.state.store import StateStore
+
+
+class OutsideControl(MeshControl):
+    """A node in a mesh that reads its members from a cluster's API server."""
+
+    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+        assert options.members_kubeconfig is not None
+        self._api = Api(read_kubeconfig(options.members_kubeconfig))
+        self._nodes = NodeCache(self._api, "")
+        super().__init__(options, held)
+
+    def _open_members(
+        self, options: ControlOptions, mesh: MeshService, store: StateStore
+    ) -> ClusterKeys:
+        keys = ClusterKeys(mesh, store, options.db_prefix, self._owner_names)
+        keys.follow(self._api, self._nodes, self._api.server.namespace())
+        return keys
+
+    def parts(self, api: Part) -> list[Part]:
+        """List the parts of a node in a mesh, after the watch of the Nodes."""
+        return [Part(self._nodes.run), *super().parts(api)]

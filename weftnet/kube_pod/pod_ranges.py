@@ -1,0 +1,247 @@
+"""The addresses of the pods that a node does not watch: its own record, and those of the others.
+
+Source of truth: docs/design/watches.md#all-pods.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from ipaddress import IPv4Address, IPv4Network
+from typing import Final
+
+import anyio
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
+from weftnet.containers.attachments import Attachments
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.host.service import HostService
+from weftnet.ipam.ring.ring import Ring
+from weftnet.ipam.service import IpamService
+from weftnet.ipam.store import Change
+from weftnet.kube_pod.peer_kinds import PeerKinds
+from weftnet.kube_pod.service import KubeService
+from weftnet.policy.knowledge.confirmations import CONFIRM_S
+from weftnet.policy.knowledge.node_records import (
+    PENDING,
+    Coverage,
+    NodeRecord,
+    PodRanges,
+    in_families,
+    only_pods,
+    port_namespaces,
+)
+from weftnet.policy.rules.addresses import Range, range_of
+from weftnet.policy.rules.fields import subtract
+from weftnet.policy.service import PolicyService
+
+#: The pause after peers and ring were examined, in multiples of the time for that. It ends in time
+#: for a confirmation.
+_PAUSE_FACTOR: Final = 100
+_PUBLISH_PAUSE_S: Final = 0.05
+#: The interval of attempts until the first record is published.
+_FIRST_RECORD_S: Final = 0.5
+
+
+class RangeTracker:
+    """The task that publishes this Node's record, and gives all records to the enforcement."""
+
+    def __init__(
+        self,
+        policy: PolicyService,
+        kube: KubeService,
+        mesh: MeshService,
+        ipam: IpamService | None,
+        attachments: Attachments,
+        host: HostService,
+        numbers: IPv4Network,
+        plan: AddressPlan,
+    ) -> None:
+        self._policy = policy
+        self._kube = kube
+        self._mesh = mesh.node
+        self._ipam = ipam
+        self._attachments = attachments
+        self._host = host
+        self._numbers = numbers
+        self._plan = plan
+        self._peer = int(mesh.node.options.name)
+        self.peers = PeerKinds(mesh.node)
+        self._owned: list[Range] = []
+        #: The owner of each token of the ring, at the last update.
+        self._tokens: dict[int, int] = {}
+        self._own: NodeRecord | None = None
+        #: The addresses of no pods that need no confirmation any more.
+        self._confirmed: set[int] | None = None
+        self._is_settled = False
+        self._own_changed = Trigger()
+        self._changed = Trigger()
+        mesh.signals.directory_changed.connect(self._on_peers)
+        mesh.signals.topology_changed.connect(lambda _: self._on_peers())
+        if ipam is not None:
+            mesh.node.describe(pods=PENDING)
+            ipam.ranges_changed.connect(self._on_own_ranges)
+            ipam.committed.connect(self._on_ipam)
+
+    async def run(self) -> None:
+        """Follow this host and the others until cancelled; call :meth:`update` before."""
+        self._kube.node_cache.follow(lambda *_: self._changed.set())
+        self._policy.own.changed.connect(self._own_changed.set)
+        async with anyio.create_task_group() as tasks:
+            if self._ipam is not None:
+                tasks.start_soon(self._follow_host)
+            while True:
+                await self._changed.wait()
+                begun_s = time.thread_time()
+                self.update()
+                pause_s = (time.thread_time() - begun_s) * _PAUSE_FACTOR
+                await anyio.sleep(min(pause_s, CONFIRM_S / 2))
+
+    def _on_peers(self) -> None:
+        self.peers = PeerKinds(self._mesh)
+        self._changed.set()
+
+    def _on_own_ranges(self, own: Iterable[tuple[int, int]]) -> None:
+        self._owned = [(start, end - 1) for start, end in own if start < end]
+        self._policy.clean.set_owned(in_families(self._owned, self._plan))
+        self._own_changed.set()
+
+    def _on_ipam(self, change: Change) -> None:
+        self._own_changed.set()
+        has_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
+        if has_moved or change.tokens_gone or change.reset:
+            self._changed.set()
+
+    # --- this Node's record ----------------------------------------------------------------------
+
+    async def announce(self) -> None:
+        """Wait until no node takes a new address of the host or of a container for a pod's."""
+        self._publish()
+        if (own := self._own) is None or self._confirmed is None:
+            return
+        others = set(own.other_numbers())
+        if not others <= self._confirmed and self._policy.own.is_range_used:
+            self.update()
+            await self._policy.confirmations.request(
+                "new container", lambda: self.peers.with_records, self._publish
+            )
+            with anyio.move_on_after(CONFIRM_S):
+                await self._policy.next_round(urgent=True)
+        self._confirmed |= others
+
+    async def _follow_host(self) -> None:
+        while True:
+            self._publish()
+            await anyio.sleep(_PUBLISH_PAUSE_S)
+            await self._own_changed.wait(_FIRST_RECORD_S if self._own is None else None)
+
+    def _publish(self, request: int = 0) -> None:
+        """Describe this host, once its pods are known and it has its address."""
+        exposed = [str(each.address.ip) for each in self._host.exposed]
+        if self._ipam is None or not (exposed or self._kube.serves):
+            return
+        if (own := self._policy.own.addresses()) is None:
+            return
+        attaching = self._attachments.attaching
+        allocated = (
+            str(IPv4Address(each.addr))
+            for ident, held in self._ipam.owned()
+            for each in held
+            if ident not in attaching
+        )
+        others = (*exposed, *own.others, *allocated)
+        record = NodeRecord.of(others, own.pods, own.ports, self._owned, self._plan)
+        record = replace(record, request=request or (self._own.request if self._own else 0))
+        numbers = set(record.other_numbers())
+        self._confirmed = numbers if self._confirmed is None else self._confirmed & numbers
+        if record != self._own:
+            self._own = record
+            self._mesh.describe(pods=msgspec.msgpack.encode(record))
+
+    # --- all records -----------------------------------------------------------------------------
+
+    def update(self) -> None:
+        """Give the enforcement what ring, peers and Nodes say now."""
+        before, nodes = self._policy.ranges, self._kube.node_cache.nodes
+        pieces = self._pieces()
+        owners = {peer for peer, _ in pieces}
+        outside = self.peers.outside(before.outside_peers, nodes) & owners
+        network, broadcast = range_of(self._numbers)
+        whole = [(network + 1, broadcast - 1)]
+        whole += [range_of(self._plan.prefix)] if self._plan.prefix else []
+        foreign = in_families((piece for peer, piece in pieces if peer in outside), self._plan)
+        ranges = PodRanges(tuple(subtract(whole, foreign)), outside)
+        if self._ipam is not None:
+            records = self._records(owners)
+            ranges = replace(
+                ranges,
+                only_pods=only_pods(pieces, records, self._plan),
+                records=records,
+                coverage=self._coverage(records, owners),
+            )
+        self._policy.set_ranges(ranges)
+
+    def _pieces(self) -> list[tuple[int, Range]]:
+        if (ipam := self._ipam) is None:
+            return []
+        entries = ipam.allocator.durable_ring
+        self._tokens = {each.token: each.peer for each in entries}
+        pieces = Ring(ipam.universe.range, 0, entries).all_pieces()
+        return [(entry.peer, (start, end - 1)) for entry, (start, end) in pieces if start < end]
+
+    def _records(self, owners: set[int]) -> dict[int, NodeRecord]:
+        """Return the peers' records. An owner that is down or starting keeps its last one."""
+        before = self._policy.ranges.records
+        records = {peer: each for peer, each in before.items() if peer in owners}
+        for name in self._mesh.old_routers():
+            records.pop(int(name), None)
+        for name, info in self._mesh.peer_infos().items():
+            if info.pods == PENDING:
+                continue
+            if (found := NodeRecord.decode(info.pods) if info.node else None) is None:
+                records.pop(int(name), None)
+                continue
+            known, records[int(name)] = before.get(int(name), found), found
+            if found.request not in (0, known.request):
+                self._policy.confirmations.owe(name, found.request, [])
+        if self._own is not None:
+            records[self._peer] = self._own
+        return records
+
+    def _coverage(self, records: dict[int, NodeRecord], owners: set[int]) -> Coverage:
+        cache, peers = self._kube.node_cache, self._mesh.peers
+        infos, old = self._mesh.peer_infos(), set(self._mesh.old_routers())
+        present = {int(each) for each in peers.reachable()}
+        recorded = {
+            each.node
+            for name, each in infos.items()
+            if int(name) in records or each.pods == PENDING
+        }
+        unrecorded = {each.node for each in infos.values() if each.node} - recorded
+        unrecorded.update(peer.nick.lower() for peer in map(peers.get, old) if peer)
+        removed, absent = set(), set()
+        for name, node in cache.nodes.items():
+            if name in recorded or name == cache.name:
+                continue
+            peer = int(PeerName.parse(node.peer)) if node.peer else None
+            if node.is_legacy or (peer is None and node.is_ready):
+                unrecorded.add(name)
+            elif peer is not None and peer not in present:
+                if owners and node.has_ring and peer not in owners:
+                    removed.add(name)
+                elif peer not in records and not node.is_down:
+                    absent.add(name)
+        has_joined = not absent or (bool(owners) and len(present) > 1)
+        self._is_settled |= (
+            cache.is_synced and has_joined and len(present) <= len({*infos, *old}) + 1
+        )
+        return Coverage(
+            frozenset(cache.nodes.keys() & unrecorded | (absent if self._is_settled else set())),
+            port_namespaces(records.values()),
+            frozenset(removed - unrecorded if self._is_settled else ()),
+            self._is_settled,
+        )

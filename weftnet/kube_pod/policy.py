@@ -1,0 +1,240 @@
+"""Network policy as a part of the node: its inputs, and the steps that wait for it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from ipaddress import IPv4Network
+from pathlib import Path
+from typing import Final
+
+import anyio
+from anyio.abc import TaskStatus
+from msgspec.structs import replace
+
+from weftnet.base.address_plan import parse_plan
+from weftnet.base.errors import CniError, NftError
+from weftnet.base.names import format_peer
+from weftnet.base.shared_run import SharedRun
+from weftnet.base.trigger import Trigger
+from weftnet.cni.cni_record import CniRecord
+from weftnet.cni.codes import Code
+from weftnet.cni.request import Request
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.records import Attachment
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.doctor.kubernetes import policy_controller
+from weftnet.host.service import HostService
+from weftnet.ipam.service import IpamService
+from weftnet.kube_api.events import NodeEvents
+from weftnet.kube_api.nodes import ClusterNode
+from weftnet.kube_pod.pod_ranges import RangeTracker
+from weftnet.kube_pod.service import KubeService
+from weftnet.linux.netns import Netns
+from weftnet.options.common import DEFAULT_RANGE
+from weftnet.options.node import ControlOptions
+from weftnet.policy.faults import of_old_routers
+from weftnet.policy.knowledge.aliases import Host
+from weftnet.policy.knowledge.channel import PodChannel
+from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
+from weftnet.policy.knowledge.pod_lookup import PodLookup
+from weftnet.policy.queries.live import LiveQueries
+from weftnet.policy.revocation import Revoker
+from weftnet.policy.rules.addresses import canonical_addresses, families_of, preferred
+from weftnet.policy.rules.modes import Modes
+from weftnet.policy.service import NotEnforcedError, PolicyService, PolicySettings
+from weftnet.policy.status import PolicyView, audit_warnings
+from weftnet.policy.watch.service import ClusterWatch
+
+_RETRY_S: Final = 60.0
+#: The part of CNI_ARGS that only runtimes of Kubernetes send.
+_UID: Final = "K8S_POD_UID"
+
+
+class PolicyPart:
+    """The enforcement of network policy, connected to the other parts of the node."""
+
+    def __init__(
+        self,
+        options: ControlOptions,
+        kube: KubeService,
+        mesh: MeshService,
+        attachments: Attachments,
+        host: HostService,
+        ipam: IpamService | None,
+    ) -> None:
+        self._nodes_listed = anyio.Event()
+        self._attachments = attachments
+        self._host = host
+        self._kube = kube
+        self._mesh = mesh.node
+        plan = self._plan = parse_plan(options.ipalloc_range6, options.ip_families)
+        self._ends_connections = options.policy_end_connections
+        self._preparing = SharedRun(self._prepare_host)
+        modes = Modes(audit=options.policy_audit, own_node=options.policy_own_node)
+        state, resolvers = Path(options.db_prefix).parent, options.policy_resolvers.split(",")
+        pod_range = options.ipalloc_range or DEFAULT_RANGE
+        lookup = PodLookup(kube.api, pod_range, self._plan)
+        self.service = PolicyService(
+            PolicySettings(
+                kube.api,
+                kube.node,
+                options.bridge,
+                state,
+                lookup,
+                modes,
+                canonical_addresses(resolvers),
+                domain_minimum_s=options.policy_domain_min_ttl,
+            ),
+            lambda listener: PodChannel(mesh.node, lambda: self._ranges.peers.old, listener),
+            self._own_host,
+        )
+        own = self.service.denials
+        self.cluster_denials = ClusterWatch(mesh.node, kube.node_cache, own.recent)
+        kube.denials_key = self.cluster_denials.key
+        self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
+        self._ranges = RangeTracker(
+            self.service,
+            kube,
+            mesh,
+            ipam,
+            attachments,
+            host,
+            IPv4Network(pod_range, strict=False),
+            plan,
+        )
+        attachments.announce = host.addresses.announce = self._ranges.announce
+        own_pods = self.service.own
+        mesh.signals.topology_changed.connect(lambda _: own_pods.mesh_changed(len(mesh.node.peers)))
+
+    async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
+        """Enforce the policies until cancelled."""
+        async with anyio.create_task_group() as tasks:
+            self._ranges.update()
+            tasks.start_soon(self._ranges.run)
+            events = NodeEvents(self._kube.api, self._kube.node)
+            tasks.start_soon(self.service.stale_events.run, events, self._kube.node_cache)
+            tasks.start_soon(self._follow_nodes)
+            await tasks.start(self.service.run)
+            self._attachments.registry.watch(lambda _: self._update_pods())
+            tasks.start_soon(self.cluster_denials.run)
+            if self._ends_connections:
+                tasks.start_soon(self._end_connections)
+            task_status.started()
+
+    async def view(self) -> PolicyView:
+        """Return the state of enforcement, with the extent of audit mode and risky peers."""
+        view, rules = await self.service.view(), self.service.denials.enforced.rules
+        audit = audit_warnings(rules.modes, rules.namespaces)
+        old = self._mesh.old_routers() if view.policies and self._plan.prefix else []
+        names = [
+            format_peer(peer.name, peer.nick) for peer in map(self._mesh.peers.get, old) if peer
+        ]
+        return replace(view, warnings=(*view.warnings, *audit, *of_old_routers(names)))
+
+    async def verify(self, args: Mapping[str, str]) -> None:
+        """Let the pod with these CNI_ARGS get its interface once its policies are verified.
+
+        Raises:
+            CniError: they cannot be; the runtime retries.
+        """
+        if _UID in args and (pod := _pod_of(args)).pod:
+            try:
+                await self.service.wait_verified(pod)
+            except NotEnforcedError as err:
+                raise CniError(Code.TRY_AGAIN, str(err)) from err
+
+    async def admit(self, request: Request) -> None:
+        """Let a new pod start once its rules are enforced; wait briefly for old nodes.
+
+        Raises:
+            CniError: the rules are not enforced on this node; the runtime retries.
+        """
+        if f"{_UID}=" not in request.variables.get("CNI_ARGS", ""):
+            return
+        container = request.variables.get("CNI_CONTAINERID", "")
+        new = [
+            _attached(each)
+            for each in self._attachments.registry.records
+            if each.container == container
+        ]
+        try:
+            await self.service.wait_enforced(new)
+            await self.service.wait_confirmed(new)
+            await self._preparing.join(new)
+        except (NftError, NotEnforcedError) as err:
+            raise CniError(Code.TRY_AGAIN, str(err)) from err
+
+    async def _prepare_host(self, pods: list[list[Attached]]) -> None:
+        """Delete the conntrack entries of new pods' addresses, and apply their ports' rules."""
+        addresses = [address for pod in pods for each in pod for address in each.addresses]
+        await self.service.delete_stale_flows(addresses)
+        # last, since the attachment has already started to apply these rules
+        await self._host.apply_ports(self._attachments.registry.ports())
+
+    async def _end_connections(self) -> None:
+        # the saved snapshot may lack pods, policies and Nodes that allow a connection
+        await self.service.established.wait()
+        await self._nodes_listed.wait()
+        await self.service.next_round()
+        revoker = Revoker(self.service.rounds, self._open_netns)
+        self.service.applied.connect(revoker.notify)
+        await revoker.run()
+
+    def _open_netns(self, address: str) -> Netns | None:
+        """Open the network namespace of the container with an address. Blocks."""
+        for record in self._attachments.registry.records:
+            if record.netns and any(str(each.ip) == address for each in record.addresses):
+                netns = self._attachments.host.files.netns(record.netns)
+                if netns.ident == record.netns_id:
+                    return netns
+                netns.close()
+        return None
+
+    def _update_pods(self) -> None:
+        self.service.set_attached(map(_attached, self._attachments.registry.records))
+
+    def _own_host(self) -> Host:
+        own = self._kube.node_cache.own
+        exposed = tuple(str(each.address.ip) for each in self._host.exposed)
+        return () if own is None else _host_of(own)[0], exposed
+
+    async def _follow_nodes(self) -> None:
+        """Pass on the addresses of changed Nodes, those of a whole list at once."""
+        changes: dict[str, Host | None] = {}
+        changed = Trigger()
+
+        def note(old: ClusterNode | None, new: ClusterNode | None) -> None:
+            if node := new or old:
+                changes[node.name] = None if new is None else _host_of(new)
+                changed.set()
+
+        self._kube.node_cache.follow(note)
+        await changed.wait()
+        while True:
+            self.service.change_nodes(changes)
+            self._nodes_listed.set()
+            changes.clear()
+            await changed.wait()
+
+    async def has_taken_over(self) -> None:
+        """Wait until our policies are enforced, and no controller of Weave Net runs any more."""
+        await self.service.established.wait()
+        while policy_controller() is not None:  # noqa: ASYNC110  it would put its rules back
+            await anyio.sleep(_RETRY_S)
+
+
+def _host_of(node: ClusterNode) -> Host:
+    listed = canonical_addresses([node.address, *node.addresses])
+    first = tuple(preferred(listed, each) for each in families_of(listed))
+    return first, canonical_addresses(node.bridge_addresses)
+
+
+def _pod_of(args: Mapping[str, str]) -> PodRef:
+    name = args.get("K8S_POD_NAME", "")
+    key = f"{args.get('K8S_POD_NAMESPACE', 'default')}/{name}" if name else ""
+    return PodRef(key, args.get(_UID, ""))
+
+
+def _attached(record: Attachment) -> Attached:
+    pod, addresses = _pod_of(CniRecord.of(record).pod), (str(each.ip) for each in record.addresses)
+    return Attached(record.host_ifname, tuple(addresses), pod.pod, pod.uid)

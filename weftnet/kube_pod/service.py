@@ -1,0 +1,440 @@
+"""The tasks that a node has only in a pod of Kubernetes, with the pod's readiness and Events.
+
+Control reports the readiness to the supervisor. The API server and a peer have to be reached once,
+which proves the pod's settings. Their later absence is not this pod's fault, and leaves it ready.
+
+Source of truth: docs/design/cluster.md#readiness.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from ipaddress import IPv4Network
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from weftnet.api.node_view import Observe
+from weftnet.api.views.warnings import warnings
+from weftnet.base.address_plan import AddressPlan
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import ConfigError
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.base.sdnotify import Notifier
+from weftnet.base.standby import report_unready
+from weftnet.base.text import list_some
+from weftnet.base.timer_scale import scaled
+from weftnet.cni.install import plugin_directory
+from weftnet.cni.readiness import Readiness
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
+from weftnet.control.membership.mesh_service import MeshService
+from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
+from weftnet.host.address_spec import parse_specs
+from weftnet.host.overlap import parse_allowed
+from weftnet.host.service import HostService
+from weftnet.ipam.address import Cidr
+from weftnet.ipam.service import IpamService
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.nodes import ClusterNode, Groups
+from weftnet.kube_api.own_node import Facts
+from weftnet.kube_api.peer_list import Member
+from weftnet.kube_api.service import ClusterService
+from weftnet.kube_pod.checks import RangeCheck, other_pod_ranges, unusable_address
+from weftnet.kube_pod.cni_files import CniFiles
+from weftnet.kube_pod.pod_network import PodNetworkSetup
+from weftnet.kube_pod.settings import KubeSettings
+from weftnet.mesh.endpoints import host_of
+from weftnet.mesh.interface import Mesh
+from weftnet.options.node import ControlOptions
+from weftnet.state.store import StateStore
+
+#: Polling interval for the host's CNI files and routes, and for the readiness of a ready pod.
+_POLL_S: Final = scaled(5.0)
+
+#: Time for neighbours to gossip the ring, before the API server is consulted.
+_RING_WAIT_S: Final = 0.5
+_RING_POLL_S: Final = 0.02
+
+_MEMBERS: Final = "kube_members"
+
+log = logging.getLogger(__name__)
+_UNREADY_POLL_S: Final = (0.05, 1.0)
+
+#: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
+#: A stale view has an Event of its own, which is sent when that is possible.
+_NO_EVENT: Final = (
+    WarningCode.OWNER_UNREACHABLE,
+    WarningCode.API_UNREACHABLE,
+    WarningCode.POLICY_STALE,
+)
+#: These also appear for a moment while a peer's pod starts or is replaced.
+_TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE, WarningCode.KEY_REFUSED)
+
+
+class KubeService:
+    """The tasks of a node in a pod of Kubernetes, next to the network itself.
+
+    ``problem`` returns the node's response to CNI's STATUS. ``mtu`` returns the bridge's MTU, 0
+    while there is no router. ``host_key`` returns the text by which the Node lists its key, if any.
+
+    Raises:
+        ConfigError: the pod's environment cannot be read.
+    """
+
+    def __init__(
+        self,
+        options: ControlOptions,
+        mesh: MeshService,
+        ipam: IpamService | None,
+        plan: AddressPlan,
+        host: HostService,
+        problem: Readiness,
+        mtu: Callable[[], int],
+        observe: Observe,
+        store: StateStore,
+        host_key: Callable[[], str] = str,
+    ) -> None:
+        self._mtu = mtu
+        self._host_key = host_key
+        #: The key for the exchange of denied connections, which the Node lists too.
+        self.denials_key = ""
+        settings = KubeSettings.of(os.environ, options)
+        self._settings = settings
+        self._expects_npc = options.expect_npc
+        self._ipam = ipam
+        self._host = host
+        self._peer = str(mesh.node.options.name)
+        self._problem = problem
+        self._dials_nodes = not options.peers
+        #: False if the request for the bridge's address starts an election, or may need no ring.
+        self._awaits_ring = not options.ipalloc_init and list(settings.expose) == parse_specs([])
+        self._range = None if ipam is None else _network(ipam.universe)
+        self._plan = plan
+        self._ranges = () if self._range is None else plan.ranges(self._range)
+        allowed = parse_allowed(options.allow_overlap or ())
+        self._range_check = RangeCheck(self._ranges, options.bridge, allowed)
+        plugins = plugin_directory(settings.plugins)
+        self._files = CniFiles(plugins, settings.networks, settings.conflist)
+        expose = None if ipam is None else host.addresses.expose
+        self._setup = PodNetworkSetup(
+            settings, self._files, expose, self._ring_wait, self._obstacle
+        )
+        self.api = Api(settings.server)
+        self._cluster = ClusterService(
+            self.api,
+            settings.namespace,
+            settings.node,
+            ClusterMember(mesh, ipam, observe, store, mtu),
+            self._facts,
+            sync_targets=not options.peers,
+            may_seed=not options.ipalloc_init,
+        )
+        self._readiness = PodReadiness(self._cluster, mesh.node, self._local_fault)
+        self.node_cache = self._cluster.node_cache
+        self._by_address: Groups[str] = Groups()
+        self.node_cache.follow(self._node_changed)
+
+    async def run(self) -> None:
+        """Serve until cancelled. No error of the API server or the host ends the service."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._cluster.run)
+            tasks.start_soon(self._readiness.run)
+            await self._setup.run()
+            while True:
+                await anyio.sleep(_POLL_S)
+                await anyio.to_thread.run_sync(self._files.repair)
+                await self._range_check.refresh()
+
+    async def admit(self) -> None:
+        """Raise CniError unless the node has begun to serve pods, or does so in a moment."""
+        await self._setup.admit()
+
+    def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
+        if (old and old.addresses) != (new and new.addresses) and (node := new or old):
+            self._by_address.put(node.name, None if new is None else new.address)
+            self._range_check.node_changed(old, new)
+
+    def _facts(self) -> Facts:
+        return Facts(
+            self._peer,
+            self._mtu(),
+            tuple(str(each.address.ip) for each in self._host.exposed),
+            has_ring=self._ipam is not None and self._ipam.allocator.has_ring,
+            revision=self._settings.revision,
+            serves=self.serves,
+            was_ready=self._readiness.reached.is_set(),
+            host_key=self._host_key(),
+            denials_key=self.denials_key,
+        )
+
+    def _local_fault(self) -> str:
+        """Return why no pod can start on this node; "" if one can."""
+        if self._setup.waits_for:
+            return f"pods are not served yet: {self._setup.waits_for}"
+        if self._files.warning is not None:
+            return str(self._files.warning)
+        return "" if (problem := self._problem()) is None else problem.reason
+
+    async def _obstacle(self) -> str:
+        """Return why the node must not begin to serve pods; "" if it may."""
+        if found := service_overlap(self._ranges, os.environ):
+            return found.sentence()
+        if self._ipam is not None:
+            await self._range_check.refresh()
+            for overlap in self._range_check.overlaps():
+                if overlap.holds_back(self._ipam.view().status):
+                    return str(overlap.warning)
+        return "" if (problem := self._problem()) is None else problem.reason
+
+    def _ring_wait(self) -> str:
+        """Return for whom the node waits to get the IPAM ring; "" if it does not wait."""
+        if self._ipam is None or self._ipam.allocator.has_ring or not self._awaits_ring:
+            return ""
+        if not self._cluster.nodes:
+            return "the list of Nodes has not arrived from the API server"
+        if not (seed := self._cluster.seed_node):
+            return "no node has initialised the IPAM ring, or sent it to this one"
+        return (
+            f"the IPAM ring has not arrived from the Node {seed}; check that its pod runs and can "
+            "be reached, or delete that Node if it is gone"
+        )
+
+    @property
+    def serves(self) -> bool:
+        """Whether the node has begun to serve pods."""
+        return self._setup.done.is_set()
+
+    @property
+    def node(self) -> str:
+        """The name of this host's Node."""
+        return self._settings.node
+
+    def nodes(self) -> Iterable[ClusterNode]:
+        """Return all known Nodes."""
+        return self._cluster.nodes.values()
+
+    @property
+    def node_address(self) -> str:
+        """The address of this host's Node; "" while it is not known."""
+        return self._cluster.node_address
+
+    @property
+    def knows_mtus(self) -> bool:
+        """Whether the MTUs of the cluster's nodes have been read."""
+        return self._cluster.lowest_mtu is not None
+
+    def pod_mtu(self) -> int:
+        """Return the MTU for new pods, the smallest of the cluster; 0 stands for the bridge's."""
+        narrowest, ours = self._cluster.lowest_mtu, self._mtu()
+        return 0 if narrowest is None or narrowest[0] >= ours else narrowest[0]
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield the warnings about this node's part in the cluster."""
+        if self._setup.waits_for:
+            text = f"pods are not served yet: {self._setup.waits_for}"
+            yield NodeWarning(WarningCode.PODS_NOT_SERVED, text)
+        yield from self._cluster_warnings()
+        if self._files.warning is not None:
+            yield self._files.warning
+        if (other := first_network(self._settings.networks)) is not None:
+            yield NodeWarning(WarningCode.OTHER_CNI_NETWORK, other.detail, other.remedy)
+        if not self._expects_npc and (controller := policy_controller()) is not None:
+            yield NodeWarning(WarningCode.WEAVE_NPC_RUNNING, controller.detail, controller.remedy)
+        if self.node_cache.is_deleted:
+            yield NodeWarning(WarningCode.NOT_A_MEMBER, self.node_cache.problem())
+        elif problem := self._cluster.problem():
+            text = f"the API server cannot be watched: {problem}"
+            yield NodeWarning(WarningCode.API_UNREACHABLE, text)
+        if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu) is not None:
+            yield NodeWarning(
+                WarningCode.POD_MTU_REDUCED,
+                f"new pods get the MTU {mtu} of the node {narrowest[1]}, not {self._mtu()}",
+                "WEAVE_MTU sets one for all",
+            )
+
+    def _cluster_warnings(self) -> Iterator[NodeWarning]:
+        """Yield warnings about overlapping ranges, and about this Node's address and podCIDR."""
+        nodes = self._cluster.nodes
+        yield from (each.warning for each in self._range_check.overlaps())
+        if (own := nodes.get(self._settings.node)) is None:
+            return
+        alike = self._by_address[own.address]
+        if self._dials_nodes and (found := unusable_address(own, alike, len(nodes))):
+            yield found
+        if self._settings.checks_pod_cidr and self._range:
+            yield from other_pod_ranges(own, self._range, self._plan)
+
+
+def _network(universe: Cidr) -> IPv4Network:
+    return IPv4Network((universe.addr, universe.prefix_len), strict=False)
+
+
+class ClusterMember:
+    """This node as a :class:`weftnet.kube_api.reconciler.LocalNode`.
+
+    ``ipam`` is None if addresses are not allocated.
+    """
+
+    def __init__(
+        self,
+        mesh: MeshService,
+        ipam: IpamService | None,
+        observe: Observe,
+        store: StateStore,
+        mtu: Callable[[], int],
+    ) -> None:
+        self._mtu = mtu
+        self._mesh = mesh
+        self._ipam = ipam
+        self._observe = observe
+        self._store = store
+        self._event_filter = EventFilter()
+        self.peer = str(mesh.node.options.name)
+
+    @property
+    def mtu(self) -> int:
+        """The bridge's MTU, 0 while there is no router."""
+        return self._mtu()
+
+    async def warnings(self) -> list[NodeWarning]:
+        """Return the warnings that are worth an Event."""
+        return self._event_filter.select(warnings(await self._observe(0)))
+
+    def has_ring(self) -> bool:
+        """Return whether the node has a ring, or needs none."""
+        return self._ipam is None or self._ipam.allocator.has_ring
+
+    def owners(self) -> frozenset[str]:
+        """Return the peers that own a part of the ring."""
+        ring = () if self._ipam is None else self._ipam.allocator.durable_ring
+        return frozenset(str(PeerName.from_int(peer)) for peer in {each.peer for each in ring})
+
+    def reaches(self, peer: str) -> bool:
+        """Return whether a peer is in the mesh."""
+        return PeerName.parse(peer) in self._mesh.node.peers.reachable()
+
+    def count_peers(self) -> int:
+        """Return the number of peers in the mesh."""
+        return len(self._mesh.node.peers.reachable())
+
+    def load_members(self) -> list[Member]:
+        """Return the members that the last run has stored."""
+        try:
+            return msgspec.json.decode(self._store.setting(_MEMBERS) or "[]", type=list[Member])
+        except msgspec.DecodeError:
+            return []
+
+    async def store_members(self, members: list[Member]) -> None:
+        """Store the members for the next run. Raises ConfigError."""
+        text = msgspec.json.encode(members).decode()
+        await anyio.to_thread.run_sync(self._store.set_setting, _MEMBERS, text)
+
+    def seed_ring(self) -> None:
+        """Initialise the ring with this peer as the owner of the whole range."""
+        if self._ipam is not None:
+            self._ipam.seed_ring()
+
+    def is_thin_with(self, nodes: int) -> bool:
+        """Return whether the mesh is thin, or will be with so many nodes."""
+        mesh = self._mesh.node
+        return mesh.is_thin or (mesh.options.may_be_thin and nodes > mesh.options.full_mesh_limit)
+
+    def failing_peers(self) -> frozenset[str]:
+        """Return the IP addresses whose last connection attempt has failed."""
+        targets = self._mesh.node.targets()
+        return frozenset(host_of(each.addr) for each in targets if each.last_error)
+
+    async def connect(self, peers: list[str]) -> None:
+        """Connect to these peers instead of others, and wait briefly for each first attempt.
+
+        Then wait a moment more for neighbours to gossip the ring.
+        """
+        errors = await self._mesh.connect(peers, replace=True)
+        if errors:
+            raise ConfigError(errors[0])
+        await self._mesh.wait_for_first_attempts()
+        with anyio.move_on_after(_RING_WAIT_S):
+            while True:
+                await anyio.sleep(_RING_POLL_S)
+                if not self._mesh.node.connection_count or self.has_ring():
+                    return
+
+    async def take_over(self, peer: str) -> int:
+        """Take over the addresses of a removed peer; return their number."""
+        return 0 if self._ipam is None else await self._ipam.take_over(peer)
+
+
+class PodReadiness:
+    """The readiness of one control process. ``local_fault`` returns why no pod can start here."""
+
+    def __init__(
+        self,
+        cluster: ClusterService,
+        mesh: Mesh,
+        local_fault: Callable[[], str],
+    ) -> None:
+        self._cluster = cluster
+        self._mesh = mesh
+        self._local_fault = local_fault
+        self._has_joined = False
+        #: Set when the pod is ready for the first time.
+        self.reached = anyio.Event()
+
+    async def run(self) -> None:
+        """Report each change of the readiness until cancelled."""
+        notifier, backoff = Notifier(), Backoff(*_UNREADY_POLL_S)
+        reported = None
+        while True:
+            reason = self._local_fault() or self._cluster.access_problem() or self._isolation()
+            if reason != reported and report_unready(notifier, reason):
+                if reason and self.reached.is_set():
+                    log.warning("the pod is not ready", extra=kv(reason=reason))
+                reported = reason
+            if not reason:
+                self.reached.set()
+            await anyio.sleep(backoff.next_delay() if reason else _POLL_S)
+
+    def _isolation(self) -> str:
+        """Return which nodes should have been reached, if none has been since the start."""
+        if self._has_joined:
+            return ""
+        mesh = self._mesh
+        # our own dials count too: in a thin mesh nobody dials a node that has never joined
+        is_refused = mesh.password_mismatches > 0
+        # a first or a new password splits the network until the update has reached all nodes
+        self._has_joined = (is_refused and mesh.options.password is not None) or any(
+            each.state == "established" for each in mesh.connections()
+        )
+        if self._has_joined:
+            return ""
+        if (others := self._cluster.other_routers()) is None:
+            return self._cluster.problem() or "the list of peers has not been read yet"
+        if not others:
+            return ""
+        remedy = "see 'weft status connections'"
+        if is_refused:
+            remedy = "put their password into the Secret weave-passwd, and delete this pod"
+        return f"none of the other nodes is connected ({list_some(others)}); {remedy}"
+
+
+class EventFilter:
+    """A filter for the node's warnings, which are polled at a fixed interval."""
+
+    def __init__(self) -> None:
+        self._previous: set[tuple[WarningCode, str]] = set()
+
+    def select(self, found: Sequence[NodeWarning]) -> list[NodeWarning]:
+        """Return the warnings that are worth an Event; transient ones from their second poll on."""
+        previous, self._previous = self._previous, {(each.code, each.subject) for each in found}
+        return [
+            each
+            for each in found
+            if each.code.severity is not Severity.INFO
+            and each.code not in _NO_EVENT
+            and (each.code not in _TRANSIENT or (each.code, each.subject) in previous)
+        ]

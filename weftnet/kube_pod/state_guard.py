@@ -1,0 +1,242 @@
+"""The guard that keeps a node from using the state of another cluster or Node.
+
+Before the state is used, the API server is asked about its owner (:mod:`weftnet.kube_api.owner`). A
+foreign state is set aside. Without a response the node starts from its state, and keeps asking. If
+there is a reason for suspicion, it meanwhile connects to no peer and starts no pod. If the state
+then proves to be foreign, the guard stores that and stops the node, which the kubelet starts again.
+
+The files of a foreign state move into a new directory next to them. The state file goes last, so
+the next start repeats a run that was interrupted.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import random
+import shutil
+import signal
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+
+from weftnet.base.backoff import Backoff
+from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.base.files import sync_directory
+from weftnet.base.log import kv
+from weftnet.cni import install
+from weftnet.cni.readiness import LastReady
+from weftnet.cni.service import CNI_SOCKET
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.identity import bridge_mac
+from weftnet.control.run_lock import RunLock
+from weftnet.host.addresses.reconciler import withdraw
+from weftnet.host.files import HostFiles
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import BACKOFF_S, ApiError
+from weftnet.kube_api.events import NodeEvents
+from weftnet.kube_api.owner import Owner, Verdict, check_owner, read_authorities
+from weftnet.kube_pod.addressing import cache as addressing
+from weftnet.kube_pod.settings import KubeSettings
+from weftnet.migration.weave_file import at_default_paths
+from weftnet.options.node import ControlOptions
+from weftnet.policy.domains import journal
+from weftnet.policy.knowledge import snapshot
+from weftnet.state.file import wal_path
+from weftnet.state.password_record import PasswordRecord
+from weftnet.state.store import StateStore, state_path
+
+log = logging.getLogger(__name__)
+
+_SETTING: Final = "kube_owner"
+#: Longest delay of the start by a silent API server, without and with a suspicion.
+_START_S: Final = 2.0
+_SUSPICIOUS_START_S: Final = 10.0
+#: Polling interval for changes of ca.crt, which has both CAs during a rotation.
+_POLL_S: Final = 60.0
+
+
+class _Record(msgspec.Struct, frozen=True):
+    """The stored owner. ``foreign`` is the reason once the state has proved to be foreign."""
+
+    owner: Owner
+    foreign: str = ""
+
+
+class StateGuard:
+    """The guard of one state. The constructor blocks, and has to run before the state is opened.
+
+    Raises:
+        ConfigError, PlatformError: a foreign state cannot be set aside.
+    """
+
+    def __init__(self, options: ControlOptions, settings: KubeSettings) -> None:
+        self._options = options
+        self._settings = settings
+        self._api = Api(settings.server)
+        self._record = _load(options.db_prefix)
+        #: Why the state may be foreign; "" if it may be used.
+        self._suspicion = ""
+        self._problem = ""
+        #: The message of an Event that is still to be sent.
+        self._event = ""
+        self._confirmed = anyio.Event()
+        if self._record is not None:
+            with ThreadPoolExecutor(1) as pool:  # this thread's event loop is blocked by this call
+                pool.submit(self._check_at_start, self._record).result()
+
+    @property
+    def is_suspicious(self) -> bool:
+        """Whether peers and new pods have to wait for :meth:`wait_confirmed`."""
+        return bool(self._suspicion)
+
+    async def wait_confirmed(self) -> None:
+        """Wait until the API server has confirmed that the state is this node's."""
+        await self._confirmed.wait()
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield a warning while the state is under suspicion."""
+        if self._suspicion:
+            yield NodeWarning(
+                WarningCode.STATE_UNCONFIRMED,
+                f"the state may not be this node's, since {self._suspicion}; peers and new pods "
+                f"wait for the API server: {self._problem}",
+            )
+
+    async def run(self, store: StateStore) -> None:
+        """Confirm and store the state's owner, and again when the CAs change, until cancelled."""
+        while True:
+            verdict = await self._store_verdict(store)
+            if verdict.foreign:
+                log.error("foreign state; stopping to set it aside", extra=kv(why=verdict.foreign))
+                self._stop_node()
+                return
+            self._suspicion = ""
+            self._confirmed.set()
+            if message := self._event:
+                self._event = ""
+                events = NodeEvents(self._api, self._settings.node)
+                await events.record("StateSetAside", message, verdict.node_uid, warning=True)
+            known = verdict.owner.authorities
+            while read_authorities(self._api.server) == known:  # noqa: ASYNC110  polls a file
+                await anyio.sleep(_POLL_S)
+
+    def _check_at_start(self, record: _Record) -> None:
+        suspicion = record.owner.suspicion(self._settings.node, read_authorities(self._api.server))
+        timeout_s = _SUSPICIOUS_START_S if suspicion else _START_S
+        verdict = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
+        if foreign := record.foreign if verdict is None else verdict.foreign:
+            directory = set_aside(self._options, self._settings.networks)
+            self._record = None
+            self._event = f"the node starts afresh; its state was moved to {directory}: {foreign}"
+            log.warning("state set aside", extra=kv(to=directory, reason=foreign))
+        elif verdict is None:
+            self._suspicion = suspicion
+            for each in self.warnings():
+                log.warning(each.line)
+
+    async def _ask(self, stored: Owner, timeout_s: float) -> Verdict | None:
+        self._problem = f"no response in {timeout_s:g} s"
+        with anyio.move_on_after(timeout_s):
+            try:
+                return await check_owner(self._api, self._settings.node, stored)
+            except ApiError as err:
+                self._problem = str(err)
+        return None
+
+    async def _store_verdict(self, store: StateStore) -> Verdict:
+        """Return the API server's verdict once it is on disk, however long that takes."""
+        backoff = Backoff(*BACKOFF_S, random.SystemRandom())
+        stored = None if self._record is None else self._record.owner
+        while True:
+            try:
+                verdict = await check_owner(self._api, self._settings.node, stored)
+                owner = stored if verdict.foreign and stored else verdict.owner
+                if (record := _Record(owner, verdict.foreign)) != self._record:
+                    await anyio.to_thread.run_sync(_save, store, record)
+                    self._record = record
+            except (ApiError, ConfigError) as err:
+                self._problem = str(err)
+                await anyio.sleep(getattr(err, "retry_after_s", 0.0))
+                await self._api.backoff.sleep(backoff.next_delay())
+            else:
+                return verdict
+
+    def _stop_node(self) -> None:
+        """Stop the router too, which would restore the old bridge under a restarted control."""
+        is_supervised = RunLock(self._options.control_socket).holder() == os.getppid() > 0
+        os.kill(os.getppid() if is_supervised else os.getpid(), signal.SIGTERM)
+
+
+def _load(db_prefix: str) -> _Record | None:
+    if not state_path(db_prefix).exists():
+        return None
+    try:
+        with StateStore.open(db_prefix) as store:
+            text = store.setting(_SETTING)
+        return None if text is None else msgspec.json.decode(text, type=_Record)
+    except (ConfigError, msgspec.DecodeError):
+        return None  # no evidence; the start reports a file that cannot be used
+
+
+def _save(store: StateStore, record: _Record) -> None:
+    store.set_setting(_SETTING, msgspec.json.encode(record).decode())
+
+
+def set_aside(options: ControlOptions, networks: Path) -> Path:
+    """Remove the bridge and its rules, and move the state away; return its new directory.
+
+    ``networks`` is the directory of the network list. Blocks; do not call it on an event loop.
+
+    Raises:
+        ConfigError: a file cannot be moved.
+        PlatformError: the bridge cannot be removed.
+    """
+    state = state_path(options.db_prefix)
+    directory = state.parent
+    names = (*install.RECORDS, snapshot.FILE, journal.FILE, addressing.FILE)
+    files = [directory / name for name in names] + [PasswordRecord(options.db_prefix).path]
+    # if Weave Net has run here since, bridge and list serve its pods
+    if not at_default_paths(HostFiles.of(options.host_root, options.proc_path)):
+        _clear_host(options.bridge)
+        with suppress(OSError):
+            if install.is_managed((networks / install.CONFLIST).read_bytes()):
+                files.append(networks / install.CONFLIST)  # or the Node would be Ready
+    try:
+        LastReady(options.control_socket.with_name(CNI_SOCKET)).forget()
+        prefix = f"set-aside-{datetime.now(UTC):%Y%m%d}-"
+        target = Path(tempfile.mkdtemp(prefix=prefix, dir=directory))
+        for path in (*files, wal_path(state), state):
+            if path.exists():
+                shutil.move(path, target)
+        sync_directory(target)
+        sync_directory(directory)
+    except OSError as err:
+        raise ConfigError(
+            f"the state in {directory} belongs to another cluster or Node, and cannot be set "
+            f"aside ({err}); empty that directory"
+        ) from err
+    return target
+
+
+def _clear_host(bridge: str) -> None:
+    """Remove the bridge, which has the old peer name and addresses, and the old policies."""
+    try:
+        try:
+            anyio.run(withdraw)
+        finally:
+            from weftnet.control.reset import Keep, clean
+
+            clean(bridge, Keep.WEAVE_NET)
+    except PlatformError as err:
+        if bridge_mac(bridge) is not None:
+            raise
+        log.warning("old rules not removed", extra=kv(reason=err))  # the node replaces them

@@ -1,0 +1,188 @@
+"""What the cluster has stored for the next pod, which the kubelet refreshes in this pod's volumes.
+
+The node follows the Secret's passwords. It warns of every other difference, which would otherwise
+show only when one node restarts.
+
+Source of truth: docs/design/cluster.md#stored-and-running-settings.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import anyio
+import anyio.to_thread
+import msgspec
+from nacl.exceptions import CryptoError
+from nacl.secret import SecretBox
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.files import replace_file
+from weftnet.base.log import kv
+from weftnet.base.text import list_some
+from weftnet.base.timer_scale import scaled
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.password import OLD_VARIABLE, VARIABLE, Password, take_password
+from weftnet.kube_pod.secret import COPY_KEY_VARIABLE, DIRECTORY_VARIABLE, read_secret, read_volume
+from weftnet.options.variables import SETTINGS
+
+#: How long a replaced password is accepted at least. Kubelets refresh a volume up to 90 s apart.
+GRACE_S: Final = scaled(180.0, power=2)
+_POLL_S: Final = scaled(5.0)
+#: The volume with the ConfigMaps, and the prefix of the variables that they had at the start.
+_SETTINGS_DIR: Final = "WEFT_SETTINGS_DIR"
+_AT_START: Final = "AT_START_"
+#: A file that vanishes with the Secret, if the Secret's own volume is one that keeps its files.
+_PROBE: Final = "WEFT_SECRET_PROBE"
+
+_GONE: Final = "the Secret with the password is gone, or has no keys"
+_FIRST_PASSWORD: Final = NodeWarning(
+    WarningCode.SECRET_NOT_APPLIED,
+    "the Secret weave-passwd has a password, but this node started without one and does not "
+    "encrypt; a node that restarts will not connect to it",
+    "turn encryption on with 'kubectl -n kube-system delete pods -l name=weave-net', or delete "
+    "the Secret",
+)
+
+log = logging.getLogger(__name__)
+
+
+class Passwords(msgspec.Struct, frozen=True):
+    """The last valid content of the Secret, and the password that it has ``replaced``."""
+
+    new: bytes
+    old: bytes
+    replaced: bytes = b""
+    replaced_at: float = 0.0
+
+    def __repr__(self) -> str:
+        return "Passwords()"
+
+    @classmethod
+    def of(cls, variables: Mapping[str, str]) -> Passwords:
+        """Read the passwords from their variables."""
+        new, old = (os.fsencode(variables.get(name, "")) for name in (VARIABLE, OLD_VARIABLE))
+        return cls(new, b"" if old == new else old)
+
+    def follow(self, stored: Passwords, now: float) -> Passwords:
+        """Return the state after the Secret was read."""
+        if stored.new != self.new:
+            return Passwords(stored.new, stored.old, self.new, now)
+        if now < self.replaced_at + GRACE_S:
+            return Passwords(stored.new, stored.old, self.replaced, self.replaced_at)
+        return Passwords(stored.new, stored.old)
+
+    def variables(self) -> dict[str, str]:
+        """Return the accepted passwords by their variables."""
+        return {
+            VARIABLE: os.fsdecode(self.new),
+            OLD_VARIABLE: os.fsdecode(self.old or self.replaced),
+        }
+
+
+class StoredSettings:
+    """The comparison for one control process. It puts the current passwords into ``environ``.
+
+    The file ``copy`` passes changed passwords on to a restarted control, which may find the Secret
+    gone. It is encrypted, and only this run of the container and its spare have the key. A node
+    that ``has_keys`` encrypts without the Secret.
+    """
+
+    def __init__(
+        self, environ: MutableMapping[str, str], copy: Path, *, has_keys: bool = False
+    ) -> None:
+        self._has_keys = has_keys
+        self._copy = copy
+        key = environ.pop(COPY_KEY_VARIABLE, "")
+        self._environ = dict(environ)
+        self._box = SecretBox(bytes.fromhex(key)) if key else None
+        self._passwords = Passwords.of(environ)
+        if self._box is not None:
+            with suppress(OSError, CryptoError):
+                content = self._box.decrypt(copy.read_bytes())
+                self._passwords = msgspec.msgpack.decode(content, type=Passwords)
+        self._saved = self._passwords
+        self.warnings: tuple[NodeWarning, ...] = ()
+        with suppress(KeyError, OSError):  # the Secret may have changed early in a long standby
+            age_s = time.time() - Path(environ[DIRECTORY_VARIABLE]).stat().st_mtime
+            self.check(time.monotonic() - max(age_s, 0))
+        self.check(time.monotonic())
+        if self._box is not None:
+            environ.update(self._passwords.variables())
+
+    async def run(self, change_password: Callable[[Password], None]) -> None:
+        """Follow the volumes until cancelled."""
+        while self._box is not None or _SETTINGS_DIR in self._environ:
+            await anyio.sleep(_POLL_S)
+            if password := await anyio.to_thread.run_sync(self.check, time.monotonic()):
+                log.info("passwords changed", extra=kv(accepts_old=password.old is not None))
+                change_password(password)
+
+    def check(self, now: float) -> Password | None:
+        """Read the volumes, and renew the warnings; return the passwords if they have changed."""
+        before = self._passwords.variables()
+        self.warnings = (*self._follow_secret(now), *_changed_variables(self._environ))
+        after = self._passwords.variables()
+        return None if after == before else take_password(None, after)
+
+    def _follow_secret(self, now: float) -> Iterator[NodeWarning]:
+        if self._box is None:
+            return
+        running = self._passwords
+        try:
+            stored = Passwords.of(read_secret(Path(self._environ[DIRECTORY_VARIABLE])))
+            probe = self._environ.get(_PROBE)
+            is_gone = not stored.new or (probe and not os.path.lexists(probe))
+            fault = _GONE if running.new and is_gone and not self._has_keys else ""
+        except ConfigError as err:
+            stored, fault = running, str(err)
+        if fault:
+            text = f"this node keeps running as it is, but its next pod will not start: {fault}"
+            remedy = "restore it" if fault == _GONE else ""
+            yield NodeWarning(WarningCode.SECRET_NOT_APPLIED, text, remedy)
+        if running.new:
+            self._passwords = running.follow(stored if stored.new else running, now)
+        elif stored.new and not self._has_keys:
+            yield _FIRST_PASSWORD
+        if self._passwords != self._saved:
+            try:
+                replace_file(self._copy, self._box.encrypt(msgspec.msgpack.encode(self._passwords)))
+                self._saved = self._passwords
+            except OSError as err:
+                text = f"{self._copy} cannot be written: {err.strerror}"
+                yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text, "check the disk")
+
+
+def _changed_variables(environ: Mapping[str, str]) -> Iterator[NodeWarning]:
+    """Warn of variables that the ConfigMaps would give the next pod with another value."""
+    try:
+        files = read_volume(Path(environ[_SETTINGS_DIR]))
+    except (KeyError, OSError):  # a manifest of one's own may lack the volume
+        return
+    stored = {name: os.fsdecode(value) for name, value in files.items() if name[0] != "."}
+    started = {
+        name.removeprefix(_AT_START): environ[name]
+        for name in environ
+        if name.startswith(_AT_START)
+    }
+
+    def is_changed(name: str) -> bool:
+        running = environ.get(name)
+        # the pod's own variables override the ConfigMaps, which override those of the kubelet
+        is_of_kubelet = name.startswith("KUBERNETES_SERVICE_") and name not in started
+        return stored.get(name) != running and (running == started.get(name) or is_of_kubelet)
+
+    if changed := sorted(filter(is_changed, stored | started)):
+        yield NodeWarning(
+            WarningCode.SETTINGS_NOT_APPLIED,
+            f"the ConfigMap {SETTINGS} or kubernetes-services-endpoint has changed since this pod "
+            f"started: {list_some(changed)}",
+            "undo the change, or apply it with 'kubectl -n kube-system rollout restart "
+            "daemonset/weave-net'",
+        )
