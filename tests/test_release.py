@@ -28,7 +28,7 @@ def run(tree: Path, *argv: str, **environ: str) -> subprocess.CompletedProcess[s
 def tree(tmp_path: Path) -> Path:
     """Return a copy of the files that the scripts read."""
     names = ("tools", "CHANGELOG.md", "pyproject.toml", "*.lock", "*.yaml", "*/version.py")
-    for file in tracked(*names, "docs/guides/node-container.md"):
+    for file in tracked(*names, "docs/start/install.md"):
         copy = tmp_path / file.relative_to(ROOT)
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)

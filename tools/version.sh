@@ -9,7 +9,7 @@ new=${1:-}
     die "give the version as in NEW=1.2.3, NEW=1.2.3rc1 or NEW=1.2.3.dev0; it is $version now"
 sed -i "s/^VERSION: Final = .*/VERSION: Final = \"$new\"/" weftnet/base/version.py
 sed -i "s|image: localhost/weftnet:.*|image: localhost/weftnet:$new|" deploy/*/*.yaml weftnet/lab/kubernetes/*.yaml
-sed -i -E "s|(localhost/weftnet:)[^ ]+|\\1$new|" docs/guides/node-container.md
+sed -i -E "s|(localhost/weftnet:)[^ ]+|\\1$new|" docs/start/install.md
 semver=$(sed -E 's/\.?(dev|rc)/-\1/' <<<"$new") # Helm takes no other form
 sed -i -e "s/^version: .*/version: $semver/" -e "s/^appVersion: .*/appVersion: $new/" deploy/helm/weftnet/Chart.yaml
 say "$version is now $new"

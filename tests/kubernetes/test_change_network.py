@@ -24,7 +24,7 @@ from weftnet.lab.kubernetes.node import KubeNode
 pytestmark = [*netns(1200), pytest.mark.daily]
 
 MIGRATION = Page("migrate/other-networks.md")
-UNINSTALL = Page("operate/uninstall.md", "Kubernetes")
+UNINSTALL = Page("operate/remove-node.md", "Uninstall from a cluster")
 MANIFEST = f"--filename={programs.MANIFEST.with_name('uninstall.yaml')}"
 SYSTEM = "--namespace=kube-system"
 NETWORK_STATE = """

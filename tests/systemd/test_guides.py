@@ -135,9 +135,10 @@ def test_install(hosts: list[Machine]) -> None:
     host.run("dpkg", "--purge", "weftnet")
     host.path("/root", roots.package().name).write_bytes(roots.package().read_bytes())
     host.write("/etc/apt/apt.conf.d/yes", 'APT::Get::Assume-Yes "true";')
-    assert f"weft {described()}\n" in follow(host, Page("start/install.md").commands())
+    page = Page("start/install.md")
+    assert f"weft {described()}\n" in follow(host, page.commands() + page.commands(1))
     assert host.is_active("weft")
-    follow(host, Page("operate/uninstall.md").commands())
+    follow(host, Page("operate/remove-node.md", "Uninstall from a host").commands())
     assert "weave" not in host.shell("ip link; ls /etc /usr/bin")
 
 
@@ -385,7 +386,7 @@ def test_troubleshooting(hosts: list[Machine]) -> None:
     said = follow(host, Page("troubleshoot/README.md").commands())
     assert "Service: router" in said
     assert "Started weft.service" in said
-    follow(host, Page("troubleshoot/bugs.md").commands())
+    follow(host, Page("troubleshoot/README.md", "Report a bug").commands())
     assert json.loads(host.shell("cat /root/report.json"))["Ready"]
 
 

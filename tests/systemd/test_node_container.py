@@ -26,7 +26,7 @@ from weftnet.lab.kubernetes.programs import IMAGE
 
 pytestmark = [*NEEDS_DOCKER_HOSTS, pytest.mark.xdist_group("node-container")]
 
-GUIDE = Page("guides/node-container.md")
+GUIDE = Page("start/install.md", "A node as a container")
 NAME = f"localhost/weftnet:{VERSION}"
 ACCESS = ("--privileged", "--net=host", "--pid=host", "-v /:/host:rslave")
 NETWORK = "docker network create -d weave --ipam-driver weave shop"
@@ -44,9 +44,9 @@ def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         for host in (first, second):
             shutil.copy(IMAGE, host.path("/root/weftnet.tar"))
         shutil.copy(ROOT / "deploy/docker/compose.yaml", second.path("/root"))
-        on_both((first, second), lambda host: follow(host, GUIDE.section("Prepare").commands()))
+        on_both((first, second), lambda host: follow(host, GUIDE.commands()))
         allow_ssh(first, second)
-        GUIDE.section("Prepare").replay(shell_on(first, second))
+        GUIDE.replay(shell_on(first, second))
         yield first, second
 
 
@@ -103,11 +103,11 @@ def test_start(hosts: Hosts) -> None:
     second.shell(f"weft launch --detach --password-file /etc/weft/password {first.address}")
     name = peer_name(second.shell("weft report"))
     second.shell(refusal(second, another).split("'")[1])
-    GUIDE.section("Start with Compose").replay(shell_on(*hosts))
-    GUIDE.section("Use the node").replay(shell_on(*hosts, may_fail=True))
+    GUIDE.section("Start the container with Compose").replay(shell_on(*hosts))
+    GUIDE.section("Use the container").replay(shell_on(*hosts, may_fail=True))
     assert peer_name(weft(second, "report")) == name
     assert "encrypted=true" in weft(second, "status connections")
-    follow(first, GUIDE.section("Compose projects").commands())
+    follow(first, GUIDE.section("Use the container").commands())
     assert "driver: weave" in first.path("/usr/share/weftnet/compose.yaml").read_text()
     assert "remove its container" in refusal(first, another)
     assert "remove its container" in refusal(second, "weft launch --detach")
@@ -186,7 +186,7 @@ def test_live_restore(hosts: Hosts) -> None:
 
 
 def test_remove(hosts: Hosts) -> None:
-    second, removal = hosts[1], GUIDE.section("Remove")
+    second, removal = hosts[1], GUIDE.section("Remove the container")
     until(lambda: inspect(second, "weft", ".State.Health.Status") == "healthy", "the health check")
     removal.replay(shell_on(*hosts), slice(1))
     second.run("docker", "restart", "weft")
