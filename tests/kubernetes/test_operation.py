@@ -41,7 +41,7 @@ async def serve_metrics(cluster: Cluster) -> None:
 
 async def test_the_commands_for_a_pod_without_network(cluster: Cluster, servers: web.Web) -> None:
     node = cluster.nodes[1].name
-    script = "\n".join(Page("troubleshoot/kubernetes.md").commands())
+    script = "\n".join(Page("troubleshoot/containers.md", "A pod has no network").commands())
     script = script.replace("NODE", node).replace("POD", servers.pods[node])
     environment = programs.environment() | {"KUBECONFIG": settings.KUBECONFIG}
     done = await cluster.nodes[0].host.run("sh", "-ec", script, env=environment, timeout_s=120)

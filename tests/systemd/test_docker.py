@@ -183,7 +183,7 @@ def test_tutorial(hosts: Hosts) -> None:
 
 @pytest.mark.daily
 def test_guide_to_networks(launched: Hosts) -> None:
-    Page("guides/networks.md").replay(shell_on(*launched))
+    Page("guides/networks.md", "List and remove networks").replay(shell_on(*launched))
     assert "shop" not in launched[0].run("docker", "network", "ls")
 
 
@@ -239,7 +239,7 @@ def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> 
     }
     for service in services.values():
         service["networks"] = [("default", "back")[listing]]
-    networks = Page("guides/docker.md").listings("yaml")[listing]
+    networks = (Page("guides/docker.md"), Page("guides/networks.md"))[listing].listings("yaml")[0]
     for host in hosts:
         host.write("/root/shop/compose.yaml", f"services: {json.dumps(services)}\n{networks}")
     try:
@@ -254,7 +254,7 @@ def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> 
 
 @pytest.mark.usefixtures("counter")
 def test_reverse_proxy(hosts: Hosts) -> None:
-    page = Page("guides/reverse-proxy.md")
+    page = Page("guides/networks.md", "One reverse proxy for several projects")
     texts = (*page.listings("yaml"), *page.listings("nginx"))
     for host in hosts:
         for name, text in zip(("site.yaml", "proxy.yaml", "nginx.conf"), texts, strict=True):
