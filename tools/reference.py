@@ -2,7 +2,7 @@
 
 DIRECTORY takes the pages of docs/, and ``deploy`` next to it takes the chart's files.
 
-Commands, counters and warnings are read from the imported code. Metrics exist only while a running
+Commands and counters are read from the imported code. Metrics exist only while a running
 node is scraped, so their declarations are read from the source.
 """
 
@@ -21,7 +21,6 @@ import chart
 from manual import default_of, leaves, options_of, spellings, synopsis, visible_commands
 
 from weftnet.contract.counters import DROP_REASONS, Counter
-from weftnet.contract.warnings import WarningCode
 from weftnet.options.declaration import Option
 from weftnet.options.variables import DECLARED
 
@@ -266,7 +265,7 @@ def _value(expression: ast.expr, names: dict[str, Any]) -> Any:
     return eval(ast.unparse(expression), dict(names))
 
 
-# ---- counters and warnings -----------------------------------------------------------------------
+# ---- counters ------------------------------------------------------------------------------------
 
 
 def counters() -> Iterator[str]:
@@ -289,34 +288,10 @@ def counters() -> Iterator[str]:
     yield table(drops=True)
 
 
-def warnings() -> Iterator[str]:
-    """Yield the paragraphs of the page of warnings."""
-    codes = sorted(WarningCode)
-    yield "# Warnings"
-    yield (
-        "Each warning of `weft status` ends with its code in brackets. The metric `weft_warnings` "
-        "has the same codes. The warning's own text is more specific than this page: it names the "
-        "peer, rule or command concerned."
-    )
-    yield _table(
-        ("Severity", "Meaning"),
-        (
-            ("error", "something does not work until you act"),
-            ("warning", "the node is degraded or at risk"),
-            ("info", "a consequence of the node's configuration"),
-        ),
-    )
-    for code in codes:
-        yield f"## {code}"
-        yield f"**{code.severity.capitalize()}.** {code.summary}"
-        yield code.remedy
-
-
 PAGES: Final = {
     "reference/commands.md": commands,
     "reference/metrics.md": metrics,
     "reference/counters.md": counters,
-    "troubleshoot/warnings.md": warnings,
 }
 
 

@@ -25,7 +25,7 @@ NOT_REPLAYED = {
 def test_generated_pages_and_chart_files_are_current(tmp_path: Path) -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "reference.py", tmp_path / "docs"], check=True)
     generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.*")}
-    assert len(generated) == 9
+    assert len(generated) == 8
     stale = [str(name) for name, text in generated.items() if (ROOT / name).read_bytes() != text]
     assert stale == [], "run make reference"
 
@@ -35,9 +35,10 @@ def test_the_navigation_has_every_page_once() -> None:
     assert sorted(re.findall(r"\S+\.md", navigation)) == sorted(PAGES)
 
 
-def test_each_warning_has_its_anchor() -> None:
-    headings = re.findall(r"(?m)^## (.+)$", Page("troubleshoot/warnings.md").text)
-    assert headings == sorted(WarningCode)
+def test_each_warning_has_its_anchor_and_severity() -> None:
+    text = Page("troubleshoot/warnings.md").text
+    found = re.findall(r"(?m)^### (.+)\n\n(?:\*\*(\w+)\.\*\* \S)?", text)
+    assert found == [(code, code.severity.capitalize()) for code in WarningCode]
 
 
 def test_the_page_of_variables_has_those_of_all_options() -> None:
