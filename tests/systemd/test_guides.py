@@ -324,9 +324,9 @@ def test_host_access(hosts: list[Machine]) -> None:
 @pytest.mark.daily
 def test_peers_file(hosts: list[Machine]) -> None:
     (host,) = hosts
-    (peers,) = Page("guides/peers-file.md").listings("toml")
+    (peers,) = Page("guides/peers.md", "A static peers file").listings("toml")
     host.write("/etc/weft/peers.toml", peers)
-    (command,) = Page("guides/peers-file.md").commands()
+    (command,) = Page("guides/peers.md", "A static peers file").commands()
     host.start(command)
     until_sync(lambda: is_up(host), command, timeout_s=120)
     assert "ce:02:00:00:00:02(host2)" in host.run("weft", "status", "peers")
