@@ -221,7 +221,7 @@ def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     assert "192.0.2.10" in host.shell("cat /etc/weft/weft.env")
     assert "chain forward" in follow(host, Page("guides/firewalls.md").commands())
     host.shell("ip link add lan up type bridge")
-    join, undo = Page("guides/lans.md").commands()
+    join, undo = Page("guides/host-access.md", "Join a LAN or another bridge").commands()
     follow(host, [join])
     assert "vethwebglan" in host.shell("ip link show master lan")
     follow(host, [undo, stop])
