@@ -23,7 +23,7 @@ from weftnet.lab.kubernetes.node import KubeNode
 
 pytestmark = [*netns(1200), pytest.mark.daily]
 
-MIGRATION = Page("migrate/other-networks.md")
+MIGRATION = Page("migrate/kubernetes.md", "From flannel or Calico")
 UNINSTALL = Page("operate/remove-node.md", "Uninstall from a cluster")
 MANIFEST = f"--filename={programs.MANIFEST.with_name('uninstall.yaml')}"
 SYSTEM = "--namespace=kube-system"
@@ -39,8 +39,8 @@ async def shell(node: KubeNode, script: str) -> str:
     return done.stdout
 
 
-async def follow(node: KubeNode, part: Page) -> None:
-    script = "\n".join(line for block in part.blocks() for line in block)
+async def follow(node: KubeNode, *blocks: list[str]) -> None:
+    script = "\n".join(line for block in blocks for line in block)
     await shell(
         node, script.replace("=RANGE", f"={settings.PODS[Family.IPV4]}").replace("OLD", "/run/old")
     )
@@ -93,15 +93,16 @@ async def come_from_flannel_and_calico(cluster: Cluster) -> None:
     await web.start(cluster)
     await publish_port(cluster, flannel)
 
-    await follow(flannel, MIGRATION.section("Delete the old network"))
+    delete_old_network, clean_flannel, clean_calico, install = MIGRATION.blocks()
+    await follow(flannel, delete_old_network)
     down = json.dumps({"status": other_networks.CALICO_IS_DOWN})
     await cluster.kubectl("patch", "node", calico.name, "--subresource=status", f"--patch={down}")
-    await follow(flannel, MIGRATION.section("Clean a host of flannel"))
-    await follow(calico, MIGRATION.section("Clean a host of Calico"))
+    await follow(flannel, clean_flannel)
+    await follow(calico, clean_calico)
     for node in cluster.nodes:
         assert not await traces(node, r"flannel|cni0|cali|CNI-DN-|^(blackhole )?10\.32\.")
         assert await traces(node, "KUBE-SERVICES")
-    await follow(flannel, MIGRATION.section("Install Weftnet"))
+    await follow(flannel, install)
     await new_pods_answer(cluster)
 
 
@@ -130,7 +131,7 @@ async def check_refusals(cluster: Cluster) -> None:
 async def uninstall(cluster: Cluster) -> None:
     first, second = cluster.nodes
     await shell(first, "mkdir -p /var/lib/weave/set-aside-1/cni; chown 990 /opt/cni/bin")
-    await follow(first, UNINSTALL)
+    await follow(first, *UNINSTALL.blocks())
     for node, own in ((first, {"portmap"}), (second, set())):
         assert not await traces(node, r"weave|weft|vethwe|vxlan|CNI-DN-|10\.32\.0\.0/12 dev")
         assert not await shell(node, "find /var/lib/weave /run/weave -mindepth 1")

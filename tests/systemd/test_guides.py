@@ -451,9 +451,8 @@ def test_web_ui(hosts: list[Machine]) -> None:
     host.shell("weft launch --detach")
     allow_ssh(desktop, host)
     desktop.shell("echo SessionType none >>/root/.ssh/config")
-    commands = [
-        each for each in Page("operate/web-ui.md").commands() if not each.startswith("kubectl")
-    ]
+    page = Page("operate/monitoring.md", "Web UI")
+    commands = [each for each in page.commands() if not each.startswith("kubectl")]
     (forward,) = (each for each in commands if each.startswith("ssh"))
     address = follow(host, [each for each in commands if each != forward]).strip()
     assert "<svg" in host.shell("cat /root/network.svg")
