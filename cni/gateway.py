@@ -43,8 +43,8 @@ from weftnet.cni.records import ExposeRecord, Records
 from weftnet.cni.result import Ip, Result, Route
 from weftnet.containers.inventory import read_addresses
 from weftnet.host.service import HostService
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
+from weftnet.ipam.service import IpamService
 from weftnet.linux.addresses import list_addresses
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
@@ -80,7 +80,7 @@ class Gateways:
     def __init__(
         self,
         bridges: Bridges,
-        addresses: Addresses | None,
+        addresses: IpamService | None,
         ipams: Ipams,
         records: Records[ExposeRecord],
         host: HostService,

@@ -12,7 +12,7 @@ import shutil
 import subprocess
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 import anyio.abc
@@ -24,8 +24,10 @@ from weftnet.cni.config import BUILT_IN_IPAM, decode_object
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.result import Result, decode
 from weftnet.host.files import HostFiles
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
+
+if TYPE_CHECKING:
+    from weftnet.ipam.service import IpamService
 
 log = logging.getLogger(__name__)
 
@@ -253,7 +255,7 @@ class AddressClaims:
     ``addresses`` is None on a node without an allocator, where nothing needs to be claimed.
     """
 
-    def __init__(self, addresses: Addresses | None, ident: str) -> None:
+    def __init__(self, addresses: IpamService | None, ident: str) -> None:
         self._addresses = addresses
         self._ident = ident
         #: Claimed addresses that the ident did not hold before.
@@ -310,7 +312,7 @@ class AddressClaims:
                 log.error("cannot release address", extra=kv(container=call.container_id, err=err))
 
 
-async def _free(addresses: Addresses, ident: str, address: IPv4Interface) -> None:
+async def _free(addresses: IpamService, ident: str, address: IPv4Interface) -> None:
     try:
         await addresses.free(ident, address.ip)
     except NotHeldError:

@@ -19,7 +19,7 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.to_thread
@@ -39,9 +39,11 @@ from weftnet.containers.liveness.service import Liveness, Source, Verdict
 from weftnet.containers.liveness.sources import boot_state, namespaces, netns_ident, started
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.files import HostFiles
-from weftnet.ipam.addresses import Addresses
 from weftnet.linux.boot import boot_id
 from weftnet.state.store import StateStore
+
+if TYPE_CHECKING:
+    from weftnet.ipam.service import IpamService
 
 log = logging.getLogger(__name__)
 
@@ -195,7 +197,7 @@ class CniAddresses:
                 directories.setdefault(directory, set()).add(record.key)
         return self._release_all(directories)
 
-    async def release_earlier_boots(self, addresses: Addresses | None) -> None:
+    async def release_earlier_boots(self, addresses: IpamService | None) -> None:
         """Release the addresses that other plugins' containers had before a reboot.
 
         Raises:

@@ -31,8 +31,8 @@ from weftnet.cni.ipams import AddressClaims
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping, numbers_of
+from weftnet.ipam.service import IpamService
 
 #: The time limit for releasing the addresses of an ADD that failed.
 _RELEASE_TIMEOUT_S: Final = 10
@@ -49,7 +49,7 @@ class WeaveIpam:
 
     def __init__(
         self,
-        addresses: Addresses,
+        addresses: IpamService,
         records: IpamRecords,
         is_attached: Callable[[str], bool],
     ) -> None:

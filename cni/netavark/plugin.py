@@ -45,8 +45,8 @@ from weftnet.cni.weave_net import WeaveNet
 from weftnet.containers.records import Attachment
 from weftnet.contract.networks import PODMAN_DOMAIN, NamedNetwork
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping
+from weftnet.ipam.service import IpamService
 from weftnet.linux.link_requests import host_network
 from weftnet.linux.netns import Netns
 from weftnet.linux.settings import sysctl
@@ -71,7 +71,7 @@ class NetavarkFront:
     def __init__(
         self,
         dispatcher: Dispatcher,
-        addresses: Addresses | None,
+        addresses: IpamService | None,
         bridge: str,
         pending: Path,
         networks: PodmanNetworks | None,

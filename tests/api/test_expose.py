@@ -27,7 +27,7 @@ from weftnet.api.app import Services, build_app
 from weftnet.api.http_addr import listen_all
 from weftnet.api.server import ApiServer
 from weftnet.host.service import HostService, HostSettings
-from weftnet.ipam.addresses import EXPOSE_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT
 
 BRIDGE = "ip link add weave type bridge; ip link set weave up"
 

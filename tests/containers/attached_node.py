@@ -35,7 +35,6 @@ from weftnet.host.address_spec import parse_specs
 from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.linux.netns import Netns
@@ -117,14 +116,12 @@ class Node:
 
     async def audit(self) -> Audit:
         ipam = self.ipam
-        return await audit(
-            self.attachments, "weave", None if ipam is None else lambda: owned_by(ipam)
-        )
+        return await audit(self.attachments, "weave", None if ipam is None else ipam.owned)
 
     def owned(self) -> dict[str, list[str]]:
         """Return the addresses that the allocator has allocated, by owner."""
         assert self.ipam is not None
-        return {ident: [str(each) for each in cidrs] for ident, cidrs in owned_by(self.ipam)}
+        return {ident: [str(each) for each in cidrs] for ident, cidrs in self.ipam.owned()}
 
     async def is_clean(self) -> bool:
         """Whether :meth:`clean` holds."""
@@ -160,13 +157,13 @@ async def running(
                 options,
                 IpamStore(state),
                 found.addresses_in_use(settings.mapping(plan)),
+                plan=plan,
             )
             service.allocator.set_targets(0, 0.0)
         others = CniAddresses(directory, state, HostFiles())
-        addresses = None if service is None else IpamAddresses(service, plan)
-        host = HostService(HostSettings(packet_filter=False), addresses, state=state)
+        host = HostService(HostSettings(packet_filter=False), service, state=state)
         containers = ContainerService(
-            ControlOptions(), NAME, plan, found, state, service, host, others, lambda: False, clock
+            ControlOptions(), NAME, found, state, service, host, others, lambda: False, clock
         )
         async with anyio.create_task_group() as tasks:
             if service is not None:

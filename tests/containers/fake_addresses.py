@@ -9,7 +9,7 @@ from weftnet.base.errors import ClaimConflictError, NotHeldError
 
 
 class FakeAddresses:
-    """Keeps the promises of :class:`weftnet.ipam.addresses.Addresses`."""
+    """Keeps the promises of :class:`weftnet.ipam.service.IpamService`."""
 
     def __init__(self, universe: str = "10.32.0.0/12", default: str | None = None) -> None:
         self.plan = IPV4_ONLY

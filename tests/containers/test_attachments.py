@@ -28,7 +28,7 @@ from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.host.address_spec import FromSubnet
 from weftnet.host.firewall.ports import Port
-from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.service import IpamService
 from weftnet.linux.errors import NetnsGoneError
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import Netns
@@ -182,7 +182,7 @@ async def test_what_cannot_be_released_is_not_forgotten(
                 await node.attach(container, one, *wide, ifname=f"{container}e")
             before = node.owned()
             with monkeypatch.context() as broken:
-                broken.setattr(IpamAddresses, "free", refuse)
+                broken.setattr(IpamService, "free", refuse)
                 for container in before:
                     made = await node.attach(container, other, ifname=f"{container}e")
                     assert [str(each) for each in made.addresses] == before[container][:1]

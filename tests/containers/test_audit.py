@@ -12,13 +12,13 @@ from weftnet.cni.records import IpamRecord
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.audit import Audit
 from weftnet.containers.watch import PortWatch
-from weftnet.ipam.addresses import expose_ident, exposed_bridge
-from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.idents import expose_ident, exposed_bridge
+from weftnet.ipam.service import IpamService
 
 
-def addresses(node: Node) -> IpamAddresses:
+def addresses(node: Node) -> IpamService:
     assert node.ipam is not None
-    return IpamAddresses(node.ipam)
+    return node.ipam
 
 
 @on_a_host

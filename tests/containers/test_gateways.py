@@ -16,10 +16,9 @@ from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
 from weftnet.host.addresses.kernel import add_gateway
-from weftnet.ipam.addresses import EXPOSE_IDENT, expose_ident
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.idents import EXPOSE_IDENT, expose_ident
 from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.state.store import StateStore
 
 GATEWAY = IPv4Interface("10.41.0.1/16")
@@ -98,7 +97,7 @@ async def test_a_gateway_of_an_earlier_release(tmp_path: Path) -> None:
             await node.attach("c1", one, "10.32.9.2/24", bridge="storage")
             assert node.ipam is not None
             gateway = IPv4Interface("10.32.9.1/24")
-            await IpamAddresses(node.ipam).claim(expose_ident("storage"), gateway)
+            await node.ipam.claim(expose_ident("storage"), gateway)
         async with running(tmp_path) as node, hosted(node):
             await until(lambda: node.state.setting("gateways") == "storage=10.32.9.1/24")
             assert has("storage", "10.32.9.1/24")

@@ -15,8 +15,7 @@ from weftnet.cni import orphans
 from weftnet.cni.hostlocal.store import HostLocalStore
 from weftnet.cni.records import AddressRecords, IpamRecord, LentRecord
 from weftnet.containers.attaching import AttachRequest
-from weftnet.ipam.addresses import EXPOSE_IDENT
-from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.linux import boot as boots
 from weftnet.linux.links import find_link
 
@@ -110,7 +109,7 @@ async def test_a_reboot_ends_the_containers_of_other_plugins(
 ) -> None:
     async with running(tmp_path) as node:
         assert node.ipam is not None
-        addresses = IpamAddresses(node.ipam)
+        addresses = node.ipam
         for ident in ("c1", "c1:net1", "somebody", EXPOSE_IDENT):
             await addresses.allocate(ident)
         records = AddressRecords(tmp_path).given

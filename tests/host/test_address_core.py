@@ -30,7 +30,7 @@ from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import AddressCore
 from weftnet.host.bridge import BridgeState
 from weftnet.host.firewall.ports import Port
-from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT
 from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
 from weftnet.linux.errors import BridgeMissingError
 from weftnet.state.store import StateWriteError

@@ -23,7 +23,7 @@ from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.persistent import operations
 from weftnet.containers.persistent.default_route import set_default_routes
-from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT
 from weftnet.linux.netns import Netns
 
 GATEWAY = "10.32.1.1/24"

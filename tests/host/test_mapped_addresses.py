@@ -25,7 +25,7 @@ from weftnet.host.addresses.reconciler import BridgeAddresses, withdraw
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed
 from weftnet.host.service import HostService, HostSettings
-from weftnet.ipam.addresses import EXPOSE_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.state.store import StateStore
 
 PREFIX = "fd00:32::/56"

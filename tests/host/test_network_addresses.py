@@ -22,7 +22,6 @@ from weftnet.host.address_spec import parse_specs
 from weftnet.host.firewall.ports import Port
 from weftnet.host.service import HostService, HostSettings, numbers_on_bridge
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.service import IpamService
 
@@ -37,9 +36,11 @@ async def node(
 ) -> AsyncIterator[HostService]:
     plan, universe = parse_plan("fd00:32::/56", families), Cidr.parse("10.32.0.0/12")
     options = AllocatorOptions(name_of(1), "one", 1, universe, mode=Mode.SEED, seeds=(name_of(1),))
-    ipam = IpamService(options, store, (), numbers_on_bridge("weave", plan, universe.range))
+    ipam = IpamService(
+        options, store, (), numbers_on_bridge("weave", plan, universe.range), plan=plan
+    )
     ipam.allocator.set_networks(networks)
-    host = HostService(HostSettings(plan=plan), IpamAddresses(ipam, plan))
+    host = HostService(HostSettings(plan=plan), ipam)
     host.addresses.set_networks(networks)
     async with anyio.create_task_group() as tasks:
         await tasks.start(ipam.run)
@@ -127,6 +128,6 @@ async def test_ipv6_forwarding_waits_for_the_uplink_and_keeps_its_advertisements
 async def test_a_round_during_the_stop_logs_no_error() -> None:
     sh(BRIDGE)
     async with node(MemoryStore(), SHOP) as host:
-        await host.addresses._allocator._service.stop()
+        await host.addresses._allocator.stop()
         with TestCase().assertNoLogs("weftnet", "WARNING"):
             assert not await host.addresses.reconcile()

@@ -26,7 +26,7 @@ from weftnet.host.firewall.ruleset import Exposed
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
-from weftnet.ipam.addresses import EXPOSE_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT
 
 
 def on_bridge() -> list[str]:

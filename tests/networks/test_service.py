@@ -14,7 +14,6 @@ from weftnet.base.errors import ClaimConflictError, ConfigError
 from weftnet.contract.networks import Endpoint, NetworkRequest
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.service import IpamService
 from weftnet.networks.closed import ClosedAddresses
@@ -39,9 +38,8 @@ def load(state, universe="10.32.0.0/24") -> tuple[NetworkService, IpamService]:
     mesh = Net().add(1).mesh
     name = mesh.options.name
     options = AllocatorOptions(name=name, nick="host1", uid=1, universe=Cidr.parse(universe))
-    ipam = IpamService(options, IpamStore(state))
-    addresses = IpamAddresses(ipam, AddressPlan())
-    return NetworkService(name, addresses, Node(mesh, ipam, NetworkStore(state))), ipam
+    ipam = IpamService(options, IpamStore(state), plan=AddressPlan())
+    return NetworkService(name, ipam, Node(mesh, ipam, NetworkStore(state))), ipam
 
 
 @asynccontextmanager
@@ -179,6 +177,6 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
 
 async def test_a_custom_subnet_in_which_an_open_container_has_an_address_is_refused(state):
     async with running(state) as (networks, ipam):
-        await ipam.claim("attached", Cidr.parse("172.20.3.4/24"))
+        await ipam.claim_number("attached", Cidr.parse("172.20.3.4/24"))
         with pytest.raises(ConfigError, match=r"has the address 172\.20\.3\.4"):
             await networks.acquire(HOME, "podman")

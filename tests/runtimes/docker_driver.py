@@ -6,7 +6,7 @@ import json
 
 from tests.runtimes.docker import IMAGE, Docker
 from tests.waiting import until
-from weftnet.ipam.addresses import NETWORK_IDENT
+from weftnet.ipam.idents import NETWORK_IDENT
 
 #: A container that serves its short id as /hostname.
 SERVER = ("--stop-timeout=0", IMAGE, "httpd", "-f", "-h", "/etc")

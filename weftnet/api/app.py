@@ -51,7 +51,6 @@ from weftnet.api.views import report, status
 from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
-from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
 
@@ -125,7 +124,6 @@ class Services(msgspec.Struct, frozen=True):
     denials: DenialAccess | None = None
     policy_queries: LiveQueries | None = None
     remove_networks: Callable[[], Awaitable[None]] | None = None
-    plan: AddressPlan = IPV4_ONLY
     ping: ping_routes.Ping | None = None
     networks: network_routes.NetworkHost | None = None
     members: MemberCommands | None = None
@@ -141,7 +139,7 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
     bridge = None if services.host is None else services.host.addresses
     return _application(
         [
-            *ipam_routes.routes(services.ipam, services.tracker, services.plan, bridge),
+            *ipam_routes.routes(services.ipam, services.tracker, bridge),
             *attach_routes.routes(services.containers),
             *host_routes.routes(bridge),
             *names_routes.routes(services.names),

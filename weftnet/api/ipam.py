@@ -40,7 +40,6 @@ from weftnet.api.routing import (
     text_response,
 )
 from weftnet.api.views.printable import json_bytes, printable
-from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import (
     AllocationError,
     ClaimConflictError,
@@ -51,9 +50,8 @@ from weftnet.base.errors import (
 )
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr, parse_address
-from weftnet.ipam.addresses import EXPOSE_IDENT
-from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.idents import EXPOSE_IDENT
+from weftnet.ipam.mapping import AddressMapping, cidr_of
 from weftnet.ipam.service import IpamService
 
 TIMEOUT_S_MAX: Final = 24 * 3600.0
@@ -62,9 +60,7 @@ _CHUNK: Final = 1000
 _RING_POLL_S: Final = 0.2
 
 
-def routes(
-    ipam: IpamService | None, tracker: str, plan: AddressPlan, bridge: BridgeAddresses | None
-) -> list[Route]:
+def routes(ipam: IpamService | None, tracker: str, bridge: BridgeAddresses | None) -> list[Route]:
     """Return the routes; without ``ipam`` only those that a node needs to leave.
 
     All other paths are unknown then. ``tracker`` is the name of what tracks the ranges that this
@@ -76,7 +72,7 @@ def routes(
             route("/peer", _nothing(204), "POST"),
             route("/peer/{id}", _nothing(200), "DELETE"),
         ]
-    handlers = _Handlers(ipam, tracker, AddressMapping.of(IpamAddresses(ipam, plan)), bridge)
+    handlers = _Handlers(ipam, tracker, bridge)
     return [
         _route("/ip/{id}", handlers.allocate, "POST"),
         _route("/ip/{id}", handlers.lookup, "GET"),
@@ -99,15 +95,9 @@ def routes(
 class _Handlers:
     """The handlers of the routes, one method each."""
 
-    def __init__(
-        self,
-        ipam: IpamService,
-        tracker: str,
-        mapping: AddressMapping,
-        bridge: BridgeAddresses | None,
-    ) -> None:
+    def __init__(self, ipam: IpamService, tracker: str, bridge: BridgeAddresses | None) -> None:
         self._bridge = bridge
-        self._mapping = mapping
+        self._mapping = AddressMapping.of(ipam)
         self._ipam = ipam
         self._tracker = tracker
 
@@ -116,11 +106,13 @@ class _Handlers:
         show = self._notation(request, form)
         subnet, timeout_s = self._subnet(request), _timeout_s(form)
         if subnet is not None:
-            self._ipam.check_subnet(request.path_params["id"], subnet)
+            self._ipam.check_numbers(request.path_params["id"], subnet)
         if bridge := self._bridge_of(request):
-            await bridge.reclaim(IPv4Network(tuple(subnet or self._ipam.default_subnet)))
+            await bridge.reclaim(
+                IPv4Network(tuple(subnet)) if subnet else self._ipam.default_subnet
+            )
         with caller_of(request).while_present():
-            found = await self._ipam.allocate(
+            found = await self._ipam.allocate_number(
                 request.path_params["id"],
                 subnet,
                 is_container=form.get("check-alive") == "true",
@@ -136,7 +128,7 @@ class _Handlers:
             if bridge := self._bridge_of(request):
                 await bridge.reclaim(IPv4Network(cidr.addr))
             with caller_of(request).while_present():
-                await self._ipam.claim(
+                await self._ipam.claim_number(
                     request.path_params["id"],
                     cidr,
                     is_container=form.get("check-alive") == "true",
@@ -152,7 +144,7 @@ class _Handlers:
 
     async def lookup(self, request: Request) -> Response:
         show = self._notation(request, request.query_params)
-        found = await self._ipam.lookup(request.path_params["id"], self._subnet(request))
+        found = await self._ipam.lookup_numbers(request.path_params["id"], self._subnet(request))
         return text_response(" ".join(map(show, found)))
 
     async def free(self, request: Request) -> Response:
@@ -162,7 +154,7 @@ class _Handlers:
             if bridge := self._bridge_of(request):
                 await bridge.release(IPv4Address(addr))
             else:
-                await self._ipam.free(request.path_params["id"], addr)
+                await self._ipam.free_number(request.path_params["id"], addr)
         except NotStoredError:
             raise
         except AllocationError as err:
@@ -171,7 +163,7 @@ class _Handlers:
 
     async def delete(self, request: Request) -> Response:
         bridge = self._bridge_of(request)
-        if bridge and (held := await self._ipam.lookup(EXPOSE_IDENT, Cidr(0, 0))):
+        if bridge and (held := await self._ipam.lookup_numbers(EXPOSE_IDENT, Cidr(0, 0))):
             for each in held:
                 await bridge.release(IPv4Address(each.addr))
         else:
@@ -180,13 +172,12 @@ class _Handlers:
 
     async def owned(self, _: Request) -> Response:
         # a copy: the allocator changes its own list while this is sent
-        owned = list(self._ipam.owned())
+        owned = list(self._ipam.allocator.owned())
         return StreamingResponse(_owned_json(owned, self._mapping), media_type=JSON)
 
     async def default_subnet(self, request: Request) -> Response:
-        return text_response(
-            self._notation(request, request.query_params)(self._ipam.default_subnet)
-        )
+        show = self._notation(request, request.query_params)
+        return text_response(show(cidr_of(self._ipam.default_subnet)))
 
     async def tracker(self, _: Request) -> Response:
         return text_response(f"{self._tracker}\n")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Collection, Iterable
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface
-from typing import Final, Protocol, TypeGuard
+from typing import TYPE_CHECKING, Final, Protocol, TypeGuard
 
 from weftnet.base.errors import (
     ConfigError,
@@ -15,8 +15,10 @@ from weftnet.base.ip import Interface
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.host.firewall.ports import Published
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
+
+if TYPE_CHECKING:
+    from weftnet.ipam.service import IpamService
 
 NO_IPAM: Final = "IP address allocation must be enabled to use 'net:'"
 _FORMER_MAX: Final = 1024
@@ -45,14 +47,14 @@ class OtherIpams(Protocol):
     def release(self, gone: Iterable[Attachment]) -> set[Key]:
         """Release the addresses of these attachments; return the keys of those that failed."""
 
-    async def release_earlier_boots(self, addresses: Addresses | None) -> None:
+    async def release_earlier_boots(self, addresses: IpamService | None) -> None:
         """Release the addresses that other plugins' containers had before a reboot."""
 
 
 class Allocations:
     """The addresses of attachments. ``allocator`` is None on a node without IPAM."""
 
-    def __init__(self, allocator: Addresses | None, other_ipams: OtherIpams) -> None:
+    def __init__(self, allocator: IpamService | None, other_ipams: OtherIpams) -> None:
         self.allocator = allocator
         self.other_ipams = other_ipams
         self.mapping = AddressMapping.of(allocator)

@@ -24,7 +24,7 @@ import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.lowlevel
@@ -46,7 +46,6 @@ from weftnet.containers.verify import write_alias
 from weftnet.contract.warnings import NodeWarning
 from weftnet.host.address_spec import AddressSpec, FromSubnet
 from weftnet.host.files import HostFiles
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.mapping import number_of, numbers_of
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
@@ -55,6 +54,9 @@ from weftnet.linux.interface_names import (
     host_ifname,
 )
 from weftnet.linux.netns import Netns
+
+if TYPE_CHECKING:
+    from weftnet.ipam.service import IpamService
 
 #: Upper bounds of the buckets for durations, in seconds. One more bucket has no upper bound.
 BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
@@ -113,7 +115,7 @@ class Attachments:
         self,
         store: AttachmentStore,
         attacher: Attacher,
-        addresses: Addresses | None,
+        addresses: IpamService | None,
         other_ipams: OtherIpams,
         files: HostFiles | None = None,
         *,

@@ -21,7 +21,7 @@ from weftnet.containers.inventory import HostEnd, addresses_on, container_end, h
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
-from weftnet.ipam.addresses import ANONYMOUS_IDENT, GATEWAY_IDENT, NETWORK_IDENT, exposed_bridge
+from weftnet.ipam.idents import ANONYMOUS_IDENT, GATEWAY_IDENT, NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.rtnetlink import RouteSocket
 

@@ -47,7 +47,7 @@ from weftnet.containers.inventory import (
 )
 from weftnet.containers.persistent.entries import Entry
 from weftnet.containers.records import Attachment, AttachmentStore, Key
-from weftnet.ipam.addresses import expose_ident
+from weftnet.ipam.idents import expose_ident
 from weftnet.ipam.mapping import AddressMapping, numbers_of
 from weftnet.ipam.store import Allocation
 from weftnet.linux import link_requests as req

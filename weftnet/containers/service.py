@@ -12,7 +12,6 @@ import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
-from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family
 from weftnet.base.names import PeerName
@@ -37,10 +36,9 @@ from weftnet.host.addresses.actions import Use
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.ports import Published
 from weftnet.host.service import HostService
-from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.ipam.mapping import AddressMapping
-from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IpamService
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
@@ -74,7 +72,6 @@ class ContainerService:
         self,
         options: ControlOptions,
         name: PeerName,
-        plan: AddressPlan,
         found: Recovered,
         state: StateStore,
         ipam: IpamService | None,
@@ -85,19 +82,18 @@ class ContainerService:
         networks: NetworkService | None = None,
     ) -> None:
         own_bridge = self.bridge = options.bridge
-        addresses = None if ipam is None else IpamAddresses(ipam, plan)
         self._found = found
         #: The records on disk before recovery.
         self.stored = found.store.load()
         #: Set once the router has made the bridge.
         self.bridge_ready = anyio.Event()
-        self.macs = DerivedMacs(name, own_bridge, AddressMapping.of(addresses))
+        self.macs = DerivedMacs(name, own_bridge, AddressMapping.of(ipam))
         # the admission of network policy waits for the ports' rules, for many pods at once
         awaits_ports = options.port_security and (options.expect_npc or not options.kubernetes)
         attachments = self.attachments = Attachments(
             found.store,
             found.attacher,
-            addresses,
+            ipam,
             other_ipams,
             HostFiles.of(options.host_root, options.proc_path),
             legacy_names=options.legacy_veth_names,

@@ -40,6 +40,7 @@ from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.router_link.link import LinkServer
 from weftnet.host.service import HostService
 from weftnet.ipam.address import Range
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo
@@ -360,7 +361,7 @@ class FloodService:
         )
         if self._ipam is None:
             return settings  # no address has a known host, so a rate limit would hit all requests
-        start, end = self._ipam.universe.range
+        start, end = cidr_of(self._ipam.universe).range
         prefix = self._plan.prefix
         return msgspec.structs.replace(
             settings,

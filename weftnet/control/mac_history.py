@@ -22,6 +22,7 @@ from weftnet.containers.derived_macs import History
 from weftnet.containers.service import ContainerService
 from weftnet.control.floods import CHANNEL, decode_unused, encode_unused
 from weftnet.ipam.address import Range
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
@@ -91,7 +92,9 @@ class HistoryKeeper(UnicastOnly):
         self._macs.apply(change)
 
     def _ring(self) -> Ring:
-        return Ring(self._ipam.universe.range, self._peer, self._ipam.allocator.durable_ring)
+        return Ring(
+            cidr_of(self._ipam.universe).range, self._peer, self._ipam.allocator.durable_ring
+        )
 
     def _fingerprint(self) -> str:
         ours = [each for each in self._ipam.allocator.durable_ring if each.peer == self._peer]

@@ -49,7 +49,7 @@ from weftnet.host.files import HostFiles
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.overlap import check_subnet, parse_allowed
 from weftnet.host.service import make_host, numbers_on_bridge
-from weftnet.ipam.node_addresses import IpamAddresses, container_at, owned_by
+from weftnet.ipam.mapping import cidr_of, container_at
 from weftnet.ipam.service import make_ipam
 from weftnet.ipam.settings import parse_allocation
 from weftnet.members.service import MemberService
@@ -57,7 +57,6 @@ from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.custom import fill_plan
 from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
-from weftnet.networks.subnets import cidr_of
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
@@ -110,13 +109,12 @@ class MeshControl(Control):
             allowed = parse_allowed(options.allow_overlap or ())
             check = partial(check_subnet, bridge=options.bridge, allowed=allowed)
             own = Node(node, ipam, stored, check)
-            self.networks = NetworkService(name, IpamAddresses(ipam, plan), own)
+            self.networks = NetworkService(name, ipam, own)
         host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
         self._cni = CniAddresses(store.path.parent, store, files)
         containers = self.containers = ContainerService(
             options,
             name,
-            plan,
             found,
             store,
             ipam,
@@ -145,7 +143,7 @@ class MeshControl(Control):
             from weftnet.docker.driver import DockerDriver
 
             self._docker = DockerDriver(
-                containers, ipam, plan, self.names, store, self.networks, host, adopts=options.adopt
+                containers, ipam, self.names, store, self.networks, host, adopts=options.adopt
             )
             scopes.network_name = self._docker.network_name
             scopes.is_unique = self._docker.is_unique
@@ -200,7 +198,7 @@ class MeshControl(Control):
             signals.duplicate_name.connect(ipam.set_duplicate_name)
         if ipam is not None and (networks := self.networks) is not None:
             ipam.allocator.set_container_names(partial(container_at, networks.endpoints, self.plan))
-            closed = ClosedAddresses(networks, IpamAddresses(ipam, self.plan).default_subnet)
+            closed = ClosedAddresses(networks, ipam.default_subnet)
 
             def list_networks() -> None:
                 self.host.addresses.set_networks(networks.own())
@@ -258,7 +256,7 @@ class MeshControl(Control):
         from weftnet.api.attach import ContainerHost
         from weftnet.members.commands import MemberCommands
 
-        owned = None if self.ipam is None else partial(owned_by, self.ipam, self.plan)
+        owned = None if self.ipam is None else self.ipam.owned
         members = None
         if isinstance(self._members, MemberService):
             members = MemberCommands(self._members, shared.words(self.options))
@@ -279,7 +277,6 @@ class MeshControl(Control):
         return Services(
             commands=self.mesh,
             ipam=self.ipam,
-            plan=self.plan,
             tracker="no-masq-local" if self.options.no_masq_local else "",
             containers=containers,
             ping=ping,

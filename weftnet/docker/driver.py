@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from anyio.abc import TaskGroup, TaskStatus
 
-from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.node_container import in_container
@@ -37,7 +36,6 @@ from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.host.service import HostService
-from weftnet.ipam.node_addresses import IpamAddresses, owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.linux.unix_sockets import listen_unix
 from weftnet.nameserver.service import NameService
@@ -64,7 +62,6 @@ class DockerDriver:
         self,
         containers: ContainerService,
         ipam: IpamService,
-        plan: AddressPlan,
         names: NameService | None,
         state: StateStore,
         networks: NetworkService,
@@ -80,16 +77,15 @@ class DockerDriver:
         self._names = names
         files = containers.attachments.host.files
         self._engine = Engine(Path(files.path(str(DOCKER_SOCKET))))
-        addresses = IpamAddresses(ipam, plan)
         self._networks = Networks(
             state,
-            addresses,
+            ipam,
             networks,
             self._engine,
             adopts=adopts,
             reserved=partial(reserved_subnets, files),
         )
-        self._pools = Pools(addresses, partial(owned_by, ipam, plan), self._networks, self._table)
+        self._pools = Pools(ipam, ipam.owned, self._networks, self._table)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
         self._stopped = anyio.Event()

@@ -38,7 +38,7 @@ from weftnet.docker.settings import (
 )
 from weftnet.docker.specs import with_our_ipam
 from weftnet.docker.subnets import is_custom, numbers_of
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 
@@ -64,7 +64,7 @@ class Networks:
     def __init__(
         self,
         state: StateStore,
-        addresses: Addresses,
+        addresses: IpamService,
         service: NetworkService,
         engine: Engine,
         *,

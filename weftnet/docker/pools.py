@@ -32,7 +32,7 @@ from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
 from weftnet.docker.network_ids import Networks
 from weftnet.docker.subnets import PLACEHOLDERS, is_custom, new_token, numbers_of, require_ipv6
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +83,7 @@ class Pools:
 
     def __init__(
         self,
-        addresses: Addresses,
+        addresses: IpamService,
         owned: Callable[[], Owned],
         networks: Networks,
         table: EndpointTable,

@@ -29,7 +29,7 @@ from weftnet.docker.subnets import (
     numbers_of,
     require_ipv6,
 )
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 
 _DOCKER: Final = "com.docker.network."
@@ -126,7 +126,7 @@ class Network(msgspec.Struct, frozen=True):
 
 
 def read_request(
-    request: NetworkRequest, addresses: Addresses, chosen: Container[ip.Network] = ()
+    request: NetworkRequest, addresses: IpamService, chosen: Container[ip.Network] = ()
 ) -> tuple[Network, list[str]]:
     """Return the settings of a new network, and a message for each that cannot be honoured.
 
@@ -175,7 +175,7 @@ def noted(problems: list[str]) -> Iterator[None]:
         problems.append(str(err))
 
 
-def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Network:
+def recovered(info: NetworkInfo, addresses: IpamService, *, is_lost: bool) -> Network:
     """Return the settings of a network without a record.
 
     If the record ``is_lost``, as that of a placeholder must be, the network counts as new. The
@@ -208,7 +208,7 @@ def recovered(info: NetworkInfo, addresses: Addresses, *, is_lost: bool) -> Netw
     return network
 
 
-def described(network: Network, info: NetworkInfo, addresses: Addresses) -> Network:
+def described(network: Network, info: NetworkInfo, addresses: IpamService) -> Network:
     """Complete the settings of a network by Docker's description of it."""
     network = replace(
         network,
@@ -256,7 +256,7 @@ def check_endpoint_options(options: Mapping[str, object]) -> None:
 
 
 def _with_pool(
-    network: Network, pool: PoolData, addresses: Addresses, chosen: Container[ip.Network]
+    network: Network, pool: PoolData, addresses: IpamService, chosen: Container[ip.Network]
 ) -> Network:
     subnet = parsed(ip_network, pool.pool, "--subnet")
     if subnet.version == 6:
@@ -277,7 +277,7 @@ def _with_pool(
     return replace(network, subnet=numbers)
 
 
-def _check_subnet6(subnet: ip.Network, pool: PoolData, addresses: Addresses) -> None:
+def _check_subnet6(subnet: ip.Network, pool: PoolData, addresses: IpamService) -> None:
     if ip.Family.IPV4 not in addresses.plan.families or not may_be_custom(subnet):
         whole = addresses.plan.mapped(addresses.universe)
         raise ConfigError(f"--subnet: the node cannot serve {subnet}; give a part of {whole}")

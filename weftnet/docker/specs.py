@@ -13,10 +13,10 @@ from weftnet.docker.engine import Ipam, NetworkInfo, NetworkSpec, Subnet
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.settings import MULTICAST, Network
 from weftnet.docker.subnets import is_custom, is_placeholder, is_served
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
 
 
-def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
+def default_spec(addresses: IpamService, *, needs_ipv4: bool) -> NetworkSpec:
     """Return the network "weave". ``needs_ipv4``: this Docker has no networks without it."""
     plan, numbers = addresses.plan, addresses.default_subnet
     subnets = dict.fromkeys((*([numbers] if needs_ipv4 else ()), *plan.networks(numbers)))
@@ -30,7 +30,7 @@ def default_spec(addresses: Addresses, *, needs_ipv4: bool) -> NetworkSpec:
     )
 
 
-def with_our_ipam(found: NetworkInfo, known: Network, addresses: Addresses) -> NetworkSpec:
+def with_our_ipam(found: NetworkInfo, known: Network, addresses: IpamService) -> NetworkSpec:
     """Return a network that has Docker's IPAM as it would be with ours.
 
     The user has given the subnets that ``known`` has, and those that Docker shows without the
@@ -55,7 +55,7 @@ def with_our_ipam(found: NetworkInfo, known: Network, addresses: Addresses) -> N
     return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)
 
 
-def defect(found: NetworkInfo, addresses: Addresses) -> str:
+def defect(found: NetworkInfo, addresses: IpamService) -> str:
     """Return why a network cannot serve as the network "weave"; "" if it can."""
     if found.driver not in DRIVERS:
         return f'has the driver "{found.driver}"'

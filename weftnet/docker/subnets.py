@@ -16,7 +16,7 @@ from typing import Final
 from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Network
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
 
 #: The address spaces by which the network driver recognises the pools of the IPAM driver.
 SPACES: Final = ("weavelocal", "weaveglobal")
@@ -37,7 +37,7 @@ def is_placeholder(subnet: Network) -> bool:
     return subnet == PLACEHOLDERS[subnet.version]
 
 
-def is_served(subnet: Network, addresses: Addresses) -> bool:
+def is_served(subnet: Network, addresses: IpamService) -> bool:
     """Return whether a subnet has addresses of the range, or mapped ones."""
     if is_placeholder(subnet) or (numbers := addresses.plan.number(subnet)) is None:
         return False
@@ -45,13 +45,13 @@ def is_served(subnet: Network, addresses: Addresses) -> bool:
     return has_family and numbers.overlaps(addresses.universe)
 
 
-def is_custom(subnet: Network, addresses: Addresses) -> bool:
+def is_custom(subnet: Network, addresses: IpamService) -> bool:
     """Return whether a subnet is outside the address range, or outside the IPv6 prefix."""
     whole = addresses.universe if subnet.version == 4 else addresses.plan.prefix
     return not is_placeholder(subnet) and (whole is None or not subnet.overlaps(whole))
 
 
-def numbers_of(subnet: Network, addresses: Addresses) -> IPv4Network:
+def numbers_of(subnet: Network, addresses: IpamService) -> IPv4Network:
     """Return the IPv4 form of a subnet; a custom IPv6 one has that once its network is acquired.
 
     Raises:
@@ -70,7 +70,7 @@ def numbers_of(subnet: Network, addresses: Addresses) -> IPv4Network:
     return numbers
 
 
-def require_ipv6(addresses: Addresses) -> None:
+def require_ipv6(addresses: IpamService) -> None:
     """Raise ConfigError if containers get no IPv6 addresses."""
     if Family.IPV6 not in addresses.plan.families:
         raise ConfigError(

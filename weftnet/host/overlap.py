@@ -19,7 +19,7 @@ from anyio.to_thread import run_sync
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Interface, Network
 from weftnet.host.addresses.kernel import list_gateways
-from weftnet.ipam.addresses import EXPOSE_IDENT, exposed_bridge
+from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
 from weftnet.linux.links import all_links
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import RouteSocket

@@ -47,9 +47,9 @@ from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.joined_lans import JoinedLans
 from weftnet.host.needed_settings import warnings_of
 from weftnet.ipam.address import Range
-from weftnet.ipam.addresses import EXPOSE_IDENT, Addresses
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.idents import EXPOSE_IDENT
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation
 from weftnet.linux.devices import PORT
@@ -171,7 +171,7 @@ class HostService:
     def __init__(
         self,
         settings: HostSettings,
-        addresses: Addresses | None = None,
+        addresses: IpamService | None = None,
         unknown: Iterable[IPv4Interface] = (),
         state: StateStore | None = None,
     ) -> None:
@@ -608,7 +608,7 @@ def make_host(
     settings = HostSettings.of(options, plan, control_ports)
     if ipam is None:
         return HostService(settings, state=state)
-    records, universe = IpamStore(state), ipam.universe.range
+    records, universe = IpamStore(state), cidr_of(ipam.universe).range
     identity = records.identity()
     is_same_range = identity is not None and identity.universe == universe
     unknown = [
@@ -616,7 +616,7 @@ def make_host(
         for one in numbers_on_bridge(options.bridge, plan, universe)
         if not universe.contains(one.addr) and not (is_same_range and records.ident_at(one.addr))
     ]
-    host = HostService(settings, IpamAddresses(ipam, plan), unknown, state)
+    host = HostService(settings, ipam, unknown, state)
     ipam.ranges_changed.connect(host.set_local_ranges)
     return host
 

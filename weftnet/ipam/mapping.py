@@ -1,26 +1,49 @@
 """Translation between the addresses that users name, of either family, and the ring's numbers.
 
 An address of the range and its mapped address stand for one number, and an interface gets what the
-network's plan has for that number. Any other address is given as it is.
+network's plan has for that number. An address of a custom subnet stands for a number of that
+subnet's slot. Any other address is given as it is.
 
 Source of truth: docs/protocol/addresses.md#ipv6.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Interface, Network
+from weftnet.base.names import PeerName
+from weftnet.contract.networks import Endpoint, NamedNetwork
 from weftnet.ipam.address import ADDRESS_MAX, Cidr
-from weftnet.ipam.addresses import Addresses
+
+if TYPE_CHECKING:
+    from weftnet.ipam.service import IpamService
 
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
+_ADDRESS: Final = re.compile(r"\b\d+\.\d+\.\d+\.\d+(?:/\d+)?")
+#: A smaller ``ip_range`` is left to the containers.
+_RANGE_MIN: Final = 32
+
+
+def cidr_of(subnet: IPv4Network) -> Cidr:
+    """Return a subnet in the allocator's form."""
+    return Cidr(int(subnet.network_address), subnet.prefixlen)
+
+
+def host_pool(subnet: IPv4Network, ip_range: IPv4Network | None) -> IPv4Network:
+    """Return the part of a network's subnet from which a host takes its own address."""
+    if ip_range is None or ip_range.num_addresses >= _RANGE_MIN:
+        return ip_range or subnet
+    return next((half for half in subnet.subnets() if not half.overlaps(ip_range)), subnet)
 
 
 def number_of(address: Address) -> IPv4Address:
@@ -53,6 +76,50 @@ def from_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
     return Cidr(cidr.addr + slot.offset, slot.subnet.prefixlen if is_whole else cidr.prefix_len)
 
 
+def subnet_to_ring(plan: AddressPlan, subnet: IPv4Network) -> Cidr:
+    """Return the numbers for a subnet, or for a part of a custom one."""
+    slot = plan.custom.slot_of(subnet.network_address)
+    if slot is None or not subnet.subnet_of(slot.subnet):
+        return cidr_of(subnet)
+    return to_ring(plan, cidr_of(subnet if subnet.subnet_of(slot.window) else slot.window))
+
+
+def network_to_ring(network: NamedNetwork) -> NamedNetwork:
+    """Return a network as the allocator has to see it."""
+    if (slot := network.slot) is None:
+        return network
+    gateway = network.gateway
+    number = gateway - slot.offset if gateway is not None and gateway in slot.window else None
+    return replace(network, subnet=slot.numbers, gateway=number)
+
+
+def with_addresses(plan: AddressPlan, text: str) -> str:
+    """Replace the numbers of slots in a message of the allocator by their addresses."""
+
+    def translate(match: re.Match[str]) -> str:
+        with suppress(ValueError):
+            given = IPv4Interface(match[0])
+            found = from_ring(plan, Cidr(int(given), given.network.prefixlen))
+            return str(found if "/" in match[0] else IPv4Address(found.addr))
+        return match[0]
+
+    return _ADDRESS.sub(translate, text)
+
+
+def container_at(
+    endpoints: Callable[[], Mapping[PeerName, Iterable[Endpoint]]],
+    plan: AddressPlan,
+    peer: PeerName,
+    addr: int,
+) -> str:
+    """Return the name of a peer's container that has a number or an IPv6 address, or ""."""
+    wanted = {addr} if addr > ADDRESS_MAX else {addr, from_ring(plan, Cidr(addr, 32)).addr}
+    for each in endpoints().get(peer, ()):
+        if not wanted.isdisjoint(map(int, (*each.addresses, *numbers_of(each.addresses)))):
+            return each.label or each.container[:12]
+    return ""
+
+
 class AddressMapping(msgspec.Struct, frozen=True):
     """The plan of a network, with the range and the default subnet of its ring."""
 
@@ -61,11 +128,11 @@ class AddressMapping(msgspec.Struct, frozen=True):
     default_subnet: IPv4Network = _EVERYWHERE
 
     @staticmethod
-    def of(addresses: Addresses | None) -> AddressMapping:
-        """Return the mapping of an allocator; a node without one maps nothing."""
-        if addresses is None:
+    def of(ipam: IpamService | None) -> AddressMapping:
+        """Return the mapping of a node's IPAM; a node without IPAM maps nothing."""
+        if ipam is None:
             return AddressMapping()
-        return AddressMapping(addresses.plan, addresses.universe, addresses.default_subnet)
+        return AddressMapping(ipam.plan, ipam.universe, ipam.default_subnet)
 
     def serves(self, number: IPv4Address) -> bool:
         """Return whether an address is of the range, or of a custom subnet of this host."""

@@ -10,8 +10,12 @@ So a burst of requests costs two syncs of the disk, and each caller waits for tw
 that fails (disk full, read-only) is undone: its callers get the reason, and the service goes on.
 Snapshots for status are taken from memory and never wait.
 
-Addresses are :class:`weftnet.ipam.address.Cidr` here; the rest of control uses
-:class:`weftnet.ipam.addresses.Addresses`, see :class:`weftnet.ipam.node_addresses.IpamAddresses`.
+When a request returns, its changes are durable. Cancelling the task that waits in a request
+withdraws it, and no record of it stays unless it had been granted already.
+
+Requests take and return the types of :mod:`ipaddress`, and translate between the addresses of
+custom subnets and the numbers of their slots (:mod:`weftnet.ipam.mapping`). The methods with
+``number`` in their names translate nothing: Weave Net's HTTP API works on the ring's own numbers.
 
 Source of truth: docs/protocol/addresses.md#requests.
 """
@@ -21,9 +25,10 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
-from ipaddress import IPv6Address
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address
 from typing import Final
 
 import anyio
@@ -31,7 +36,7 @@ import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
-from weftnet.base.address_plan import AddressPlan
+from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import (
     AllocationError,
     ConfigError,
@@ -48,11 +53,20 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import events
 from weftnet.ipam.address import Cidr, Range
-from weftnet.ipam.addresses import GATEWAY_IDENT
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.channel import MeshChannel
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.mapping import AddressMapping, to_ring
+from weftnet.ipam.idents import GATEWAY_IDENT
+from weftnet.ipam.mapping import (
+    AddressMapping,
+    cidr_of,
+    from_ring,
+    host_pool,
+    network_to_ring,
+    subnet_to_ring,
+    to_ring,
+    with_addresses,
+)
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.ring.ring import RingError
@@ -86,7 +100,8 @@ class _Request(msgspec.Struct):
 class IpamService:
     """The address allocation of one node.
 
-    All methods are for the event loop's thread.
+    All methods are for the event loop's thread. Every request that changes something may raise
+    NotStoredError, as for a full disk.
     """
 
     def __init__(
@@ -96,6 +111,7 @@ class IpamService:
         in_use: Iterable[Allocation] = (),
         on_bridge: Iterable[Allocation] = (),
         *,
+        plan: AddressPlan = IPV4_ONLY,
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
         rng: random.Random | None = None,
@@ -121,8 +137,12 @@ class IpamService:
                 f"--db-prefix: the state file is damaged: {err}; move it away to start afresh"
             ) from err
         self._owned = OwnedTokens(options.name, options.universe.range, stored.entries)
-        self.universe = options.universe
-        self.default_subnet = options.default_subnet or options.universe
+        #: The addresses that containers get for the numbers that requests take and return.
+        self.plan = plan
+        #: The range that all peers allocate from.
+        self.universe = IPv4Network(tuple(options.universe))
+        #: The subnet for requests that name none; it overlaps the universe.
+        self.default_subnet = IPv4Network(tuple(options.default_subnet or options.universe))
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
         self.store_error: str | None = None
@@ -145,7 +165,7 @@ class IpamService:
         self._requested = Trigger()
         self._ending = False
         self._fixed_ipv6: Mapping[IPv6Address, str] = {}
-        self._number = 0
+        self._last_request = 0
         self._work = Trigger()
         self._worked = Notification()
         self._channel = None if mesh is None else MeshChannel(mesh, self.allocator, self._work.set)
@@ -179,13 +199,123 @@ class IpamService:
     async def allocate(
         self,
         ident: str,
+        subnet: IPv4Network | None = None,
+        *,
+        is_container: bool = False,
+        preferred: Iterable[IPv4Address] = (),
+        timeout_s: float | None = None,
+    ) -> IPv4Interface:
+        """Return the address that ``ident`` has in ``subnet``, or allocate one.
+
+        The call waits for consensus and for space from other peers, without a limit or for
+        ``timeout_s``. With ``is_container`` the address is freed when the container is reported
+        dead. A free address of ``preferred`` is taken first, even in its quarantine.
+
+        Raises:
+            OutOfBoundsError: the subnet is outside the universe.
+            NoAddressError: no address was available within ``timeout_s``.
+            RequestCancelledError: the container died, or address allocation was shut down.
+        """
+        with self._errors_in_addresses():
+            found = await self.allocate_number(
+                ident,
+                None if subnet is None else subnet_to_ring(self.plan, subnet),
+                is_container=is_container,
+                preferred=map(self._number, preferred),
+                timeout_s=timeout_s,
+            )
+        return self._address(found)
+
+    async def claim(
+        self,
+        ident: str,
+        cidr: IPv4Interface,
+        *,
+        is_container: bool = False,
+        no_error_on_unknown: bool = False,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Record that ``ident`` uses a specific address, inside the universe or not.
+
+        With ``no_error_on_unknown`` the call returns at once if the address's owner is unknown or
+        unreachable, and the claim is retried in the background.
+
+        Raises:
+            ClaimConflictError: another ident uses the address, on this host or at the address's
+                owner.
+            NoAddressError: the address's owner has not granted it within ``timeout_s``.
+            RequestCancelledError: as for :meth:`allocate`.
+        """
+        with self._errors_in_addresses():
+            await self.claim_number(
+                ident,
+                to_ring(self.plan, Cidr(int(cidr.ip), cidr.network.prefixlen)),
+                is_container=is_container,
+                no_error_on_unknown=no_error_on_unknown,
+                timeout_s=timeout_s,
+            )
+
+    async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
+        """List the addresses of ``ident`` in the subnet, except its first and last."""
+        where = cidr_of(subnet or self.default_subnet).host_range
+        found = map(self._address, await self.lookup_numbers(ident, Cidr(0, 0)))
+        return [each for each in found if where.contains(int(each))]
+
+    async def free(self, ident: str, address: IPv4Address) -> None:
+        """Free one address of ``ident``. Raises NotHeldError."""
+        await self.free_number(ident, self._recorded_number(ident, address))
+
+    async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
+        """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
+        number = self._recorded_number(ident, address)
+        await self._submit(self.allocator.reassign, ident, number, to)
+
+    async def delete(self, ident: str) -> None:
+        """Free all addresses of ``ident``. Raises NotHeldError if it has none."""
+        await self._submit(self.allocator.delete, ident)
+
+    def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
+        """Check the subnet of an interface, since :meth:`allocate` takes it for an ``ip_range``.
+
+        Raises:
+            OutOfBoundsError: it is a part of an isolated network, and new to ``ident``.
+        """
+        with self._errors_in_addresses():
+            self.check_numbers(ident, subnet_to_ring(self.plan, subnet))
+
+    def _address(self, number: Cidr) -> IPv4Interface:
+        return IPv4Interface(tuple(from_ring(self.plan, number)))
+
+    def _number(self, address: IPv4Address) -> int:
+        return to_ring(self.plan, Cidr(int(address), 32)).addr
+
+    def _recorded_number(self, ident: str, address: IPv4Address) -> int:
+        """Return the number of an address; one with a wider subnet is recorded as it is."""
+        is_as_given = self.allocator.holder(int(address)) == ident
+        return int(address) if is_as_given else self._number(address)
+
+    @contextmanager
+    def _errors_in_addresses(self) -> Iterator[None]:
+        """Let the errors of the block name addresses, not the numbers of slots."""
+        try:
+            yield
+        except AllocationError as err:
+            if self.plan.custom.slots:
+                err.args = (with_addresses(self.plan, str(err)),)
+            raise
+
+    # --- requests in the ring's numbers ----------------------------------------------------------
+
+    async def allocate_number(
+        self,
+        ident: str,
         subnet: Cidr | None = None,
         *,
         is_container: bool = False,
         preferred: Iterable[int] = (),
         timeout_s: float | None = None,
     ) -> Cidr:
-        """Allocate an address; see :meth:`weftnet.ipam.addresses.Addresses.allocate`."""
+        """Allocate a number; see :meth:`allocate`."""
         if self.guard is not None and not self.allocator.held(ident):
             await self.guard(None)
         self.requested.emit(ident)
@@ -203,7 +333,7 @@ class IpamService:
             raise AssertionError("allocate returns a Cidr")
         return value
 
-    async def claim(
+    async def claim_number(
         self,
         ident: str,
         cidr: Cidr,
@@ -212,7 +342,7 @@ class IpamService:
         no_error_on_unknown: bool = False,
         timeout_s: float | None = None,
     ) -> None:
-        """Claim a certain address; see :meth:`weftnet.ipam.addresses.Addresses.claim`."""
+        """Claim a number; see :meth:`claim`."""
         if self.guard and not no_error_on_unknown and self.allocator.holder(cidr.addr) is None:
             await self.guard(cidr.addr)
         self.requested.emit(ident)
@@ -227,52 +357,19 @@ class IpamService:
             cidr,
         )
 
-    async def lookup(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
-        """List the addresses that ``ident`` holds in ``subnet``; None means the default subnet."""
+    async def lookup_numbers(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
+        """List the numbers of ``ident`` in ``subnet``; None means the default subnet."""
         value = await self._submit(self.allocator.lookup, ident, subnet)
         if not isinstance(value, tuple) or isinstance(value, Cidr):
             raise AssertionError("lookup returns Cidrs")
         return value
 
-    async def free(self, ident: str, addr: int) -> None:
-        """Release one address. Raises NotHeldError."""
-        await self._submit(self.allocator.free, ident, addr)
+    async def free_number(self, ident: str, number: int) -> None:
+        """Free one number of ``ident``. Raises NotHeldError."""
+        await self._submit(self.allocator.free, ident, number)
 
-    async def reassign(self, ident: str, addr: int, to: str) -> None:
-        """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
-        await self._submit(self.allocator.reassign, ident, addr, to)
-
-    async def delete(self, ident: str) -> None:
-        """Release all addresses that ``ident`` holds. Raises NotHeldError."""
-        await self._submit(self.allocator.delete, ident)
-
-    async def prime(self, timeout_s: float | None = None) -> None:
-        """Wait until there is a ring; start its initialisation if necessary."""
-        await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
-
-    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
-        """Set the networks of all hosts, in the ring's numbers."""
-        self.allocator.set_networks(networks)
-        if self.allocator.shares.is_due or self.allocator.shares.needs_ticks:
-            self._work.set()
-
-    def take_default_share(self) -> None:
-        """Request a part of the default subnet as soon as there is a ring, unless there is one."""
-        self.allocator.shares.add_default()
-        self._work.set()
-
-    async def take_shares(self, subnets: Collection[Cidr]) -> None:
-        """Request a fair part of each subnet, and wait briefly; the requests outlast the wait."""
-        for one in subnets:
-            self.allocator.take_share(one, time.monotonic())
-        self._work.set()
-        is_expected = self.allocator.shares.is_expected
-        with anyio.move_on_after(_SHARE_S):
-            while any(is_expected(one.range, time.monotonic()) for one in subnets):
-                await self._worked.wait()
-
-    def check_subnet(self, ident: str, subnet: Cidr) -> None:
-        """See :meth:`weftnet.ipam.addresses.Addresses.check_subnet`."""
+    def check_numbers(self, ident: str, subnet: Cidr) -> None:
+        """Check a subnet of the ring; see :meth:`check_subnet`."""
         network = self.allocator.network_around(subnet)
         if network is None or network.subnet.prefixlen == subnet.prefix_len:
             return
@@ -281,6 +378,38 @@ class IpamService:
                 f'{subnet} is a part of the network "{network.name}" ({network.subnet}); '
                 "choose a subnet outside of it, or join that network"
             )
+
+    # --- the ring --------------------------------------------------------------------------------
+
+    async def prime(self, timeout_s: float | None = None) -> None:
+        """Wait until there is a ring; start its initialisation if necessary."""
+        await self._submit(partial(self.allocator.prime, deadline=self._deadline(timeout_s)))
+
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks of all hosts, whose gateways and isolated subnets are then kept free."""
+        self.allocator.set_networks(map(network_to_ring, networks))
+        if self.allocator.shares.is_due or self.allocator.shares.needs_ticks:
+            self._work.set()
+
+    def take_default_share(self) -> None:
+        """Request a part of the default subnet as soon as there is a ring, unless there is one."""
+        self.allocator.shares.add_default()
+        self._work.set()
+
+    async def take_share(self, subnet: IPv4Network, ip_range: IPv4Network | None = None) -> None:
+        """Get a fair part of an isolated network, for containers and for the host itself.
+
+        The call waits briefly; the requests outlast the wait.
+        """
+        pools = (ip_range or subnet, host_pool(subnet, ip_range))
+        subnets = {subnet_to_ring(self.plan, one) for one in pools}
+        for one in subnets:
+            self.allocator.take_share(one, time.monotonic())
+        self._work.set()
+        is_expected = self.allocator.shares.is_expected
+        with anyio.move_on_after(_SHARE_S):
+            while any(is_expected(one.range, time.monotonic()) for one in subnets):
+                await self._worked.wait()
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
@@ -329,7 +458,7 @@ class IpamService:
 
     async def _submit(self, begin: Callable[..., None], *values: object) -> events.Value:
         """Submit a request to the allocator and wait for the result; cancellation withdraws it."""
-        self._number = number = self._number + 1
+        self._last_request = number = self._last_request + 1
         if not self._requests:
             self._requested.set()
         request = self._requests[number] = _Request()
@@ -403,9 +532,20 @@ class IpamService:
         """List the waiting requests, each with what it waits for."""
         return self.allocator.waiting()
 
-    def owned(self) -> Iterator[tuple[str, tuple[Cidr, ...]]]:
-        """Iterate over all addresses in use, grouped by ident."""
-        return self.allocator.owned()
+    def owned(self) -> Iterator[tuple[str, tuple[IPv4Interface, ...]]]:
+        """Iterate over all idents and their addresses, as they are at the time of the call."""
+        return (
+            (ident, tuple(map(self._address, numbers)))
+            for ident, numbers in list(self.allocator.owned())
+        )
+
+    def refused(self, ident: str) -> list[IPv4Interface]:
+        """List the addresses of ``ident`` that the peer who owns them has allocated too."""
+        return list(map(self._address, self.allocator.refused(ident)))
+
+    def owns(self, address: IPv4Address) -> bool:
+        """Return whether an address is in this peer's part of the ring, allocated or free."""
+        return self.allocator.owns(self._number(address))
 
     # --- the task --------------------------------------------------------------------------------
 
@@ -516,6 +656,7 @@ def make_ipam(
         IpamStore(state),
         map(in_ring, in_use(settings.mapping(plan))),
         map(in_ring, on_bridge(settings.universe.range)),
+        plan=plan,
         mesh=mesh,
         disk_error=state.stall_reason,
     )

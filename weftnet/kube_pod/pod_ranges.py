@@ -20,6 +20,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.containers.attachments import Attachments
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.host.service import HostService
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
@@ -149,7 +150,7 @@ class RangeTracker:
         attaching = self._attachments.attaching
         allocated = (
             str(IPv4Address(each.addr))
-            for ident, held in self._ipam.owned()
+            for ident, held in self._ipam.allocator.owned()
             for each in held
             if ident not in attaching
         )
@@ -190,7 +191,7 @@ class RangeTracker:
             return []
         entries = ipam.allocator.durable_ring
         self._tokens = {each.token: each.peer for each in entries}
-        pieces = Ring(ipam.universe.range, 0, entries).all_pieces()
+        pieces = Ring(cidr_of(ipam.universe).range, 0, entries).all_pieces()
         return [(entry.peer, (start, end - 1)) for entry, (start, end) in pieces if start < end]
 
     def _records(self, owners: set[int]) -> dict[int, NodeRecord]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from ipaddress import IPv4Network
 from typing import Final
 
 import anyio
@@ -37,7 +36,6 @@ from weftnet.doctor.kubernetes import first_network, policy_controller, service_
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.overlap import parse_allowed
 from weftnet.host.service import HostService
-from weftnet.ipam.address import Cidr
 from weftnet.ipam.service import IpamService
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.nodes import ClusterNode, Groups
@@ -113,7 +111,7 @@ class KubeService:
         self._dials_nodes = not options.peers
         #: False if the request for the bridge's address starts an election, or may need no ring.
         self._awaits_ring = not options.ipalloc_init and list(settings.expose) == parse_specs([])
-        self._range = None if ipam is None else _network(ipam.universe)
+        self._range = None if ipam is None else ipam.universe
         self._plan = plan
         self._ranges = () if self._range is None else plan.ranges(self._range)
         allowed = parse_allowed(options.allow_overlap or ())
@@ -268,10 +266,6 @@ class KubeService:
             yield found
         if self._settings.checks_pod_cidr and self._range:
             yield from other_pod_ranges(own, self._range, self._plan)
-
-
-def _network(universe: Cidr) -> IPv4Network:
-    return IPv4Network((universe.addr, universe.prefix_len), strict=False)
 
 
 class ClusterMember:

@@ -28,8 +28,8 @@ from weftnet.base.http_request import RequestError, ServerDownError, request
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.host.files import HostFiles
-from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT, NETWORK_IDENT
 from weftnet.ipam.database import IpamStore
+from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT, NETWORK_IDENT
 from weftnet.ipam.store import Allocation
 from weftnet.ipam.wire import RingState
 from weftnet.migration.take_over import taken_from

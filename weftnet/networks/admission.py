@@ -14,9 +14,10 @@ from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.contract.networks import DEFAULT_NETWORK, NetworkRequest
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.networks.catalogue import Catalogue
-from weftnet.networks.subnets import cidr_of, subnet_of
+from weftnet.networks.subnets import subnet_of
 from weftnet.networks.wire import NAME_LEN_MAX, NO_WINDOW, Settings, is_name
 
 #: Most networks of one host.

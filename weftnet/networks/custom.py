@@ -15,11 +15,10 @@ from weftnet.base.ip import Interface, Network
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.outside import FORM, OutsideLists
-from weftnet.ipam.mapping import from_ring
+from weftnet.ipam.mapping import cidr_of, from_ring
 from weftnet.ipam.store import Allocation, Change
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.core import NetworkCore
-from weftnet.networks.subnets import cidr_of
 from weftnet.networks.wire import Settings
 
 #: Raises ConfigError if the host reaches a part of a subnet by another route.

@@ -21,7 +21,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
 from weftnet.contract.warnings import NodeWarning
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation, Change
 from weftnet.mesh.core import MeshCore
@@ -31,7 +31,7 @@ from weftnet.networks import status
 from weftnet.networks.core import Changes, NetworkCore, Stored
 from weftnet.networks.custom import CheckRoutes, CustomNetworks
 from weftnet.networks.store import NetworkStore
-from weftnet.networks.subnets import Space, cidr_of
+from weftnet.networks.subnets import Space
 from weftnet.networks.wire import UNFILTERED, Settings, is_name
 
 log = logging.getLogger(__name__)
@@ -67,7 +67,7 @@ class NetworkService:
         ConfigError: the stored networks cannot be read.
     """
 
-    def __init__(self, name: PeerName, addresses: Addresses, node: Node | None = None) -> None:
+    def __init__(self, name: PeerName, addresses: IpamService, node: Node | None = None) -> None:
         self.name = name
         self._addresses = addresses
         self._node = node
@@ -301,7 +301,8 @@ class NetworkService:
                 self._core.set_ring(ring)
             self._core.refresh()
 
-        held = (Allocation(*each, ident, False) for ident, cidrs in ipam.owned() for each in cidrs)
+        owned = ipam.allocator.owned()
+        held = (Allocation(*each, ident, False) for ident, cidrs in owned for each in cidrs)
         committed(Change(reset=True, allocations=tuple(held)))
         self._core.set_leaving(ipam.allocator.has_left)
         ipam.committed.connect(committed)

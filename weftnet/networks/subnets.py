@@ -58,11 +58,6 @@ class Space(NamedTuple):
         return size - size // DEFAULT_SHARE - taken.count_in(self.default.range)
 
 
-def cidr_of(subnet: IPv4Network) -> Cidr:
-    """Convert a subnet to the allocator's form."""
-    return Cidr(int(subnet.network_address), subnet.prefixlen)
-
-
 def subnet_of(addr: int, prefix_len: int) -> Cidr:
     """Return the subnet of an address."""
     return Cidr(addr & -(1 << 32 - prefix_len), prefix_len)

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable
 
 from weftnet.ipam.address import Cidr, Range
-from weftnet.ipam.addresses import NETWORK_IDENT, exposed_bridge
+from weftnet.ipam.idents import NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
 from weftnet.networks.catalogue import Catalogue

@@ -1,4 +1,4 @@
-"""Address allocation in one process: :class:`weftnet.ipam.addresses.Addresses`, with faults.
+"""Address allocation in one process: :class:`weftnet.ipam.service.IpamService`, with faults.
 
 Files in the directory inject faults: with ``wait`` allocation waits, with ``refuse`` releases fail,
 with ``forget`` lookups find nothing. A restarted process reads the allocations from

@@ -18,7 +18,6 @@ from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import runtime_state, runtimes
 from weftnet.docker.engine import Engine, EngineError
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import owned_by
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.state.store import StateStore
@@ -46,7 +45,7 @@ async def test_only_a_runtimes_response_ends_a_container(
         clock.advance(seconds)
         ipam.allocator.timeout(clock.now())
         await ipam.lookup(RUNS)  # waits for the commit
-        return idents - dict(owned_by(ipam)).keys()
+        return idents - dict(ipam.owned()).keys()
 
     with StateStore.open(f"{tmp_path}/") as file:
         ipam = IpamService(options, store := IpamStore(file))

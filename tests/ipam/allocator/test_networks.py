@@ -11,11 +11,12 @@ import pytest
 from tests.ipam.cluster import Cluster, Host, alone, text_of
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.address import Cidr, parse_address
-from weftnet.ipam.addresses import NETWORK_IDENT, host_pool
 from weftnet.ipam.allocator.donations import SILENT_S
 from weftnet.ipam.allocator.fixed_addresses import FIXED_MAX, FixedAddresses
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.events import SendUnicast
+from weftnet.ipam.idents import NETWORK_IDENT
+from weftnet.ipam.mapping import host_pool
 from weftnet.ipam.options import Mode
 from weftnet.ipam.store import Allocation, Change
 from weftnet.state.store import StateStore

@@ -23,7 +23,7 @@ from weftnet.api.server import ApiServer
 from weftnet.base.errors import ClaimConflictError
 from weftnet.containers.attaching import AttachRequest
 from weftnet.host.address_spec import FromSubnet
-from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import Netns
 

@@ -18,9 +18,8 @@ from weftnet.base.names import PeerName
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.addresses.actions import Use
 from weftnet.host.service import HostService, HostSettings
-from weftnet.ipam.addresses import EXPOSE_IDENT
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import IpamAddresses
+from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.state.store import StateStore
@@ -41,19 +40,18 @@ async def node(directory: str, init: str = f"seed={NAME}") -> AsyncIterator[Node
         ipam = IpamService(
             settings.options(NAME, "host1", 1), IpamStore(state), (), rng=random.Random(1)
         )
-        addresses = IpamAddresses(ipam)
-        host = HostService(HostSettings(), addresses)
+        host = HostService(HostSettings(), ipam)
         host.set_ports({})
         host.addresses.read_use = unused
         async with anyio.create_task_group() as tasks:
             await tasks.start(ipam.run)
             await tasks.start(host.run)
-            yield Node(host, addresses)
+            yield Node(host, ipam)
             tasks.cancel_scope.cancel()
 
 
 class Node:
-    def __init__(self, host: HostService, addresses: IpamAddresses) -> None:
+    def __init__(self, host: HostService, addresses: IpamService) -> None:
         self.host = host
         self.addresses = addresses
 

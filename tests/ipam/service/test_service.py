@@ -26,9 +26,7 @@ from weftnet.base.errors import (
 from weftnet.base.names import PeerName
 from weftnet.ipam import service as ipam_service
 from weftnet.ipam.address import Cidr
-from weftnet.ipam.addresses import Addresses
 from weftnet.ipam.database import IpamStore
-from weftnet.ipam.node_addresses import IpamAddresses
 from weftnet.ipam.service import IDENT_LEN_MAX, IpamService
 from weftnet.ipam.settings import parse_ipam
 from weftnet.ipam.store import Allocation, Change
@@ -72,19 +70,19 @@ async def test_allocations_survive_a_restart(tmp_path: Path) -> None:
     async with serving(tmp_path) as (service, _):
         first = await service.allocate("c1")
         assert await service.allocate("c1") == first
-        second = await service.allocate("c2", Cidr.parse("10.32.7.0/24"), is_container=True)
-        await service.claim("c3", Cidr.parse("192.168.9.9/24"))
+        second = await service.allocate("c2", IPv4Network("10.32.7.0/24"), is_container=True)
+        await service.claim("c3", IPv4Interface("192.168.9.9/24"))
         before = held(service)
     assert (str(first), str(second)) == ("10.32.0.1/16", "10.32.7.1/24")
     async with serving(tmp_path) as (service, _):
         assert held(service) == before
         assert await service.allocate("c1") == first
-        assert await service.lookup("c1") == (first,)
+        assert await service.lookup("c1") == [first]
         await service.delete("c1")
         with pytest.raises(NotHeldError, match="Delete: no addresses for c1"):
             await service.delete("c1")
         with pytest.raises(ClaimConflictError):
-            await service.claim("c9", Cidr.parse("10.32.7.1/16"))
+            await service.claim("c9", IPv4Interface("10.32.7.1/16"))
     async with serving(tmp_path) as (service, _):
         assert "c1" not in held(service)
 
@@ -92,7 +90,7 @@ async def test_allocations_survive_a_restart(tmp_path: Path) -> None:
 async def test_concurrent_requests_share_commits(tmp_path: Path) -> None:
     async with serving(tmp_path) as (service, state):
         before = service.commits
-        found: list[Cidr] = []
+        found: list[IPv4Interface] = []
 
         async def ask(number: int) -> None:
             found.append(await service.allocate(f"c{number}"))
@@ -111,7 +109,7 @@ async def test_a_cancelled_request_allocates_nothing(tmp_path: Path) -> None:
             with anyio.move_on_after(0.02):
                 await service.allocate("c1")
         with anyio.move_on_after(0.02):
-            await service.claim("c2", Cidr.parse("10.32.0.9/16"))
+            await service.claim("c2", IPv4Interface("10.32.0.9/16"))
         assert service.view().status.pending_allocates == ()
         assert service.view().status.pending_claims == ()
         assert held(service) == {}
@@ -129,7 +127,7 @@ async def test_a_request_cancelled_as_it_completes_gets_its_address(tmp_path: Pa
             release()
 
         service._release = leave_and_release  # type: ignore[method-assign]
-        got: list[Cidr] = []
+        got: list[IPv4Interface] = []
         went_on = False
         with anyio.CancelScope() as scope:
             scopes.append(scope)
@@ -167,7 +165,7 @@ async def test_a_full_disk_is_reported_and_the_service_continues(tmp_path: Path)
         assert all("disk is full" in reason for reason in reasons)
         assert "disk is full" in (service.view().store_error or "")
         assert service.failures == failed
-        assert await service.lookup("c1") == (first,)
+        assert await service.lookup("c1") == [first]
         assert await service.allocate("c1") == first
         given = held(service)
         assert len(given) == 1 + 40 - failed
@@ -222,7 +220,7 @@ async def test_another_range_or_name_begins_afresh(
         assert held(service) == {}
         assert state.rows("SELECT * FROM ipam_owned") == []
         found = await service.allocate("c2")
-        assert found.addr == service.universe.addr + 1
+        assert found.ip == service.universe[1]
     assert [record for record in caplog.records if record.name == "weftnet.ipam.service"]
     async with serving(tmp_path, universe, "observer", name) as (service, _):
         assert held(service) == {"c2": [str(found)]}
@@ -274,16 +272,15 @@ async def test_identifiers_that_cannot_be_recorded(tmp_path: Path, ident: str) -
     async with serving(tmp_path) as (service, _):
         for ask in (
             lambda: service.allocate(ident),
-            lambda: service.claim(ident, Cidr.parse("10.32.0.9/16")),
+            lambda: service.claim(ident, IPv4Interface("10.32.0.9/16")),
         ):
             with pytest.raises(AllocationError, match="not a valid identifier"):
                 await ask()
         assert held(service) == {}
 
 
-async def test_the_addresses_interface(tmp_path: Path) -> None:
-    async with serving(tmp_path) as (service, _):
-        addresses: Addresses = IpamAddresses(service)
+async def test_requests_in_the_types_of_ipaddress(tmp_path: Path) -> None:
+    async with serving(tmp_path) as (addresses, _):
         assert addresses.universe == addresses.default_subnet == IPv4Network("10.32.0.0/16")
         subnet = IPv4Network("10.32.8.0/24")
         found = await addresses.allocate("c1", subnet, is_container=True, timeout_s=5)

@@ -27,7 +27,7 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family, Interface
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.service import HostService, HostSettings
-from weftnet.ipam.addresses import Addresses
+from weftnet.ipam.service import IpamService
 from weftnet.lab.namespaces import Namespace, Namespaces
 from weftnet.lab.syscalls import CLONE_NEWNET, setns
 
@@ -103,7 +103,7 @@ class World:
         return self.spaces.tool(where or self.host, ["/bin/sh", "-ec", command])
 
     def serve(
-        self, addresses: Addresses | None = None, settings: HostSettings | None = None
+        self, addresses: IpamService | None = None, settings: HostSettings | None = None
     ) -> Served:
         """Start the host service, which ends with this object."""
         served = Served(HostService(settings or HostSettings(), addresses), self.host)

@@ -23,7 +23,7 @@ from weftnet.base.custom_subnets import Slot
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Port
 from weftnet.host.service import HostSettings
-from weftnet.ipam.addresses import NETWORK_IDENT
+from weftnet.ipam.idents import NETWORK_IDENT
 from weftnet.linux.devices import PORT
 
 PLAN = parse_plan("fd00:32::/56")

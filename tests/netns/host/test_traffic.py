@@ -27,7 +27,7 @@ from tests.waiting import until_sync
 from weftnet.host.firewall.ports import Port
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostSettings
-from weftnet.ipam.addresses import EXPOSE_IDENT
+from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.lab.namespaces import Namespace
 
 pytestmark = [

@@ -14,7 +14,7 @@ from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.address import format_address
-from weftnet.ipam.node_addresses import with_addresses
+from weftnet.ipam.mapping import with_addresses
 from weftnet.ipam.status import IpamStatus, IpamView
 from weftnet.ipam.wire import ENTRIES_MAX
 

@@ -102,7 +102,7 @@ def expose(
 ) -> None:
     """Give this host an address on the network."""
     from weftnet.cli.commands.names import DnsDisabledError, check_domain
-    from weftnet.ipam.addresses import EXPOSE_IDENT
+    from weftnet.ipam.idents import EXPOSE_IDENT
 
     form = _form("expose", addresses)
     if without_masquerade:

@@ -294,7 +294,7 @@ def check_domain(http_addr: str, name: str) -> None:
 
 def remove_host_names(http_addr: str, address: str) -> None:
     """Remove the DNS names of one of this host's exposed addresses, unless DNS is off."""
-    from weftnet.ipam.addresses import EXPOSE_IDENT
+    from weftnet.ipam.idents import EXPOSE_IDENT
 
     try:
         client.call(http_addr, "DELETE", f"/name/{EXPOSE_IDENT}/{address}")

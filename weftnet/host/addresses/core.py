@@ -39,7 +39,7 @@ from weftnet.host.addresses import actions as do
 from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.bridge import BridgeState
 from weftnet.host.firewall.ports import Ports
-from weftnet.ipam.addresses import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
+from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
 from weftnet.ipam.mapping import AddressMapping, number_of
 from weftnet.linux.errors import BridgeMissingError
 

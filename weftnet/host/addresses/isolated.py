@@ -27,8 +27,9 @@ from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Ports
 from weftnet.ipam.address import Range
-from weftnet.ipam.addresses import NETWORK_IDENT, Addresses, host_pool
-from weftnet.ipam.mapping import AddressMapping, number_of
+from weftnet.ipam.idents import NETWORK_IDENT
+from weftnet.ipam.mapping import AddressMapping, host_pool, number_of
+from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation
 from weftnet.linux import network_addresses as kernel
 from weftnet.linux.devices import index_of
@@ -73,7 +74,7 @@ class NetworkAddresses:
     def __init__(
         self,
         bridge: str,
-        allocator: Addresses | None,
+        allocator: IpamService | None,
         apply_rules: Callable[[], Awaitable[None]],
         announce: Callable[[Collection[Address], Mac | None], None],
     ) -> None:

@@ -31,8 +31,9 @@ from weftnet.host.addresses.isolated import NetworkAddresses
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import table_name
-from weftnet.ipam.addresses import EXPOSE_IDENT, NETWORK_IDENT, Addresses
+from weftnet.ipam.idents import EXPOSE_IDENT, NETWORK_IDENT
 from weftnet.ipam.mapping import AddressMapping
+from weftnet.ipam.service import IpamService
 from weftnet.linux.devices import index_of
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.packet_filter import nft
@@ -69,7 +70,7 @@ class BridgeAddresses:
     def __init__(
         self,
         own: str,
-        allocator: Addresses | None,
+        allocator: IpamService | None,
         state: StateStore | None,
         apply_rules: Callable[[str], Awaitable[None]],
         require_rules: Callable[[], Awaitable[None]],

@@ -28,7 +28,6 @@ from weftnet.base.errors import (
 )
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range, format_address, subtract
-from weftnet.ipam.addresses import NETWORK_IDENT
 from weftnet.ipam.allocator.allocation_table import IDENT_LEN_MAX, cidr_of
 from weftnet.ipam.allocator.borrowing import borrowable
 from weftnet.ipam.allocator.context import Context
@@ -37,6 +36,7 @@ from weftnet.ipam.allocator.event_buffer import Redo
 from weftnet.ipam.allocator.previous_addresses import PreviousAddresses
 from weftnet.ipam.allocator.subnets import subnet_of, unlikely_fixed
 from weftnet.ipam.events import RequestResult
+from weftnet.ipam.idents import NETWORK_IDENT
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.store import Allocation
 from weftnet.ipam.wire import ENTRIES_MAX

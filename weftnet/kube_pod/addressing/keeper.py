@@ -28,6 +28,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.attachments import Attachments
 from weftnet.ipam.address import Range, format_address
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
 from weftnet.kube_api.api import Api
@@ -222,14 +223,14 @@ class LeaseKeeper:
 
     def _adopt(self) -> None:
         """Make holdings of the annotated addresses that came from the ring, as before an update."""
-        allocator, network = self._ipam.allocator, self._ipam.default_subnet.range
+        allocator, network = self._ipam.allocator, cidr_of(self._ipam.default_subnet).range
         for record in self._attachments.registry.records:
             uid = CniRecord.of(record).pod.get("K8S_POD_UID", "")
             if record.ifname != IFNAME or not (pod := self._cache.watched_pod(record.label, uid)):
                 continue
             for addr, _ in allocator.held(record.ident):
                 is_new = addr not in self._holdings and addr not in self.taking
-                if not is_new or not self._ipam.universe.range.contains(addr):
+                if not is_new or not cidr_of(self._ipam.universe).range.contains(addr):
                     continue
                 if self._cache.is_reserved(addr) or asks_for(pod, addr, network, self._plan):
                     is_fixed = fixed_address(pod, self._plan) == addr

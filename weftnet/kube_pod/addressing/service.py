@@ -33,6 +33,7 @@ from weftnet.containers.records import Attachment
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.host.address_spec import FixedAddress, FromSubnet
 from weftnet.ipam.address import Cidr
+from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.service import IpamService
 from weftnet.kube_api.api import Api
@@ -71,7 +72,7 @@ class AnnotatedPods:
         self._ipam = ipam
         self._plan = plan
         cache = self._cache = AnnotationCache(
-            api, nodes.name, directory, plan, ipam.default_subnet.range
+            api, nodes.name, directory, plan, cidr_of(ipam.default_subnet).range
         )
         owners = self._owners = Owners(mesh.node, ipam, cache)
         keeper = self._keeper = LeaseKeeper(api, nodes, cache, owners, ipam, attachments, plan)
@@ -187,10 +188,12 @@ class AnnotatedPods:
             )
         subnet = Cidr(int(network.network_address), network.prefixlen)
         namespace = key.partition("/")[0]
-        universe, reserved = self._ipam.universe, self._cache.reserved
+        universe, reserved = cidr_of(self._ipam.universe), self._cache.reserved
         rules = Rules(subnet, universe, namespace, annotations, reserved, self._plan)
         chosen = rules.choose(pod)
-        if isinstance(chosen, Cidr) and chosen.range.covers(self._ipam.default_subnet.range):
+        if isinstance(chosen, Cidr) and chosen.range.covers(
+            cidr_of(self._ipam.default_subnet).range
+        ):
             return None
         try:
             return await self._lease(call, key, pod, chosen, network, attach)
