@@ -24,7 +24,7 @@ ARROWS: dict[str, set[str]] = {
     "state": {"base", "linux"},
     "capture": {"base", "linux", "native"},
     "crypto": {"base", "native"},
-    "mesh": {"base", "crypto", "options"},
+    "mesh": {"base", "contract", "crypto", "options"},
     "members": {"base", "contract", "crypto", "mesh", "state"},
     "router": {"base", "capture", "contract", "crypto", "linux", "native", "options"},
     "ipam": {"base", "contract", "mesh", "options", "state"},

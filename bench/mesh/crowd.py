@@ -39,10 +39,10 @@ from anyio.abc import SocketStream, UDPSocket
 from bench.mesh.prepared import PORT, PreparedMesh
 from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
-from weftnet.contract.overlays import ECHO
+from weftnet.contract.features import Feature
 from weftnet.crypto.session import SleeveSession
 from weftnet.ipam.options import CHANNEL as RING
-from weftnet.mesh.connection.features import OVERLAP, Features
+from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.connection.intro import Intro, IntroDone
 from weftnet.mesh.connection.protocol import Envelope, Tag, encode_envelope
@@ -93,7 +93,7 @@ class Neighbour:
     async def run(self) -> None:
         """Connect to the node and serve the connection until the node closes it."""
         own, peer = self._address, self._record
-        extra = dict.fromkeys((ECHO, OVERLAP), "true")
+        extra: dict[str, str] = dict.fromkeys((Feature.ECHO, Feature.OVERLAP), "true")
         features = Features(
             peer.name, peer.nick, peer.uid, 7, peer.short_id, False, ("sleeve",), extra
         )

@@ -15,22 +15,17 @@ from typing import Final
 import msgspec
 
 from weftnet.base.names import PeerName
-from weftnet.control.direct_paths import CHANNEL as PATHS
+from weftnet.contract.features import Feature
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
-from weftnet.ipam.ring.delta import DELTA_CHANNEL
 from weftnet.ipam.store import Entry
-from weftnet.kube_pod.addressing.owners import CHANNEL as LEASES
-from weftnet.mesh.connection.features import IPV6
 from weftnet.mesh.gossip import dns_wire
 from weftnet.mesh.gossip.peer_info import PeerInfo, Record
 from weftnet.mesh.thin.orders import ROUNDS, positions
-from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import SHORT_IDS
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.policy.knowledge.node_records import NodeRecord
-from weftnet.policy.knowledge.old_nodes import FEATURE as WITHDRAWALS
 
 PORT: Final = 6783
 #: Ranges that each peer owns in the ring, after some donations.
@@ -114,7 +109,14 @@ class PreparedMesh:
             self.names[number].octets,
             self.uid(number),
             number=1,
-            features=(IPV6, PATHS, THIN, DELTA_CHANNEL, LEASES, WITHDRAWALS),
+            features=(
+                Feature.IPV6,
+                Feature.PATHS,
+                Feature.THIN,
+                Feature.RING_DELTAS,
+                Feature.LEASES,
+                Feature.WITHDRAWALS,
+            ),
             digests=True,
             addresses=(ipaddress.ip_address(self.addresses[number]).packed,),
             port=PORT,

@@ -93,7 +93,7 @@ def thin_mesh(count: int) -> Net:
         host = thin.start(
             net, number, full_mesh_limit=MeshSettings.full_mesh_limit, short_id=number
         )
-        host.core.register(CHANNEL, _Deaf())
+        host.core.gossip.register(CHANNEL, _Deaf())
     for one, other in sorted(map(sorted, thin.ring_links(numbers))):
         dialler, acceptor = (one, other) if (one + other) % 2 else (other, one)
         net.hosts[dialler].connect(acceptor)
@@ -102,7 +102,7 @@ def thin_mesh(count: int) -> Net:
     infos = list(filter(None, (host.core.directory.own for host in net.alive())))
     for host in net.alive():
         core = host.core
-        core.register(CHANNEL, core.gossip.topology)
+        core.gossip.register(CHANNEL, core.gossip.topology)
         core.peers.apply_update(update)
         core.routes.recalculate()
         for info in infos:

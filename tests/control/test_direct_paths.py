@@ -9,6 +9,7 @@ import pytest
 from tests.members.hosts import ROOT, admit, founder, key_of, revoke
 from tests.sim.mesh.net import PORT, Net, ip_of, name_of
 from weftnet.base.ip import Family
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
 from weftnet.control import direct_paths
 from weftnet.control.direct_paths import PathOffers
@@ -28,7 +29,7 @@ class Line:
         self.net.add(2, discovery=False, **(middle or first or {}))
         for number, options in ((1, first), (3, first if last is None else last)):
             host = self.net.add(number, families=[Family.IPV4], discovery=False, **(options or {}))
-            host.mesh.describe(features=(direct_paths.CHANNEL,))
+            host.mesh.describe(features=(Feature.PATHS,))
             self.offers[number] = PathOffers(host.mesh, ciphers, self._router_of(number))
             host.connect(2)
         self.net.run(25.0)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from tests.golden import load
 from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtocolError
 from weftnet.base.go import gob
-from weftnet.crypto.ciphers import FEATURE
+from weftnet.contract.features import Feature
 from weftnet.crypto.handshake import KeyPair
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.intro import (
@@ -134,7 +134,9 @@ def _ends(password: bytes | None, version: int = 2) -> dict[str, Intro]:
     session = SESSIONS[0]
     return {
         side: Intro(
-            Features.from_map(session[f"{side}_side"]["features_sent"] | {FEATURE: "aes-256-gcm"}),
+            Features.from_map(
+                session[f"{side}_side"]["features_sent"] | {Feature.CIPHERS: "aes-256-gcm"}
+            ),
             outbound=side == "outbound",
             password=password,
             versions=(version, version),
@@ -157,7 +159,7 @@ def test_our_two_ends_agree(encrypted: bool, version: int) -> None:
     assert (out.key is not None) == encrypted
     assert inward.opener.open(out.sealer.seal(b"x")) == b"x"
     assert out.opener.open(inward.sealer.seal(b"y")) == b"y"
-    assert inward.features.extra == ({FEATURE: "aes-256-gcm"} if version > 1 else {})
+    assert inward.features.extra == ({Feature.CIPHERS: "aes-256-gcm"} if version > 1 else {})
     assert bool(out.transcript) == (encrypted and version > 1)
     assert out.transcript == inward.transcript
     inward.frames.feed(out.frame(b"z" * 1_000_000))
@@ -209,7 +211,7 @@ def test_a_man_in_the_middle_cannot_change_the_handshake(liar: str) -> None:
             continue
         assert at in (5, 6), "only the range of versions may differ"
         assert (out.key, out.transcript) == (inward.key, inward.transcript)
-        assert out.features.extra == inward.features.extra == {FEATURE: "aes-256-gcm"}
+        assert out.features.extra == inward.features.extra == {Feature.CIPHERS: "aes-256-gcm"}
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ def _net(*edges: tuple[int, int]) -> tuple[Net, dict[int, SetChannel]]:
     net, channels = Net(1), {}
     for number in sorted(set(itertools.chain(*edges))):
         channels[number] = SetChannel()
-        net.add(number, discovery=False).core.register("items", channels[number])
+        net.add(number, discovery=False).core.gossip.register("items", channels[number])
     for one, other in edges:
         net.hosts[one].connect(other)
     net.run(10)
@@ -41,7 +41,7 @@ def test_routes_pause_while_gossip_goes_on(cpu_s: float, pause_s: float) -> None
     began, before = net.now, _calculations(slow)
     net.add(4, discovery=False).connect(2)
     net.run(0.05)
-    net.hosts[1].core.broadcast("items", Items(frozenset("a")))
+    net.hosts[1].core.gossip.broadcast("items", Items(frozenset("a")))
     net.hosts[1].sync()
     assert net.run_until(lambda: net.agree() and net.established(), 4, every_s=0.1) < 4
     assert channels[3].broadcasts == [(name_of(1), b"a")]
@@ -75,7 +75,7 @@ def _circle(monkeypatch: pytest.MonkeyPatch, method: str, result: Any) -> tuple[
 @pytest.mark.parametrize("source", [4, 1])
 def test_a_broadcast_in_a_loop_ends(monkeypatch: pytest.MonkeyPatch, source: int) -> None:
     net, channel = _circle(monkeypatch, "gossip_broadcast", lambda name: frozenset([name]))
-    net.hosts[source].core.broadcast("items", Items(frozenset("a")))
+    net.hosts[source].core.gossip.broadcast("items", Items(frozenset("a")))
     net.hosts[source].sync()
     net.run(5)
     assert len(channel.broadcasts) == (COPIES_MAX if source == 4 else 1)
@@ -125,7 +125,7 @@ def test_a_large_state_goes_to_fewer_neighbours(length: int, copies: float) -> N
     net, _ = _net((1, 2), (1, 3), (1, 4), (1, 5))
     channels = {number: _Whole(length) for number in net.hosts}
     for number, channel in channels.items():
-        net.hosts[number].core.register("whole", channel)
+        net.hosts[number].core.gossip.register("whole", channel)
     channels[1].values = frozenset("a")
     net.run(100 * GOSSIP_INTERVAL_S)
     received = [channels[number].received for number in range(2, 6)]

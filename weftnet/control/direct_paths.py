@@ -30,6 +30,7 @@ from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ip import pack, unpack
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
     Candidate,
     OpenPath,
@@ -50,7 +51,6 @@ from weftnet.mesh.gossip.peer_info import is_remote
 from weftnet.mesh.interface import GossipChannel, Mesh
 from weftnet.mesh.timers import RateLimits
 
-#: The name of the channel, and of the feature in a peer's record.
 CHANNEL: Final = "WeftPaths"
 ADDRESSES_MAX: Final = 4
 MESSAGE_LEN_MAX: Final = 4096
@@ -253,7 +253,7 @@ class PathOffers(UnicastOnly):
         if (info := self._mesh.peer_info(peer)) is None:
             if peer in self._mesh.old_routers():
                 self._to_router(PathRefused(request.peer, OLD_ROUTER))
-        elif CHANNEL not in info.features:
+        elif Feature.PATHS not in info.features:
             self._to_router(PathRefused(request.peer, TURNED_OFF))
         elif number > OFFERS_MAX:
             self._to_router(PathRefused(request.peer, NO_ANSWER))

@@ -33,6 +33,7 @@ from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.containers.service import ContainerService
+from weftnet.contract.features import Feature
 from weftnet.contract.floods import GROUPS_MAX, Receives
 from weftnet.contract.ipc import AddressesClaimed, FloodSettings, FloodUpdate, Listeners
 from weftnet.control.joined_groups import JoinedGroups
@@ -46,7 +47,6 @@ from weftnet.ipam.store import Change, Entry
 from weftnet.mesh.gossip.peer_info import PeerInfo
 from weftnet.options.node import ControlOptions
 
-#: The name of the channel, and of the feature: the peer's router takes directed frames.
 CHANNEL: Final = "WeftFloods"
 RANGES_MAX: Final = 512
 _GROUP: Final = struct.Struct("!I")
@@ -190,7 +190,7 @@ class Receivers:
 
 
 def _of_peer(name: PeerName, info: PeerInfo) -> set[bytes]:
-    if CHANNEL not in info.features:
+    if Feature.FLOODS not in info.features:
         return set()
     groups = None if info.lan else decode_groups(info.groups)
     kinds = {Receives.PEER: True, Receives.LAN: info.lan, Receives.ALL: groups is None}
@@ -238,7 +238,7 @@ class FloodService:
         #: The router's listeners together with those that the kernel lists.
         self._all_listeners = _STARTING
         self._groups = OwnGroups()
-        self._set_feature(takes_directed=True)
+        self._mesh.offer(Feature.FLOODS)
         mesh.signals.topology_changed.connect(lambda _: self._changed.set())
         mesh.signals.directory_changed.connect(self._directory_changed)
         host.lans_changed.connect(self._changed.set)
@@ -281,7 +281,7 @@ class FloodService:
         self._settings = self._receivers = None
         self._listeners = _STARTING
         if can_limit is not None:
-            self._set_feature(takes_directed=can_limit)
+            self._mesh.offer(Feature.FLOODS, when=can_limit)
         self._changed.set()
 
     def _handle_router_event(self, event: Listeners | AddressesClaimed) -> None:
@@ -343,7 +343,7 @@ class FloodService:
         if is_new or self._records_changed:
             records = self._mesh.peer_infos()
             self._receivers.set_peers(records)
-            lacking = (CHANNEL not in each.features for each in records.values())
+            lacking = (Feature.FLOODS not in each.features for each in records.values())
             self._has_old_peers = any(lacking) or bool(self._mesh.old_routers())
         if ipam is not None and (is_new or self._lists_changed):
             self._receivers.set_lists(ipam.allocator.outside.lists())
@@ -370,13 +370,6 @@ class FloodService:
             prefix=b"" if prefix is None else prefix.network_address.packed[: PREFIX_BITS // 8],
             floods_per_s=max(FLOODS_PER_S_MIN, FLOODS_PER_S // count),
         )
-
-    def _set_feature(self, *, takes_directed: bool) -> None:
-        own = self._mesh.own_info()
-        features = () if own is None else own.features
-        if (CHANNEL in features) != takes_directed:
-            others = tuple(each for each in features if each != CHANNEL)
-            self._mesh.describe(features=(*others, CHANNEL) if takes_directed else others)
 
     # --- reasons ---------------------------------------------------------------------------------
 

@@ -20,6 +20,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.containers.derived_macs import History
 from weftnet.containers.service import ContainerService
+from weftnet.contract.features import Feature
 from weftnet.control.floods import CHANNEL, decode_unused, encode_unused
 from weftnet.ipam.address import Range
 from weftnet.ipam.mapping import cidr_of
@@ -75,7 +76,7 @@ class HistoryKeeper(UnicastOnly):
                 by_owner[entry.peer].append(part)
         for owner, parts in by_owner.items():
             name = PeerName.from_int(owner)
-            if (info := self._mesh.peer_info(name)) is not None and CHANNEL in info.features:
+            if (info := self._mesh.peer_info(name)) is not None and Feature.FLOODS in info.features:
                 self._channel.send(name, encode_unused(parts))
 
     def _committed(self, change: Change) -> None:

@@ -22,6 +22,7 @@ from weftnet.cni.codes import Code
 from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
+from weftnet.contract.features import Feature
 from weftnet.control.control import Part
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl, filters
@@ -35,7 +36,6 @@ from weftnet.kube_pod.settings import KubeSettings
 from weftnet.kube_pod.state_guard import StateGuard
 from weftnet.kube_pod.stored_settings import StoredSettings
 from weftnet.options.node import ControlOptions
-from weftnet.policy.knowledge import old_nodes
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.store import StateStore
 
@@ -56,8 +56,8 @@ class KubeControl(MeshControl):
         self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
         super().__init__(options, held)
         mesh, host = self.mesh, self.host
-        features = own.features if (own := mesh.node.own_info()) else ()
-        mesh.node.describe(node=settings.node[:253], features=(*features, old_nodes.FEATURE))
+        mesh.node.describe(node=settings.node[:253])
+        mesh.node.offer(Feature.WITHDRAWALS)
         keys = self._members if isinstance(self._members, ClusterKeys) else None
         self._kube = KubeService(
             options,

@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterable
 from functools import cached_property
 
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh.interface import Mesh
-from weftnet.policy.knowledge.old_nodes import FEATURE
 
 
 class PeerKinds:
@@ -20,7 +20,9 @@ class PeerKinds:
     def old(self) -> frozenset[PeerName]:
         """The reachable peers that are old nodes, or have not said what they are."""
         peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
-        others = (name for name, each in infos if FEATURE in each.features or not each.node)
+        others = (
+            name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
+        )
         return peers.reachable().difference(others, [peers.ourself.name])
 
     @cached_property

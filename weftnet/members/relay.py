@@ -21,6 +21,7 @@ import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.members.roster import SignedRoster
 from weftnet.mesh import events
 from weftnet.mesh.connection.key_handshake import Hello, new_session
@@ -56,7 +57,7 @@ class Request(NamedTuple):
 
 def is_of_release_0_4(mesh: Mesh, member: PeerName) -> bool:
     """Return whether a member is known to lack this channel."""
-    return (info := mesh.peer_info(member)) is not None and CHANNEL not in info.features
+    return (info := mesh.peer_info(member)) is not None and Feature.JOIN not in info.features
 
 
 class Relay(UnicastOnly):
@@ -72,8 +73,8 @@ class Relay(UnicastOnly):
         self._roster = roster
         self._submit = submit
         self._channel = mesh.channel(CHANNEL, self)
-        if (own := mesh.own_info()) is not None:
-            mesh.describe(features=(*own.features, CHANNEL))
+        if mesh.own_info() is not None:
+            mesh.offer(Feature.JOIN)
         self._waiting: OrderedDict[tuple[PeerName, int], Callable[[bytes], None]] = OrderedDict()
         self._sessions: OrderedDict[tuple[PeerName, int], TlsSession] = OrderedDict()
 

@@ -52,7 +52,7 @@ from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
 from weftnet.mesh.gossip.detours import Detours
 from weftnet.mesh.gossip.directory import Directory
-from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper
+from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.host_keys import HostKeys
@@ -205,10 +205,6 @@ class MeshCore:
 
     # --- the user and the owners of channels -----------------------------------------------------
 
-    def register(self, channel: str, gossiper: Gossiper) -> None:
-        """Make ``gossiper`` the owner of ``channel``; do so before the first connection."""
-        self.gossip.register(channel, gossiper)
-
     def describe(self, now: float, **fields: Any) -> None:
         """Set fields of this peer's record; its addresses also say which families it dials."""
         self.directory.describe(now, **fields)
@@ -240,18 +236,6 @@ class MeshCore:
         sent = self.gossip.send_unicast(channel, destination, data, now)
         self._after_gossip(now)
         return sent
-
-    def broadcast(self, channel: str, data: GossipData) -> None:
-        """Send channel state to every peer."""
-        self.gossip.broadcast(channel, data)
-
-    def gossip_neighbours(self, channel: str, data: GossipData) -> None:
-        """Send channel state to a few neighbours."""
-        self.gossip.gossip(channel, data)
-
-    def relay(self, channel: str, source: PeerName, data: GossipData) -> None:
-        """Forward a broadcast of ``source`` along the broadcast route of that peer."""
-        self.gossip.relay(channel, source, data)
 
     # --- host keys -------------------------------------------------------------------------------
 

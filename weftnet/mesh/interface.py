@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.connection.connection import ConnectionState
 from weftnet.mesh.connection.key_handshake import Hello, Keyless, Roster
@@ -50,17 +51,17 @@ class GossipChannel:
 
     def broadcast(self, data: GossipData) -> None:
         """Send state to every peer."""
-        self._core.broadcast(self._name, data)
+        self._core.gossip.broadcast(self._name, data)
         self._flush()
 
     def relay(self, source: PeerName, data: GossipData) -> None:
         """Forward a broadcast of ``source`` along the broadcast route of that peer."""
-        self._core.relay(self._name, source, data)
+        self._core.gossip.relay(self._name, source, data)
         self._flush()
 
     def gossip(self, data: GossipData) -> None:
         """Send state to a few neighbours."""
-        self._core.gossip_neighbours(self._name, data)
+        self._core.gossip.gossip(self._name, data)
         self._flush()
 
 
@@ -82,7 +83,7 @@ class Mesh:
 
     def channel(self, name: str, gossiper: Gossiper) -> GossipChannel:
         """Register the receiver of a channel, before the first connection; return its sender."""
-        self._core.register(name, gossiper)
+        self._core.gossip.register(name, gossiper)
         return GossipChannel(name, self._core, self.now, self._flush)
 
     def change_passwords(self, password: bytes, old: bytes | None) -> None:
@@ -148,6 +149,13 @@ class Mesh:
         """Set fields of this node's :class:`PeerInfo`, which all peers then learn."""
         self._core.describe(self.now(), **fields)
         self._flush()
+
+    def offer(self, feature: Feature, *, when: bool = True) -> None:
+        """Append a feature to this node's record, or withdraw it if ``when`` is False."""
+        listed = own.features if (own := self.own_info()) else ()
+        if (feature in listed) != when:
+            others = tuple(each for each in listed if each != feature)
+            self.describe(features=(*others, feature.value) if when else others)
 
     def own_info(self) -> PeerInfo | None:
         """Return what this node says about itself; None before :meth:`describe`."""

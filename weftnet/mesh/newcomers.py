@@ -12,12 +12,13 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from weftnet.base.ip import Family
+from weftnet.contract.features import Feature
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.admission import GUEST_S, PROBE_TIMEOUT_S, Admission, longest_waiting
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.connection import Connection
-from weftnet.mesh.connection.features import IPV6, Features
+from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.intro import IntroDone
 from weftnet.mesh.connection.protocol import Tag
 from weftnet.mesh.dialer import Dialer
@@ -171,7 +172,7 @@ class Newcomers:
     def _refusal(self, connection: Connection, features: Features) -> Closure | None:
         """Return the reason to refuse a peer; None if it may connect."""
         ours = self._peers.ourself
-        if connection.family is Family.IPV6 and IPV6 not in features.extra:
+        if connection.family is Family.IPV6 and Feature.IPV6 not in features.extra:
             return Closure(CloseReason.NO_IPV6)
         if self.is_recursive(host_of(connection.addr), connection.source):
             return Closure(CloseReason.RECURSIVE)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh.net import Net
+from weftnet.contract.features import Feature
 from weftnet.contract.overlays import FAST, FAST_OFFER
 from weftnet.control.membership.mesh_links import MeshLinks
-from weftnet.crypto.ciphers import FEATURE
 from weftnet.mesh import events
 
 BOTH, BOX, WEAVE_NET = "aes-256-gcm secretbox", "secretbox", ""
@@ -29,7 +29,9 @@ def test_a_node_begins_esp_only_for_weave_net_or_its_user_and_follows_a_neighbou
 ) -> None:
     net = Net()
     for number, offer in enumerate((ours, theirs), 1):
-        host = net.add(number, password=b"secret", features=((FEATURE, offer),) if offer else ())
+        host = net.add(
+            number, password=b"secret", features=((Feature.CIPHERS, offer),) if offer else ()
+        )
         host.mesh.prefer_overlay(FAST, encrypted_too=True)
     host = net.hosts[1]
     host.connect(2)

@@ -9,12 +9,12 @@ import pytest
 
 from tests.sim.mesh.net import Net
 from tests.waiting import until
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import Connection
 from weftnet.contract.overlays import FAST
 from weftnet.control.membership import fast_offer
 from weftnet.control.membership.fast_offer import FastOffer
 from weftnet.control.membership.mesh_links import MeshLinks
-from weftnet.crypto.ciphers import FEATURE
 from weftnet.mesh import events
 
 pytestmark = pytest.mark.anyio
@@ -34,8 +34,10 @@ class Node:
         monkeypatch.setattr(fast_offer, "no_ipsec", lambda: self._check("IPsec"))
         monkeypatch.setattr(fast_offer, "FAST_RETRY_S", (0.0, 0.0))
         self.net = Net()
-        self.host = self.net.add(1, password=password, features=((FEATURE, CIPHERS),))
-        other = self.net.add(2, password=password, features=((FEATURE, theirs),) if theirs else ())
+        self.host = self.net.add(1, password=password, features=((Feature.CIPHERS, CIPHERS),))
+        other = self.net.add(
+            2, password=password, features=((Feature.CIPHERS, theirs),) if theirs else ()
+        )
         other.mesh.prefer_overlay(FAST, encrypted_too=True)
         self.links = MeshLinks(self.host.mesh, CIPHERS)
         self.offer = FastOffer(self.links, 6783, sealed=password is not None)

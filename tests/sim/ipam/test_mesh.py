@@ -66,7 +66,7 @@ def _listen(shell: Shell, channel: str = CHANNEL) -> _Ear:
     owner = shell.core.gossip._owner(channel)
     assert owner is not None
     ear = _Ear(owner)
-    shell.core.register(channel, ear)
+    shell.core.gossip.register(channel, ear)
     return ear
 
 
@@ -179,7 +179,7 @@ def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
     one, two, three = shells = _shells(net, hosts, mode=Mode.SEED, seeds=(hosts[0].name,))
     if has_old:
         two.host.mesh.describe(features=())
-        two.core.register(DELTA_CHANNEL, Surrogate())
+        two.core.gossip.register(DELTA_CHANNEL, Surrogate())
     net.run(3.0)
     whole, deltas = _listen(three), _listen(three, DELTA_CHANNEL)
     three.allocator.allocate(1, "c", None, net.now)

@@ -19,9 +19,9 @@ from typing import Any
 
 from weftnet.base.ip import Family, join_host_port, pack, split_host_port
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh import events
 from weftnet.mesh.connection.connection import ConnectionState
-from weftnet.mesh.connection.features import UPDATES
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import family_of
@@ -280,7 +280,7 @@ class Net:
         options.setdefault("name", name_of(number))
         options.setdefault("nick", f"host{number}")
         options.setdefault("uid", self.rng.getrandbits(63) + 1)
-        options.setdefault("features", ((UPDATES, "true"),) if families else ())
+        options.setdefault("features", ((Feature.UPDATES, "true"),) if families else ())
         short_id = options.pop("short_id", None)
         rng = random.Random(self.rng.getrandbits(64))
         core = MeshCore(MeshOptions(**options), self.now, rng)

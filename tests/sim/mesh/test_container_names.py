@@ -37,7 +37,7 @@ class Names:
             if ipv6
             else NameChannel(*shell)
         )
-        host.core.register(self.channel.wire.channel, self.channel)
+        host.core.gossip.register(self.channel.wire.channel, self.channel)
         act = host._act
 
         def with_names(event: events.Event, now: float) -> None:
@@ -68,9 +68,9 @@ class Names:
         core, name = self.host.core, self.channel.wire.channel
         changed, received = self.channel.take_updates()
         if self.host.alive and changed is not None:
-            core.broadcast(name, changed)
+            core.gossip.broadcast(name, changed)
         if self.host.alive and received is not None:
-            core.gossip_neighbours(name, received)
+            core.gossip.gossip(name, received)
         if self.host.alive and isinstance(self.channel, CatchUpChannel):
             for peer, message in self.channel.take_unicasts():
                 core.send_unicast(name, peer, message, self.net.now)
@@ -222,7 +222,7 @@ def test_a_weave_net_router_behind_ours_knows_all_names_at_once() -> None:
     net.run(100)
     late = net.add(5, discovery=False)
     theirs = WeaveNames(late)
-    late.core.register(CHANNEL, theirs)
+    late.core.gossip.register(CHANNEL, theirs)
     late.connect(2)
     assert within(net, 2, lambda: len(theirs.states) == 4)
     hosts[3].remove("n3")

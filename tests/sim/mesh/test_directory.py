@@ -11,6 +11,7 @@ import pytest
 
 from tests.sim.mesh.net import Host, Net, name_of
 from weftnet.base.ip import Family
+from weftnet.contract.features import Feature
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership.mesh_warnings import other_prefixes
 from weftnet.mesh import events
@@ -119,6 +120,19 @@ def test_a_change_during_a_partition_arrives_afterwards(parted_s: float) -> None
     net.run(parted_s)
     net.heal()
     assert net.run_until(lambda: _agree(hosts), 90, every_s=0.5) < 90
+
+
+def test_features_are_listed_in_the_order_of_their_offers() -> None:
+    net = Net()
+    one, two = (host.mesh for host in _line(net, "nn"))
+    one.describe(features=())
+    for feature in (Feature.PING, Feature.FLOODS, Feature.PING, Feature.JOIN):
+        one.offer(feature)
+    one.offer(Feature.FLOODS, when=False)
+    one.offer(Feature.LEASES, when=False)
+    one.offer(Feature.FLOODS)
+    net.run(SETTLED_S)
+    assert two.peer_infos()[one.options.name].features == ("WeftPing", "WeftJoin", "WeftFloods")
 
 
 def _lose_change(net: Net, host: Host, **fields: Any) -> None:

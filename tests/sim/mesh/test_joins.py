@@ -79,7 +79,7 @@ def test_line_without_discovery_relays() -> None:
         host = net.add(number, discovery=False)
         if number != 3:  # the one in the middle does not know the channel
             channels[number] = SetChannel()
-            host.core.register("items", channels[number])
+            host.core.gossip.register("items", channels[number])
         if number > 1:
             host.connect(number - 1)
     assert net.run_until(net.agree, 30) < 5

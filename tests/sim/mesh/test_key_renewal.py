@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh.net import Host, Net
-from weftnet.crypto.renewal import EXPIRED, FEATURE, INTERVAL_S, LIFETIME_S, Renewal
+from weftnet.contract.features import Feature
+from weftnet.crypto.renewal import EXPIRED, INTERVAL_S, LIFETIME_S, Renewal
 from weftnet.mesh import events
 
-RENEWS = ((FEATURE, "true"),)
+RENEWS = ((Feature.KEY_RENEWAL, "true"),)
 
 
 def connected(*features: tuple[tuple[str, str], ...]) -> tuple[Net, list[Host]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sim.mesh.net import Net
-from weftnet.crypto.renewal import FEATURE
+from weftnet.contract.features import Feature
 
 pytestmark = pytest.mark.sim
 
@@ -38,7 +38,7 @@ def test_nodes_reconnect_soon_after_a_password_mismatch_is_fixed() -> None:
 
 @pytest.mark.parametrize("proves", [True, False], ids=["today's", "an earlier release"])
 def test_running_nodes_change_the_password_and_evict_the_one_without_it(proves: bool) -> None:
-    net, features = Net(3), ((FEATURE, "true"),)
+    net, features = Net(3), ((Feature.KEY_RENEWAL, "true"),)
     for number in (1, 2, 3):
         net.add(number, password=OLD, features=features).connect(*range(1, number))
     net.add(4, password=NEW, old_password=OLD, features=features * proves).connect(1)

@@ -32,7 +32,7 @@ def judge(host: Host, number: int, *, silent: bool = True, held: bool = False) -
 def listen(net: Net) -> dict[Host, SetChannel]:
     channels = {host: SetChannel() for host in net.alive()}
     for host, channel in channels.items():
-        host.core.register("test", channel)
+        host.core.gossip.register("test", channel)
     return channels
 
 
@@ -81,7 +81,7 @@ def test_all_gossip_arrives_once_while_a_relay_hangs(hung: tuple[int, ...]) -> N
     for within_s in (1.5, 0.1):
         for host, channel in channels.items():
             channel.unicasts, channel.broadcasts = [], []
-            host.core.broadcast("test", Items(frozenset({str(within_s)})))
+            host.core.gossip.broadcast("test", Items(frozenset({str(within_s)})))
         for host, other in permutations(channels, 2):
             host.core.send_unicast("test", other.name, b"hello", net.now)
             host.sync()
@@ -110,7 +110,7 @@ def test_broadcasts_cause_few_requests_until_the_link_is_silent() -> None:
 
     def broadcast(number: int) -> int:
         before = net.messages
-        one.core.broadcast("test", Items(frozenset({str(number)})))
+        one.core.gossip.broadcast("test", Items(frozenset({str(number)})))
         one.sync()
         net.run(0.3)
         return net.messages - before

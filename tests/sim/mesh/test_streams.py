@@ -14,12 +14,12 @@ import pytest
 
 from tests.sim.mesh.net import Host, Link, Net
 from weftnet.base.ip import Family
+from weftnet.contract.features import Feature
 from weftnet.contract.overlays import (
     STREAM_CLOSED,
     STREAM_LOST,
     STREAM_OPEN,
     STREAM_TICKET,
-    STREAMS,
 )
 from weftnet.control.streams import planner
 from weftnet.mesh import events
@@ -47,7 +47,7 @@ class StreamNet(Net):
 
     def start(self, number: int, *, offers: bool = True, **options: Any) -> None:
         options.setdefault("families", [Family.IPV4])
-        host = self.add(number, features=((STREAMS, "true"),) if offers else (), **options)
+        host = self.add(number, features=((Feature.STREAMS, "true"),) if offers else (), **options)
         if offers:
             own = self.planners[host] = planner.StreamPlanner(host.mesh, self.rng)
             own.has_router = True

@@ -199,9 +199,9 @@ def test_old_routers_keep_their_connections_and_each_broadcast_arrives_once() ->
     _assert_quiet(net, 40)
     channels = {host: SetChannel() for host in net.alive()}
     for host, channel in channels.items():
-        host.core.register("test", channel)
+        host.core.gossip.register("test", channel)
     for host in channels:
-        host.core.broadcast("test", Items(frozenset({"x"})))
+        host.core.gossip.broadcast("test", Items(frozenset({"x"})))
         host.sync()
     net.run(1)
     for host, channel in channels.items():

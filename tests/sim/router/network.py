@@ -19,10 +19,10 @@ from tests.native.world import BROADCAST, frame_of
 from tests.router.fakes import apply
 from tests.sim.mesh.net import PORT, Net, ip_of
 from tests.sim.mesh.thin import start
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import Snapshot
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.mesh import events
-from weftnet.mesh.connection.features import OVERLAP
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.peer_table import PeerTable
@@ -74,7 +74,10 @@ class Network:
         """Start a control, and a router unless the host has one."""
         net = self.net
         router = self.routers[number] = self.routers.get(number) or Router(net)
-        options = {"features": ((OVERLAP, "true"),), "first_conn": next(self._numbers) << 16}
+        options = {
+            "features": ((Feature.OVERLAP, "true"),),
+            "first_conn": next(self._numbers) << 16,
+        }
         host = start(net, number, *peers, **options, **self._options)
         links = MeshLinks(host.mesh, "")
         router.update(links.take_snapshot())

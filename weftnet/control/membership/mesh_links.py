@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
     BroadcastRoute,
     Connection,
@@ -44,15 +45,13 @@ from weftnet.contract.overlays import (
     FAST_SILENCE,
     HEARTBEAT_ACK,
     SLEEVE,
-    STREAMS,
     SUSPECT,
     WEAVE_NET_MTU,
     LinkState,
 )
-from weftnet.crypto.ciphers import FEATURE, Cipher, choose, datagram_key
+from weftnet.crypto.ciphers import Cipher, choose, datagram_key
 from weftnet.crypto.renewal import filler_key
 from weftnet.mesh import events
-from weftnet.mesh.connection.features import OVERLAP
 from weftnet.mesh.endpoints import split_addr
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.topology.peer import Peer as MeshPeer
@@ -292,11 +291,13 @@ class MeshLinks:
     def _make(self, event: events.ConnectionAdded) -> Link:
         host, port = split_addr(event.addr) or ("", 0)
         link = Link(event.conn, event.peer, event.nick, event.outbound, event.uid)
-        link.echoes = ECHO in dict(event.features)
+        link.echoes = Feature.ECHO in dict(event.features)
         link.source, link.remote = event.source, host
-        link.streams = all(STREAMS in dict(end.features) for end in (event, self._mesh.options))
-        link.bridge_loses = FEATURE not in dict(event.features)
-        link.overlaps = OVERLAP in dict(event.features)
+        link.streams = all(
+            Feature.STREAMS in dict(end.features) for end in (event, self._mesh.options)
+        )
+        link.bridge_loses = Feature.CIPHERS not in dict(event.features)
+        link.overlaps = Feature.OVERLAP in dict(event.features)
         if link.bridge_loses and FAST in event.offered:
             link.bridge_mtu = WEAVE_NET_MTU  # until a VXLAN heartbeat shows the real one
         if event.key is None and event.encrypted:
@@ -305,7 +306,7 @@ class MeshLinks:
             # datagrams go to the port dialled for TCP; a peer that dialled us has to send first
             link.addr, link.port = host, port
         if event.key is not None:
-            theirs = dict(event.features).get(FEATURE)
+            theirs = dict(event.features).get(Feature.CIPHERS)
             offers = (self._offer, theirs) if event.outbound else (theirs, self._offer)
             link.cipher = choose(*offers)
             link.key = datagram_key(link.cipher, event.key, event.transcript)

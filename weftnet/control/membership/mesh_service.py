@@ -31,6 +31,7 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
     OpenPath,
     OverlayMessage,
@@ -40,9 +41,8 @@ from weftnet.contract.ipc import (
     Snapshot,
 )
 from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
-from weftnet.contract.overlays import ECHO, STREAMS, TCP
+from weftnet.contract.overlays import TCP
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.direct_paths import CHANNEL as PATHS
 from weftnet.control.direct_paths import DirectPathService
 from weftnet.control.membership.configured_peers import ConfiguredPeers
 from weftnet.control.membership.fast_offer import FastOffer
@@ -64,24 +64,19 @@ from weftnet.control.membership.own_routes import OwnRoutes
 from weftnet.control.password import Password
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.control.streams.service import StreamService
-from weftnet.crypto.ciphers import FEATURE
-from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
 from weftnet.ipam.wire import NICK_LEN_MAX
 from weftnet.linux import open_files
 from weftnet.linux.underlay import is_recursive
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
-from weftnet.mesh.connection.features import IPV6, OVERLAP, UPDATES
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.connection.key_handshake import Roster
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of
-from weftnet.mesh.gossip.detours import CHANNEL as DETOURS
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions, Network
-from weftnet.mesh.thin.surplus import CHANNEL as THIN
 from weftnet.mesh.topology.peers import SHORT_IDS
 from weftnet.options.declaration import declared
 from weftnet.options.node import MembershipOptions, MeshSettings
@@ -177,9 +172,9 @@ class MeshService:
         self._dirty = Trigger()
         self.signals = MeshSignals()
         self._peers_known = False
-        offered = {FEATURE: ciphers, KEY_RENEWAL: "true" if password.value else ""}
-        offered[OVERLAP] = offered[UPDATES] = offered[ECHO] = "true"
-        offered[STREAMS] = "" if settings.no_tcp_fallback else "true"
+        offered = {Feature.CIPHERS: ciphers, Feature.KEY_RENEWAL: "true" if password.value else ""}
+        offered[Feature.OVERLAP] = offered[Feature.UPDATES] = offered[Feature.ECHO] = "true"
+        offered[Feature.STREAMS] = "" if settings.no_tcp_fallback else "true"
         chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
         chosen["conn_limit"] = conn_limit
         if settings.no_direct_paths:  # a thin mesh would relay most frames
@@ -230,10 +225,11 @@ class MeshService:
         if self.streams is not None:
             self.streams.planner.to_router.connect(self.signals.overlay_message.emit)
             self.streams.standby_changed.connect(self._set_standby)
-        features: tuple[str, ...] = (IPV6, PATHS) if self.paths else (IPV6,)
-        features += (DETOURS,)
-        features += (THIN,) if options.may_be_thin else ()
-        self.node.describe(features=features, prefix=str(prefix or ""))
+        self.node.describe(prefix=str(prefix or ""))
+        self.node.offer(Feature.IPV6)
+        self.node.offer(Feature.PATHS, when=self.paths is not None)
+        self.node.offer(Feature.DETOURS)
+        self.node.offer(Feature.THIN, when=options.may_be_thin)
 
     # --- for the daemon --------------------------------------------------------------------------
 

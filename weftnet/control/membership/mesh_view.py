@@ -8,10 +8,10 @@ from collections.abc import Iterable
 
 from weftnet.api.node_view import Membership
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.contract.overlays import FAST
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.contract.warnings import NodeWarning
-from weftnet.crypto.ciphers import FEATURE
 from weftnet.mesh.endpoints import from_topology
 from weftnet.mesh.interface import ConnectionStatus, Mesh
 from weftnet.mesh.topology.peer import Connections, Peer
@@ -82,7 +82,9 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
         remembered=mesh.cached_addresses(),
         is_thin=mesh.is_thin,
         weave_fast={
-            one.peer: one.nick for one in own if FAST in one.offered and FEATURE not in one.features
+            one.peer: one.nick
+            for one in own
+            if FAST in one.offered and Feature.CIPHERS not in one.features
         },
     )
 

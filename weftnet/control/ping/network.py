@@ -15,10 +15,10 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, split_host_port
 from weftnet.base.names import PeerName, format_peer
 from weftnet.containers.records import Attachment
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.status import PeerPath, Route
 from weftnet.control.ping.frames import Hop
-from weftnet.control.ping.queries import CHANNEL
 from weftnet.control.ping.results import Link, Path
 from weftnet.mesh.connection.close_reason import CloseReason
 from weftnet.mesh.gossip.dns_wire import Name
@@ -146,7 +146,7 @@ class Network:
     def answers(self, peer: PeerName) -> bool:
         """Return whether a peer's router answers pings, or may do so."""
         if peer in self.infos:
-            return CHANNEL in self.infos[peer].features
+            return Feature.PING in self.infos[peer].features
         # a link may precede the peer's record, and outlast it; echoes are as old as pings
         return self.is_static or (peer in self.links and self.links[peer].echoes)
 

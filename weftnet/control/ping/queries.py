@@ -20,12 +20,12 @@ import anyio
 
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 
-#: The channel, and the feature of a peer whose router answers pings.
 CHANNEL: Final = "WeftPing"
 #: Longer than a peer waits for its router's report.
 TIMEOUT_S: Final = 3.0
@@ -62,13 +62,9 @@ class PeerQueries(UnicastOnly):
         self.announce()
 
     def announce(self) -> None:
-        """Publish the feature, unless a router of an older release has become ready."""
-        own, ready = self._mesh.own_info(), self._link.core.ready
-        features = () if own is None else own.features
-        answers = ready is None or ready.pings
-        if (CHANNEL in features) != answers:
-            others = tuple(each for each in features if each != CHANNEL)
-            self._mesh.describe(features=(*others, CHANNEL) if answers else others)
+        """Publish the feature, unless a router of an earlier release has become ready."""
+        ready = self._link.core.ready
+        self._mesh.offer(Feature.PING, when=ready is None or ready.pings)
 
     async def ask(self, peer: PeerName) -> PeerState | None:
         """Return a peer's state; None if its control does not respond."""

@@ -20,6 +20,7 @@ from typing import Final
 from weftnet.base.backoff import Backoff
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import OverlayMessage
 from weftnet.contract.overlays import (
     SLEEVE,
@@ -29,7 +30,6 @@ from weftnet.contract.overlays import (
     STREAM_REQUEST,
     STREAM_RETIRE,
     STREAM_TICKET,
-    STREAMS,
 )
 from weftnet.mesh import events
 from weftnet.mesh.gossip.peer_info import STREAMS_MAX
@@ -120,7 +120,9 @@ class StreamPlanner:
         """Handle an event of the mesh; return True if a new plan is needed."""
         now = self._mesh.now()
         match event:
-            case events.ConnectionAdded(conn=conn, peer=peer) if STREAMS in dict(event.features):
+            case events.ConnectionAdded(conn=conn, peer=peer) if Feature.STREAMS in dict(
+                event.features
+            ):
                 backoff = Backoff(*RETRY_S, self._rng)
                 grace_s = STREAMED_GRACE_S if peer in self._streamed else GRACE_S
                 self._links[conn] = Link(

@@ -19,13 +19,13 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
+from weftnet.contract.features import Feature
 from weftnet.ipam.allocator.context import AddressState
 from weftnet.ipam.service import IpamService
 from weftnet.kube_pod.addressing.cache import AnnotationCache
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
 
-#: The name of the channel, and of the feature: the peer respects the Leases of addresses.
 CHANNEL: Final = "WeftLeases"
 _RESPONSE_S: Final = 2.0
 _RESPONSES_MAX: Final = 4096
@@ -87,8 +87,7 @@ class Owners(UnicastOnly):
         self._unsent: list[tuple[PeerName, Response]] = []
         self._queried = Trigger()
         self._channel = mesh.channel(CHANNEL, self)
-        own = mesh.own_info()
-        mesh.describe(features=(*(own.features if own else ()), CHANNEL))
+        mesh.offer(Feature.LEASES)
         cache.skipped_changed.connect(self._reserve)
         self._reserve()
 
@@ -98,7 +97,7 @@ class Owners(UnicastOnly):
             tasks.start_soon(self._send_responses)
             while True:
                 infos = self._mesh.peer_infos().values()
-                lacking = (CHANNEL not in each.features for each in infos)
+                lacking = (Feature.LEASES not in each.features for each in infos)
                 if self.is_mixed != (any(lacking) or bool(self._mesh.old_routers())):
                     self.is_mixed = not self.is_mixed
                     self._reserve()
@@ -120,7 +119,7 @@ class Owners(UnicastOnly):
     def has_leases(self, peer: PeerName) -> bool:
         """Return whether a peer is known to respect Leases."""
         info = self._mesh.peer_info(peer)
-        return peer == self.peer or (info is not None and CHANNEL in info.features)
+        return peer == self.peer or (info is not None and Feature.LEASES in info.features)
 
     def is_first(self) -> bool:
         """Return whether this peer has the lowest name of the reachable ones with Leases."""

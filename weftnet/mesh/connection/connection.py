@@ -31,7 +31,7 @@ from weftnet.base.errors import (
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
-from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
+from weftnet.contract.features import Feature
 from weftnet.crypto.renewal import Renewal
 from weftnet.crypto.tcp import TAG_LEN, TcpOpener, TcpSealer
 from weftnet.mesh.connection.close_reason import CloseNotice, CloseReason, Closure
@@ -240,7 +240,10 @@ class Connection:
         return None if self.trusted else key
 
     def _begin_renewal(self, key: bytes, theirs: Features, now: float) -> None:
-        agreed = KEY_RENEWAL in theirs.extra and KEY_RENEWAL in self._intro.features.extra
+        agreed = (
+            Feature.KEY_RENEWAL in theirs.extra
+            and Feature.KEY_RENEWAL in self._intro.features.extra
+        )
         self._session_key = key
         self.renewal = Renewal.begin(key, now, initiates=agreed and self.outbound, agreed=agreed)
 

@@ -8,10 +8,10 @@ import random
 from msgspec.structs import replace
 
 from weftnet.base.ip import Family
-from weftnet.crypto.renewal import FEATURE as KEY_RENEWAL
+from weftnet.contract.features import Feature
 from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.connection import Connection
-from weftnet.mesh.connection.features import IPV6, Features
+from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.intro import Intro, KeyTerms
 from weftnet.mesh.dialer import Attempt
 from weftnet.mesh.endpoints import family_of, split_addr
@@ -41,7 +41,7 @@ class ConnectionFactory:
         if attempt is not None and attempt.conn_id is not None:
             conn_id = attempt.conn_id
         trusts = self._trusts(addr)
-        required = {IPV6: "true"} if family_of(addr) is Family.IPV6 else {}
+        required: dict[str, str] = {Feature.IPV6: "true"} if family_of(addr) is Family.IPV6 else {}
         features = Features(
             options.name,
             options.nick,
@@ -54,7 +54,7 @@ class ConnectionFactory:
         )
         key_terms = None
         if (roster := self._keys.roster) is not None:
-            extra = {**features.extra, KEY_RENEWAL: "true"}
+            extra = {**features.extra, Feature.KEY_RENEWAL: "true"}
             overlays = self._overlays(sealed=not trusts)
             key_terms = KeyTerms(roster, replace(features, overlays=overlays, extra=extra))
         intro = Intro(
@@ -63,7 +63,7 @@ class ConnectionFactory:
             password=options.password,
             old_password=options.old_password,
             versions=self._keys.versions(attempt),
-            required=IPV6 if required else "",
+            required=Feature.IPV6 if required else "",
             key_terms=key_terms,
         )
         return Connection(

@@ -19,12 +19,6 @@ from weftnet.base.names import PeerName
 
 FLAVOUR: Final = "mac"
 SHORT_ID_BITS: Final = 12
-#: The key by which a router says that it sends datagrams over IPv6.
-IPV6: Final = "WeftIPv6"
-#: The key by which a router says that it suppresses second copies of floods.
-OVERLAP: Final = "WeftOverlap"
-#: The key by which a router says that it sends each change of its record to all its neighbours.
-UPDATES: Final = "WeftUpdates"
 REQUIRED: Final = ("PeerNameFlavour", "Name", "NickName", "UID", "ConnID")
 
 _DECIMAL: Final = re.compile(r"[0-9]{1,32}")
@@ -35,7 +29,7 @@ class Features(msgspec.Struct, frozen=True):
 
     ``short_id`` is None for a peer without one. ``overlays`` are data-plane overlays in order of
     preference, None when the peer named none (it then uses the older control messages).
-    ``extra`` holds the keys that Weave Net does not have.
+    ``extra`` holds the keys that Weave Net does not have (:mod:`weftnet.contract.features`).
     """
 
     name: PeerName

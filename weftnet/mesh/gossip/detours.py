@@ -20,6 +20,7 @@ from weakref import WeakKeyDictionary
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
 from weftnet.mesh.gossip.gossip import GossipData, UnicastOnly
@@ -29,7 +30,6 @@ from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import NAME_ORDER
 
-#: The name of the channel, and of the feature in a peer's record.
 CHANNEL: Final = "WeftDetours"
 REQUEST: Final = b"\x01"
 RESPONSE: Final = b"\x02"
@@ -163,7 +163,9 @@ class Detours(UnicastOnly):
     # --- inside ----------------------------------------------------------------------------------
 
     def _takes_part(self, name: PeerName) -> bool:
-        return (record := self._records.get(name)) is not None and CHANNEL in record.info.features
+        return (
+            record := self._records.get(name)
+        ) is not None and Feature.DETOURS in record.info.features
 
     def _neighbours(self, name: PeerName) -> frozenset[PeerName]:
         return frozenset() if (peer := self._peers.get(name)) is None else peer.neighbours

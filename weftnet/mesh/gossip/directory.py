@@ -22,7 +22,7 @@ import msgspec
 
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.digests import Digests
-from weftnet.mesh.gossip.gossip import Blobs, GossipData
+from weftnet.mesh.gossip.gossip import Blobs, GossipData, WithoutGossip
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.peer_info import (
     CHANNEL,
@@ -75,7 +75,7 @@ class _Missing(msgspec.Struct):
         return self.steps >= len(PATIENCE_S)
 
 
-class Directory:
+class Directory(WithoutGossip):
     """The records of all peers. ``on_change`` is called with the time after any has changed.
 
     The list of old routers counts as a record for that. Until :meth:`describe` is called the node
@@ -255,14 +255,6 @@ class Directory:
         if (record := Record.decode(data)) is not None and record.name == source:
             self._store(record, now)
         return Blobs((data,)) if len(data) <= RECORD_LEN_MAX else None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip, which the channel does not use."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None: old routers would flood such gossip through the whole network."""
-        return None
 
     # --- records ---------------------------------------------------------------------------------
 

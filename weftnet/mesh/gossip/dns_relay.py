@@ -9,6 +9,10 @@ Messages are forwarded unchanged, as on any channel that is not ours
 (:class:`weftnet.mesh.gossip.gossip.Surrogate`), except neighbours' gossip with nothing new. Entries
 that cannot be kept, since they are damaged or too many, are forwarded too.
 
+A node with DNS replaces this owner, before its first connection, by
+:class:`weftnet.nameserver.channel.NameChannel`. That one is not used here: it drops what it cannot
+keep, and its indexes for queries cost memory (11 MB in place of 7 for 16,000 names).
+
 Source of truth: docs/protocol/dns.md#names-of-weavedns, vectors ``dns_gossip.json``.
 """
 

@@ -93,12 +93,11 @@ class WholeGossiper(Protocol):
         ...
 
 
-class UnicastOnly:
-    """The base of a :class:`Gossiper` whose channel has only unicasts."""
+class WithoutGossip:
+    """The base of a :class:`Gossiper` that exchanges no state with its neighbours.
 
-    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore a broadcast."""
-        return None
+    Peers that lack the channel would flood such gossip through the whole network.
+    """
 
     def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
         """Ignore a neighbour's gossip."""
@@ -106,6 +105,14 @@ class UnicastOnly:
 
     def complete(self) -> GossipData | None:
         """Return None, since the channel has no state to gossip."""
+        return None
+
+
+class UnicastOnly(WithoutGossip):
+    """The base of a :class:`Gossiper` whose channel has only unicasts."""
+
+    def on_broadcast(self, _source: PeerName, _data: bytes, _now: float) -> GossipData | None:
+        """Ignore a broadcast."""
         return None
 
 

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh.connection.connection import Connection
-from weftnet.mesh.connection.features import UPDATES
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
 from weftnet.mesh.gossip.detours import Broadcast, Unicast
 from weftnet.mesh.gossip.gossip import GossipData, Gossiper, PartGossiper, Surrogate, WholeGossiper
@@ -238,7 +238,7 @@ class GossipRouter:
         """Return whether a peer is known to send its record to all its neighbours."""
         connection = self._local.get(peer)
         features = None if connection is None else connection.features
-        return features is not None and UPDATES in features.extra
+        return features is not None and Feature.UPDATES in features.extra
 
     def _is_leaf(self, neighbour: PeerName) -> bool:
         """Return whether a neighbour has so few connections that all its peers may pass it over."""

@@ -23,7 +23,6 @@ from weftnet.mesh.thin.orders import distance
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
-#: The name of the channel, and of the feature in a peer's record.
 CHANNEL: Final = "WeftThin"
 #: Most connections that a node keeps only because one end was given the other as a peer.
 GIVEN_MAX: Final = 4

@@ -23,6 +23,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh.address_cache import AddressCache
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.connection import Connection, ConnectionState
@@ -33,7 +34,7 @@ from weftnet.mesh.gossip.directory import Directory
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.thin.orders import ROUNDS, Orders, distance
 from weftnet.mesh.thin.successors import Choice, Successors
-from weftnet.mesh.thin.surplus import CHANNEL, GIVEN_MAX, Need, Surplus
+from weftnet.mesh.thin.surplus import GIVEN_MAX, Need, Surplus
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peers import Peers
 
@@ -183,7 +184,9 @@ class ThinMesh:
             return None
         peers_changed = self._orders.update(self._peers.names())
         records = self._directory.records
-        not_thin = {name for name, each in records.items() if CHANNEL not in each.info.features}
+        not_thin = {
+            name for name, each in records.items() if Feature.THIN not in each.info.features
+        }
         not_thin.update(self._directory.old_routers())
         choice = self._choice = self._successors.choose(not_thin, now)
         given = self._given.update(not_thin, peers_changed=peers_changed)
@@ -224,7 +227,11 @@ class ThinMesh:
     def _declare(self, needed: AbstractSet[PeerName], given: AbstractSet[PeerName]) -> None:
         for name in self._peers.ourself.neighbours:
             connection, record = self._local.get(name), self._directory.records.get(name)
-            if connection is not None and record is not None and CHANNEL in record.info.features:
+            if (
+                connection is not None
+                and record is not None
+                and Feature.THIN in record.info.features
+            ):
                 unless_needed = Need.GIVEN if name in given else Need.NONE
                 self.surplus.declare(
                     connection, name, Need.MESH if name in needed else unless_needed

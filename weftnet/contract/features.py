@@ -1,0 +1,75 @@
+"""The features by which peers tell each other what they can do. Nodes never compare versions.
+
+The comment on a feature begins with the first release that has it, and ends with what a node does
+for a peer that lacks it. Weave Net lacks all of them.
+
+The first group are keys of the feature map, which only the two ends of a connection exchange. The
+second are listed in a peer's record (:meth:`weftnet.mesh.interface.Mesh.offer`), which reaches all
+peers. Releases before 0.3.0 have no record.
+
+Source of truth: docs/protocol/mesh.md#features, docs/protocol/mesh.md#peer-information.
+"""
+
+from __future__ import annotations
+
+import enum
+
+
+class Feature(enum.StrEnum):
+    """A feature, by its name on the wire."""
+
+    # --- in the feature map of a connection ------------------------------------------------------
+
+    #: 0.1.0. The value lists the peer's ciphers, separated by spaces. Without it, the peer counts
+    #: as a Weave Net router, and encrypted datagrams use secretbox.
+    CIPHERS = "WeftCiphers"
+    #: 0.3.0. The peer sends datagrams over IPv6; its record lists the feature too. Without it, a
+    #: connection over IPv6 is closed.
+    IPV6 = "WeftIPv6"
+    #: 0.4.0. The peer renews keys. Without it, a connection keeps its first keys.
+    KEY_RENEWAL = "WeftKeyRenewal"
+    #: 0.4.0. The peer suppresses second copies of floods. Without it, old and new routes do not
+    #: overlap, so a change of routes may lose frames.
+    OVERLAP = "WeftOverlap"
+    #: 0.4.0. The peer sends each change of its topology to all its neighbours. Without it, such
+    #: changes are forwarded to those neighbours too.
+    UPDATES = "WeftUpdates"
+    #: 0.4.0. The peer answers echo requests. Without it, only heartbeats detect a dead link.
+    ECHO = "WeftEcho"
+    #: 0.4.0. The peer takes frames over TCP. Without it, a link has no fallback for blocked UDP.
+    STREAMS = "WeftStream"
+
+    # --- in a peer's record ----------------------------------------------------------------------
+
+    #: 0.3.0. The peer opens direct paths. Without it, frames to a distant peer are relayed.
+    PATHS = "WeftPaths"
+    #: 0.3.0. The peer may be part of a thin mesh. Without it, the peer keeps all its connections,
+    #: and thin nodes dial it.
+    THIN = "WeftThin"
+    #: 0.3.0. The peer's router takes directed frames. Without it, requests for the peer's addresses
+    #: are flooded, and so is all multicast.
+    FLOODS = "WeftFloods"
+    #: 0.4.0. The peer forwards gossip around a stalled relay. Without it, the peer takes no part in
+    #: detours.
+    DETOURS = "WeftDetours"
+    #: 0.4.0. The peer's router answers pings. Without it, ``weft ping`` expects no reply.
+    PING = "WeftPing"
+    #: 0.4.0. The peer reads deltas of the IPAM ring. Without it, the peer gets the whole ring.
+    RING_DELTAS = "WeftRing"
+    #: 0.4.0. The peer replicates networks by name. Without it, the peer only forwards the records,
+    #: and is named as a host whose endpoints are not listed.
+    NETWORKS = "WeftNetworks"
+    #: 0.4.0. The peer does not filter bridged frames, so every node warns that it breaks isolation.
+    #: Without it, there is no such warning.
+    UNFILTERED = "WeftUnfiltered"
+    #: 0.4.0. The peer respects the Leases of pods' addresses. Without it, each leased address is
+    #: also claimed through the ring.
+    LEASES = "WeftLeases"
+    #: 0.4.0. The peer's network policy follows withdrawals of addresses. Without it, a new pod
+    #: waits for the peer's confirmation, and the host's addresses are broadcast.
+    WITHDRAWALS = "WeftWithdrawals"
+    #: 0.5.0. The peer knows custom subnets. Without it, the node warns while a network has one.
+    CUSTOM_SUBNETS = "WeftSubnets"
+    #: 0.5.0. The peer relays requests to join. Without it, the peer keeps its tokens after a
+    #: revocation, so the response to one names it if it is an admin.
+    JOIN = "WeftJoin"
