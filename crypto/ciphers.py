@@ -23,8 +23,6 @@ from typing import Final
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.native import lib
 
-#: Key in the feature map; its value is a list of cipher names separated by spaces.
-FEATURE: Final = "WeftCiphers"
 _OFFER_MAX: Final = 256
 _KEY_INFO: Final = b"weftnet sleeve key 1 "
 _TRANSCRIPT_HEAD: Final = b"weftnet transcript 1"
@@ -89,7 +87,7 @@ def choose(dialler_offer: str | None, acceptor_offer: str | None) -> Cipher:
     """
     offers = (dialler_offer or "", acceptor_offer or "")
     if max(map(len, offers)) > _OFFER_MAX:
-        raise RemoteProtocolError(f"{FEATURE} has more than {_OFFER_MAX} bytes")
+        raise RemoteProtocolError(f"WeftCiphers has more than {_OFFER_MAX} bytes")
     accepted = set(offers[1].split())
     for label in offers[0].split():
         if label in accepted and label in _BY_LABEL:

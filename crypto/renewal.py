@@ -27,8 +27,6 @@ from typing import Any, Final, Self
 from weftnet.base.timer_scale import scaled
 from weftnet.native import ffi, lib
 
-#: The key in the feature map by which a node says that it renews keys.
-FEATURE: Final = "WeftKeyRenewal"
 INTERVAL_S: Final = scaled(3600.0, power=3)
 #: The handshake's key goes early: it has passed through memory that Python cannot wipe.
 FIRST_S: Final = min(60.0, INTERVAL_S)

@@ -15,9 +15,8 @@ HEARTBEAT_ACK: Final = 1
 FRAGMENTS_ACK: Final = 2
 MTU_ACK: Final = 3
 
-#: The feature of routers that send the sleeve's datagrams over TCP as the last resort, and the
-#: sleeve's sub-tags for that (docs/protocol/streams.md#messages).
-STREAMS: Final = "WeftStream"
+#: The sleeve's sub-tags for sending its datagrams over TCP as the last resort
+#: (docs/protocol/streams.md#messages).
 STREAM_REQUEST: Final = 32
 STREAM_TICKET: Final = 33
 STREAM_LEAVE: Final = 34
@@ -44,9 +43,9 @@ FAST_RETRY_S: Final = (1.0, 30.0)
 #: The MTU of Weave Net's bridge and containers with the fast datapath, unless it has WEAVE_MTU.
 WEAVE_NET_MTU: Final = 1376
 
-#: The feature of routers that answer echo requests (docs/protocol/echoes.md). In the place of an
-#: overlay it marks messages between a router and its own control, which older releases ignore. To
-#: control their kind is a :class:`LinkState`, and to the router :data:`SUSPECT`.
+#: In the place of an overlay, this marks the messages about echoes (docs/protocol/echoes.md)
+#: between a router and its own control, which earlier releases ignore. To control their kind is a
+#: :class:`LinkState`, and to the router :data:`SUSPECT`.
 ECHO: Final = "WeftEcho"
 #: Another router has found the neighbour silent.
 SUSPECT: Final = 16

@@ -15,12 +15,13 @@ from typing import Final
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.allocator.outside import OUTSIDE_CHANNEL, OutsideLists
 from weftnet.ipam.options import CHANNEL, KnownPeer
 from weftnet.ipam.ring.delta import DELTA_CHANNEL, FORM
 from weftnet.ipam.wire import encode_ring_update
-from weftnet.mesh.gossip.gossip import Blobs, GossipData, UnicastOnly
+from weftnet.mesh.gossip.gossip import Blobs, GossipData, UnicastOnly, WithoutGossip
 from weftnet.mesh.interface import Mesh
 
 #: A delta is broadcast if at most so many peers, and one in so many, need the whole ring instead.
@@ -41,7 +42,7 @@ class CurrentState(msgspec.Struct, frozen=True):
         return self
 
 
-class OutsideChannel:
+class OutsideChannel(WithoutGossip):
     """The mesh's handler for lists of addresses outside the range.
 
     Broadcasts are forwarded unchanged, as their senders encoded them.
@@ -59,14 +60,6 @@ class OutsideChannel:
         self._outside.on_broadcast(source, data, now)
         self._wake()
         return Blobs((data,))
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore a neighbour's gossip; the channel has none."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None: lists are sent by broadcast only."""
-        return None
 
 
 class DeltaChannel(UnicastOnly):
@@ -109,8 +102,8 @@ class MeshChannel:
         )
         self._delta_channel = mesh.channel(DELTA_CHANNEL, DeltaChannel(allocator, wake))
         allocator.reads_deltas = self._reads_deltas
-        if (own := mesh.own_info()) is not None:
-            mesh.describe(features=(*own.features, DELTA_CHANNEL))
+        if mesh.own_info() is not None:
+            mesh.offer(Feature.RING_DELTAS)
 
     # --- to the mesh -----------------------------------------------------------------------------
 
@@ -132,7 +125,7 @@ class MeshChannel:
 
     def _reads_deltas(self, peer: PeerName) -> bool:
         info = self._mesh.peer_info(peer)
-        return info is not None and DELTA_CHANNEL in info.features
+        return info is not None and Feature.RING_DELTAS in info.features
 
     def _few_old_peers(self) -> list[PeerName] | None:
         """List the peers that are known not to read deltas; None if too many may not.

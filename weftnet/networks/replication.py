@@ -23,14 +23,15 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
 from weftnet.mesh.gossip.digests import BUCKETS
-from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, Blobs, GossipData
+from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, Blobs, GossipData, WithoutGossip
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.timers import RateLimits
 from weftnet.mesh.topology.departures import Departures
 from weftnet.mesh.topology.routes import NAME_ORDER
 from weftnet.networks.table import Table
-from weftnet.networks.wire import CHANNEL, CUSTOM_SUBNETS, MESSAGE_LEN_MAX, Message, Record
+from weftnet.networks.wire import CHANNEL, MESSAGE_LEN_MAX, Message, Record
 
 #: Pause before the peers are read, since changes of the topology come in bursts.
 SURVEY_S: Final = 0.1
@@ -55,7 +56,7 @@ class _Pull(NamedTuple):
     until: float
 
 
-class Replication:
+class Replication(WithoutGossip):
     """The exchange of a table's records. Call :meth:`poll` after ``wake``, and at its deadline."""
 
     def __init__(self, mesh: Mesh, table: Table, wake: Callable[[], None]) -> None:
@@ -89,8 +90,8 @@ class Replication:
         self._caught_up: set[PeerName] = set()
         self._compared: set[PeerName] = set()
         self._channel = mesh.channel(CHANNEL, self)
-        own = mesh.own_info()
-        mesh.describe(features=(*(own.features if own else ()), CHANNEL, CUSTOM_SUBNETS))
+        mesh.offer(Feature.NETWORKS)
+        mesh.offer(Feature.CUSTOM_SUBNETS)
 
     # --- peers -----------------------------------------------------------------------------------
 
@@ -114,7 +115,9 @@ class Replication:
         others = set(mesh.peers.reachable()) - {ourself}
         infos = {name: info for name, info in mesh.peer_infos().items() if name in others}
         before = self.capable
-        self.capable = {name: info.uid for name, info in infos.items() if CHANNEL in info.features}
+        self.capable = {
+            name: info.uid for name, info in infos.items() if Feature.NETWORKS in info.features
+        }
         # a peer that frames do not reach either is silent because of a partition
         silent = filter(mesh.routes.frame_hop, mesh.old_routers())
         self.old = {*infos, *silent}.intersection(others).difference(self.capable)
@@ -203,14 +206,6 @@ class Replication:
             self._merge(message)
             self._wake()
         return Blobs((data,)) if len(data) <= MESSAGE_LEN_MAX else None
-
-    def on_gossip(self, _data: bytes, _now: float) -> GossipData | None:
-        """Ignore neighbours' gossip, which the channel does not use."""
-        return None
-
-    def complete(self) -> GossipData | None:
-        """Return None: old routers would flood such gossip through the whole network."""
-        return None
 
     def _merge(self, message: Message) -> bool:
         is_new = False

@@ -19,6 +19,7 @@ from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification, Trigger
+from weftnet.contract.features import Feature
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
 from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.mapping import cidr_of
@@ -32,7 +33,7 @@ from weftnet.networks.core import Changes, NetworkCore, Stored
 from weftnet.networks.custom import CheckRoutes, CustomNetworks
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import Space
-from weftnet.networks.wire import UNFILTERED, Settings, is_name
+from weftnet.networks.wire import Settings, is_name
 
 log = logging.getLogger(__name__)
 
@@ -220,10 +221,7 @@ class NetworkService:
 
     def announce_filter(self, can_isolate: bool) -> None:
         """Announce whether this node enforces isolation; if not, every node warns of it."""
-        features = own.features if (own := self._mesh.own_info()) else ()
-        if can_isolate == (UNFILTERED in features):
-            others = tuple(each for each in features if each != UNFILTERED)
-            self._mesh.describe(features=others if can_isolate else (*others, UNFILTERED))
+        self._mesh.offer(Feature.UNFILTERED, when=not can_isolate)
 
     # --- endpoints -------------------------------------------------------------------------------
 

@@ -8,13 +8,13 @@ from typing import Final
 
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.features import Feature
 from weftnet.contract.networks import DEFAULT_NETWORK, REPLICA_LABEL, Endpoint
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.ipam.address import Cidr
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.admission import remedy
 from weftnet.networks.catalogue import Catalogue
-from weftnet.networks.wire import CUSTOM_SUBNETS, UNFILTERED
 
 #: Most warnings of one kind, and most names in one.
 _SHOWN_MAX: Final = 10
@@ -47,7 +47,9 @@ def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
     if not any(one.isolated for one in catalogue.claims):
         return
     infos = (*mesh.peer_infos().items(), (mesh.options.name, mesh.own_info()))
-    peers = (mesh.peers.get(name) for name, info in infos if info and UNFILTERED in info.features)
+    peers = (
+        mesh.peers.get(name) for name, info in infos if info and Feature.UNFILTERED in info.features
+    )
     if nodes := sorted(format_peer(each.name, each.nick) for each in peers if each):
         yield NodeWarning(
             WarningCode.ISOLATION_UNFILTERED,
@@ -66,7 +68,9 @@ def without_custom_subnets(
         return
     infos = mesh.peer_infos()
     lacking = (
-        one for one in peers if one not in infos or CUSTOM_SUBNETS not in infos[one].features
+        one
+        for one in peers
+        if one not in infos or Feature.CUSTOM_SUBNETS not in infos[one].features
     )
     known = filter(None, map(mesh.peers.get, lacking))
     if nodes := sorted(format_peer(each.name, each.nick) for each in known):

@@ -21,11 +21,6 @@ from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint
 from weftnet.ipam.address import Cidr, Range
 from weftnet.mesh.gossip.digests import BUCKETS, SUMS_LEN
 
-#: The feature in the record of a peer that does not filter the frames on its bridge.
-UNFILTERED: Final = "WeftUnfiltered"
-#: The feature in the record of a peer that knows custom subnets.
-CUSTOM_SUBNETS: Final = "WeftSubnets"
-#: The name of the channel, and of the feature in the record of a peer that has it.
 CHANNEL: Final = "WeftNetworks"
 NAME_LEN_MAX: Final = 255
 RECORD_LEN_MAX: Final = 96 * 1024

@@ -20,7 +20,7 @@ from weftnet.ipam.address import Range
 from weftnet.ipam.ring.ring import Ring, RingError
 from weftnet.ipam.store import Entry
 
-#: The name of the mesh's channel for deltas, and of the feature of peers that read it.
+#: The name of the mesh's channel for deltas.
 DELTA_CHANNEL: Final = "WeftRing"
 #: The first byte of a delta, with which no unicast of Weave Net's channel begins.
 FORM: Final = b"D"

@@ -22,7 +22,6 @@ from weftnet.policy.knowledge.announcements import Announcement, encode
 from weftnet.policy.knowledge.confirmations import Confirmations
 from weftnet.policy.knowledge.pod_addresses import Attached
 
-FEATURE: Final = "WeftWithdrawals"
 #: Interval at which old nodes repeat their hosts' addresses, and expect ours.
 REPEAT_S: Final = 60.0
 _ADDRESSES_MAX: Final = 64
