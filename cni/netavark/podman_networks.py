@@ -33,6 +33,7 @@ from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
 from weftnet.host.files import HostFiles
 from weftnet.state.store import StateStore
+from weftnet.state.table import Table
 
 log = logging.getLogger(__name__)
 
@@ -59,10 +60,9 @@ class PodmanNetworks:
 
     def __init__(self, holds: NetworkHolds, state: StateStore, files: HostFiles) -> None:
         self.holds = holds
-        self._state = state
         self._files = files
-        rows = state.rows(f"SELECT key, value FROM setting WHERE key GLOB '{_SEEN}*'")
-        self._seen = {str(key).removeprefix(_SEEN): str(value) for key, value in rows}
+        self._stored = Table(state, _SEEN, str, str)
+        self._seen = self._stored.load()
         self._directories = {_DIRECTORY, *self._seen.values()}
         #: The networks whose files are awaited.
         self._expected: set[str] = set()
@@ -199,7 +199,7 @@ class PodmanNetworks:
                     await self._acquire(parse_network(listing.ours[name], self.holds.mapping))
                 except (CniError, ConfigError) as err:  # its next container reports this, too
                     log.warning("network not recorded", extra=kv(name=name, err=err))
-                await run_sync(self._state.set_setting, _SEEN + name, directory)
+                await run_sync(self._stored.put, name, directory)
                 self._seen[name] = directory
                 self._expected.discard(name)
                 self._missed.discard(name)
@@ -210,7 +210,7 @@ class PodmanNetworks:
         self._expected.discard(name)
         self._missed.discard(name)
         if name in self._seen:
-            await run_sync(self._state.forget_setting, _SEEN + name)
+            await run_sync(self._stored.delete, name)
             del self._seen[name]
 
     async def _refuse_removal(self, name: str) -> None:

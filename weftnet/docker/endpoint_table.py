@@ -8,7 +8,6 @@ Source of truth: docs/protocol/docker.md#endpoints, #routes.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from ipaddress import IPv4Address, IPv6Address, IPv6Interface
 from typing import Final
@@ -24,6 +23,7 @@ from weftnet.host.firewall.ports import Published
 from weftnet.linux.devices import is_missing
 from weftnet.linux.interface_names import host_ifname
 from weftnet.state.store import StateStore
+from weftnet.state.table import json_table
 
 _PREFIX: Final = "docker-endpoint:"
 
@@ -113,20 +113,16 @@ class EndpointTable:
     """
 
     def __init__(self, state: StateStore, publish: Callable[[Iterable[Published]], None]) -> None:
-        self._state = state
+        self._stored = json_table(state, _PREFIX, Setup)
         self._publish = publish
         self._lock = anyio.Lock()
-        self._by_port: dict[str, Endpoint] = {}
-        self._unsaved: set[str] = set()
-        for key, value in state.rows("SELECT * FROM setting WHERE key GLOB ?", (f"{_PREFIX}*",)):
-            if is_missing(port := key.removeprefix(_PREFIX)):
-                self._unsaved.add(port)
-                continue
-            with contextlib.suppress(msgspec.DecodeError):
-                setup = msgspec.json.decode(
-                    value, type=Setup, dec_hook=lambda kind, text: kind(text)
-                )
-                self._by_port[port] = Endpoint(port, setup)
+        #: The ports whose setup differs from the stored one; at first those that are gone.
+        self._unsaved = set(filter(is_missing, self._stored.texts()))
+        self._by_port = {
+            port: Endpoint(port, setup)
+            for port, setup in self._stored.load().items()
+            if port not in self._unsaved
+        }
         self._publish_all()
 
     def __iter__(self) -> Iterator[Endpoint]:
@@ -174,18 +170,18 @@ class EndpointTable:
         async with self._lock:
             for port in list(self._unsaved):
                 setup = self._setup_of(port)
-                await anyio.to_thread.run_sync(self._write, _PREFIX + port, setup)
+                await anyio.to_thread.run_sync(self._write, port, setup)
                 if self._setup_of(port) == setup:
                     self._unsaved.discard(port)
 
     def _setup_of(self, port: str) -> Setup:
         return self._by_port[port].setup if port in self._by_port else Setup()
 
-    def _write(self, key: str, setup: Setup) -> None:
+    def _write(self, port: str, setup: Setup) -> None:
         if setup == Setup():
-            self._state.forget_setting(key)
+            self._stored.delete(port)
         else:
-            self._state.set_setting(key, msgspec.json.encode(setup, enc_hook=str).decode())
+            self._stored.put(port, setup)
 
     def _publish_all(self) -> None:
         # the newest first: an older endpoint with the same port is one that Docker has lost

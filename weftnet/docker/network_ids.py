@@ -16,7 +16,6 @@ from typing import Final
 
 import anyio
 import anyio.to_thread
-import msgspec
 
 from weftnet.base import ip
 from weftnet.base.errors import ConfigError, NoAddressError, WeftError
@@ -41,6 +40,7 @@ from weftnet.docker.subnets import is_custom, numbers_of
 from weftnet.ipam.service import IpamService
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
+from weftnet.state.table import json_table
 
 _PREFIX: Final = "docker-network:"
 #: Set from the creation of the state file until Docker has listed its networks.
@@ -83,7 +83,8 @@ class Networks:
             state.set_setting(_UNLISTED, "1")
         self._is_unlisted = state.setting(_UNLISTED) is not None
         self._writing = anyio.Lock()
-        self._known: dict[str, Network] = {}
+        self._stored = json_table(state, _PREFIX, Network)
+        self._known = self._stored.load()
         self._created_at: dict[str, float] = {}
         #: Recently deleted IDs, which a late response of the API must not bring back.
         self._deleted: deque[str] = deque(maxlen=_DELETED_MAX)
@@ -91,9 +92,6 @@ class Networks:
         self._replacing: set[str] = set()
         #: Why the last attempt to acquire a network failed.
         self._refusals: dict[str, str] = {}
-        for key, value in state.rows("SELECT * FROM setting WHERE key GLOB ?", (f"{_PREFIX}*",)):
-            with contextlib.suppress(msgspec.DecodeError):
-                self._known[key.removeprefix(_PREFIX)] = msgspec.json.decode(value, type=Network)
 
     def get(self, ident: str) -> Network:
         """Return the settings of a network."""
@@ -334,13 +332,12 @@ class Networks:
                 )
 
     async def _store(self, ident: str, network: Network) -> None:
-        text = msgspec.json.encode(network).decode()
-        await anyio.to_thread.run_sync(self._state.set_setting, _PREFIX + ident, text)
+        await anyio.to_thread.run_sync(self._stored.put, ident, network)
         self._known[ident] = network
 
     async def _forget(self, ident: str) -> None:
         async with self._writing:
             if ident in self._known:
-                await anyio.to_thread.run_sync(self._state.forget_setting, _PREFIX + ident)
+                await anyio.to_thread.run_sync(self._stored.delete, ident)
                 del self._known[ident]
                 self._refusals.pop(ident, None)

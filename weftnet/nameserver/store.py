@@ -8,14 +8,14 @@ Releases without IPv6 also skip a line with such an address. Older releases skip
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Final
 
 from weftnet.mesh.gossip.dns_wire import parse_address
 from weftnet.nameserver.registry import OwnedNames, Row
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore
+from weftnet.state.table import Table
 
 _PREFIX: Final = "names:"
 _ATTACHED: Final = "attached"
@@ -29,6 +29,7 @@ class NameStore:
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
+        self._table = Table(state, _PREFIX, _encode, _decode)
 
     def load(self) -> dict[str, OwnedNames]:
         """Return the names of all owners; a line that is not valid is left out.
@@ -36,8 +37,7 @@ class NameStore:
         Raises:
             ConfigError: the file cannot be read.
         """
-        rows = self._state.rows("SELECT key, value FROM setting WHERE key GLOB 'names:*'")
-        return {str(key).removeprefix(_PREFIX): _decode(str(value)) for key, value in rows}
+        return self._table.load()
 
     def save(self, changes: Mapping[str, OwnedNames | None]) -> None:
         """Write changed owners, and delete those that are None.
@@ -47,15 +47,7 @@ class NameStore:
         """
         if changes:
             with self._state.change() as connection:
-                for ident, owned in changes.items():
-                    _write(connection, _PREFIX + ident, owned)
-
-
-def _write(connection: sqlite3.Connection, key: str, owned: OwnedNames | None) -> None:
-    if owned is None:
-        connection.execute("DELETE FROM setting WHERE key = ?", (key,))
-    else:
-        connection.execute(SET_SETTING, (key, _encode(owned)))
+                self._table.write(connection, changes)
 
 
 def _encode(owned: OwnedNames) -> str:

@@ -25,6 +25,7 @@ from weftnet.ipam.address import Cidr
 from weftnet.networks.core import Changes, Holding, Stored
 from weftnet.networks.wire import Record
 from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.table import Table, json_table
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +40,8 @@ class NetworkStore:
     def __init__(self, state: StateStore, copy: Path | None = None) -> None:
         self._state = state
         self._copy = copy
+        self._own = json_table(state, _OWN, Holding)
+        self._records = Table(state, _RECORD, _encode_record, _decode_record)
 
     def recover(self, in_use: Collection[Cidr]) -> None:
         """Store the networks that only the copy has, if containers still use their subnets."""
@@ -47,29 +50,27 @@ class NetworkStore:
             with suppress(OSError, ValueError, msgspec.DecodeError):
                 copied = msgspec.json.decode(self._copy.read_bytes(), type=list[Holding])
         for each in copied:
-            key, network = _OWN + each.claim.key, each.claim.settings
-            if network.subnet in in_use and self._state.setting(key) is None:
-                self._state.set_setting(key, msgspec.json.encode(each).decode())
+            key, network = each.claim.key, each.claim.settings
+            if network.subnet in in_use and key not in self._own.texts():
+                self._own.put(key, each)
                 log.warning("network restored to the state file", extra=kv(name=network.name))
         self._write_copy()
 
     def holdings(self) -> list[Holding]:
         """Read this host's own networks."""
-        try:
-            return [msgspec.json.decode(text, type=Holding) for text in self._values(_OWN)]
-        except msgspec.DecodeError as err:  # to go on would end the isolation of a network
-            raise ConfigError(
-                f"--db-prefix: a network in {self._state.path} is damaged: {err}; "
-                "move the file away to start afresh"
-            ) from err
+        return list(self._own.load(self._refuse_damage).values())
+
+    def _refuse_damage(self, _key: str, err: Exception) -> None:
+        """Raise ConfigError, since to go on would end the isolation of a network."""
+        raise ConfigError(
+            f"--db-prefix: a network in {self._state.path} is damaged: {err}; "
+            "move the file away to start afresh"
+        ) from err
 
     def load(self) -> Stored:
         """Read everything. What peers can send again is left out if it is damaged."""
         stored = Stored(self.holdings())
-        for text in self._values(_RECORD):
-            with suppress(ValueError):
-                if (record := Record.decode(base64.b64decode(text))) and record.is_durable:
-                    stored.records.append(record)
+        stored.records.extend(each for each in self._records.load().values() if each.is_durable)
         with suppress(ValueError, msgspec.DecodeError):
             old = msgspec.json.decode(self._state.setting(_OLD) or "{}", type=dict[str, str])
             stored.old.update((PeerName.parse(name), nick) for name, nick in old.items())
@@ -79,17 +80,14 @@ class NetworkStore:
         self, changes: Changes, records: Mapping[bytes, Record | None], old: Mapping[PeerName, str]
     ) -> None:
         """Write changed holdings and records, and the old nodes, in one transaction."""
-        values = {_OWN + key: each and msgspec.json.encode(each) for key, each in changes.items()}
-        for ident, record in records.items():
-            values[_RECORD + ident.hex()] = record and base64.b64encode(record.encode())
         nicks = {str(name): nick for name, nick in old.items()}
-        values[_OLD] = msgspec.json.encode(nicks) if nicks else None
         with self._state.change() as connection:
-            for key, value in values.items():
-                if isinstance(value, bytes):
-                    connection.execute(SET_SETTING, (key, value.decode()))
-                else:
-                    connection.execute("DELETE FROM setting WHERE key = ?", (key,))
+            self._own.write(connection, changes)
+            self._records.write(connection, {key.hex(): each for key, each in records.items()})
+            if nicks:
+                connection.execute(SET_SETTING, (_OLD, msgspec.json.encode(nicks).decode()))
+            else:
+                connection.execute("DELETE FROM setting WHERE key = ?", (_OLD,))
         if changes:
             self._write_copy()
 
@@ -97,7 +95,7 @@ class NetworkStore:
         if self._copy is None:
             return
         try:
-            if holdings := self._values(_OWN):
+            if holdings := self._own.texts().values():
                 self._copy.parent.mkdir(parents=True, exist_ok=True)
                 replace_file(self._copy, f"[{','.join(holdings)}]".encode())
             else:
@@ -105,6 +103,12 @@ class NetworkStore:
         except OSError as err:
             log.warning("cannot write the copy of the networks", extra=kv(err=str(err)))
 
-    def _values(self, prefix: str) -> list[str]:
-        rows = self._state.rows("SELECT value FROM setting WHERE key GLOB ?", (f"{prefix}*",))
-        return [str(value) for (value,) in rows]
+
+def _encode_record(record: Record) -> str:
+    return base64.b64encode(record.encode()).decode()
+
+
+def _decode_record(text: str) -> Record:
+    if (record := Record.decode(base64.b64decode(text))) is None:
+        raise ValueError("not a record")
+    return record

@@ -18,6 +18,7 @@ from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.records import Attachment, Key
 from weftnet.state.store import StateStore
+from weftnet.state.table import json_table
 
 log = logging.getLogger(__name__)
 
@@ -57,32 +58,30 @@ class EntryStore:
     """The entries in the state file. Methods block, and raise ConfigError if the disk fails."""
 
     def __init__(self, state: StateStore) -> None:
-        self._state = state
+        self._table = json_table(state, _PREFIX, Entry)
 
     def load(self) -> dict[Key, Entry]:
         """Read all entries; one that is not valid is left out."""
         found = {}
-        query = f"SELECT key, value FROM setting WHERE key GLOB '{_PREFIX}*'"
-        for setting, value in self._state.rows(query):
-            container, _, ifname = str(setting).removeprefix(_PREFIX).partition(":")
+        for key, entry in self._table.load(_log_damage).items():
+            container, _, ifname = key.partition(":")
             try:
-                entry = msgspec.json.decode(str(value), type=Entry)
                 for address in entry.addresses:
                     ip_interface(address)
-            except (msgspec.DecodeError, ValueError) as err:
-                log.warning("damaged setting ignored", extra=kv(key=setting, err=err))
+            except ValueError as err:
+                _log_damage(_PREFIX + key, err)
             else:
                 found[container, ifname] = entry
         return found
 
     def put(self, key: Key, entry: Entry) -> None:
         """Write an entry."""
-        self._state.set_setting(_setting(key), msgspec.json.encode(entry).decode())
+        self._table.put(":".join(key), entry)
 
     def delete(self, key: Key) -> None:
         """Delete an entry."""
-        self._state.forget_setting(_setting(key))
+        self._table.delete(":".join(key))
 
 
-def _setting(key: Key) -> str:
-    return f"{_PREFIX}{':'.join(key)}"
+def _log_damage(setting: str, err: Exception) -> None:
+    log.warning("damaged setting ignored", extra=kv(key=setting, err=err))

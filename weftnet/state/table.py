@@ -1,0 +1,76 @@
+"""Settings whose keys have a common prefix, as a table of typed values."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Mapping
+from typing import Generic, TypeVar
+
+import msgspec
+
+from weftnet.state.store import SET_SETTING, StateStore
+
+Value = TypeVar("Value")
+
+
+class Table(Generic[Value]):
+    """The settings ``PREFIX + key`` of a state file.
+
+    Methods block, and raise ConfigError if the disk fails. ``decode`` raises ValueError or
+    msgspec.DecodeError for a damaged text.
+    """
+
+    def __init__(
+        self,
+        state: StateStore,
+        prefix: str,
+        encode: Callable[[Value], str],
+        decode: Callable[[str], Value],
+    ) -> None:
+        self._state = state
+        self._prefix = prefix
+        self._encode = encode
+        self._decode = decode
+
+    def texts(self) -> dict[str, str]:
+        """Read all values as they are stored, also damaged ones."""
+        query = "SELECT key, value FROM setting WHERE key GLOB ?"
+        rows = self._state.rows(query, (f"{self._prefix}*",))
+        return {str(key).removeprefix(self._prefix): str(text) for key, text in rows}
+
+    def load(self, on_damage: Callable[[str, Exception], None] | None = None) -> dict[str, Value]:
+        """Read all values but the damaged ones; ``on_damage`` gets the whole key of each."""
+        found = {}
+        for key, text in self.texts().items():
+            try:
+                found[key] = self._decode(text)
+            except (ValueError, msgspec.DecodeError) as err:
+                if on_damage is not None:
+                    on_damage(self._prefix + key, err)
+        return found
+
+    def put(self, key: str, value: Value) -> None:
+        """Store one value."""
+        self._state.set_setting(self._prefix + key, self._encode(value))
+
+    def delete(self, key: str) -> None:
+        """Remove one value, if there is one."""
+        self._state.forget_setting(self._prefix + key)
+
+    def write(self, connection: sqlite3.Connection, changes: Mapping[str, Value | None]) -> None:
+        """Store values and remove those that are None, within a :meth:`StateStore.change`."""
+        for key, value in changes.items():
+            if value is None:
+                connection.execute("DELETE FROM setting WHERE key = ?", (self._prefix + key,))
+            else:
+                connection.execute(SET_SETTING, (self._prefix + key, self._encode(value)))
+
+
+def json_table(state: StateStore, prefix: str, kind: type[Value]) -> Table[Value]:
+    """Return a table whose values are stored as JSON, with IP addresses as their text."""
+    return Table(
+        state,
+        prefix,
+        lambda value: msgspec.json.encode(value, enc_hook=str).decode(),
+        lambda text: msgspec.json.decode(text, type=kind, dec_hook=lambda cls, raw: cls(raw)),
+    )
