@@ -15,11 +15,15 @@ import pytest
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.state import disk_watch
 from weftnet.state import store as state
 from weftnet.state.file import make_private
-from weftnet.state.store import APPLICATION_ID, SCHEMA_VERSION, StateStore, StateWriteError
-from weftnet.state.strict_tables import supports_strict
+from weftnet.state.store import (
+    APPLICATION_ID,
+    SCHEMA_VERSION,
+    StateStore,
+    StateWriteError,
+    supports_strict,
+)
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 
@@ -62,7 +66,7 @@ def test_two_processes_never_share_a_file(tmp_path: Path) -> None:
 def test_callers_get_an_error_while_the_disk_is_stalled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(disk_watch, "STALL_S", 0.2)
+    monkeypatch.setattr(state, "STALL_S", 0.2)
     caplog.set_level("WARNING")
     answers, begun = threading.Event(), threading.Event()
 
@@ -91,7 +95,7 @@ def test_callers_get_an_error_while_the_disk_is_stalled(
 def test_a_start_that_waits_for_the_disk_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(disk_watch, "STALL_S", 0.05)
+    monkeypatch.setattr(state, "STALL_S", 0.05)
 
     def slow(path: Path) -> None:
         deadline = time.monotonic() + 30

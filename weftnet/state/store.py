@@ -10,13 +10,14 @@ belongs to another program is refused and left untouched; this module never rese
                                           of Weave Net's state: "adopted", "adopting"
     peer        position, text            the user's peers, in the order given
     ipam_ring   token, peer, version, free    the ring as this node knows it
-    ipam_seed   position, peer            the peers that seeded the ring ipam_owned  address,
-    prefix_len, ident, is_container, position    addresses in use, in order attachment  container,
-    ifname, ...    the containers' interfaces, with bridge and addresses
+    ipam_seed   position, peer            the peers that seeded the ring
+    ipam_owned  address, prefix_len, ident, is_container, position    addresses in use, in order
+    attachment  container, ifname, ...    the containers' interfaces, with bridge and addresses
 
 The format has a version. A file of an older release is migrated step by step, in one transaction,
 when it is opened; a file of a newer release is refused. IPAM's tables are read and written by
-:mod:`weftnet.ipam.database`, the last one by :mod:`weftnet.containers.records`.
+:mod:`weftnet.ipam.database`, the last one by :mod:`weftnet.containers.records`. Settings with a
+common prefix are a :class:`weftnet.state.table.Table`.
 
 Source of truth: docs/protocol/node.md#start-and-stop (stored peers, restart marker),
 docs/protocol/addresses.md#stored-state.
@@ -25,16 +26,19 @@ docs/protocol/addresses.md#stored-state.
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
+import threading
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.linux.lock_holder import in_use_message
-from weftnet.state.disk_watch import DiskStalledError, DiskWatch, log_if_slow
 from weftnet.state.file import (
     BOLT_START_LEN,
     file_at,
@@ -44,7 +48,8 @@ from weftnet.state.file import (
     new_file,
     wal_path,
 )
-from weftnet.state.strict_tables import drop_strict, supports_strict, without_strict
+
+log = logging.getLogger(__name__)
 
 #: "WEFT", in the file's header.
 APPLICATION_ID: Final = 0x57454654
@@ -89,6 +94,11 @@ SET_SETTING: Final = (
 
 #: The setting of a file that a command has made for a node that has not run yet.
 _NEW: Final = "new"
+#: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
+STALL_S: Final = 5.0
+_STEP_S: Final = 0.5
+#: The texts to replace at the end of a definition, and their replacements.
+_REPLACED: Final = ((") STRICT, WITHOUT", ") WITHOUT"), (") STRICT", ")"))
 
 
 class StateInUseError(ConfigError):
@@ -102,6 +112,77 @@ class StateWriteError(ConfigError):
 def state_path(prefix: str) -> Path:
     """Return the path of the state file for a ``--db-prefix``."""
     return Path(f"{prefix}data.db")
+
+
+class DiskStalledError(Exception):
+    """A disk that does not respond; the text says for how long."""
+
+
+class DiskWatch:
+    """The lock of a file, with a timer for its disk. Methods may be called from any thread.
+
+    A broken disk or an unreachable storage network often reports no error: the system call never
+    returns, cannot be interrupted, and its caller keeps the file's lock. That caller waits until
+    the disk responds again. All others get an error after a few seconds, which names the cause.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+        self._since_s: float | None = None
+        self._logged = False
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the lock of the file.
+
+        Raises:
+            DiskStalledError: another caller is blocked on the disk.
+        """
+        while not self._lock.acquire(timeout=_STEP_S):
+            if (reason := self.stall_reason()) is not None:
+                raise DiskStalledError(reason)
+        try:
+            with self.timed():
+                yield
+        finally:
+            self._lock.release()
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Measure how long the disk takes."""
+        self._since_s = begun_s = time.monotonic()
+        try:
+            yield
+        finally:
+            self._since_s = None
+            if self._logged:
+                self._logged = False
+                took_s = round(time.monotonic() - begun_s, 1)
+                log.warning("disk responds again", extra=kv(file=str(self._path), took_s=took_s))
+
+    def stall_reason(self) -> str | None:
+        """Return why callers have to wait for the file; None if the disk responds."""
+        since_s = self._since_s
+        if since_s is None or (waited_s := time.monotonic() - since_s) < STALL_S:
+            return None
+        if not self._logged:
+            self._logged = True
+            log.error("disk not responding", extra=kv(file=str(self._path)))
+        return f"the disk has not responded for {waited_s:.0f} s"
+
+
+@contextmanager
+def log_if_slow(path: Path) -> Iterator[None]:
+    """Log an error if opening a file takes long; no other message would show the cause."""
+    fields = kv(file=str(path))
+    timer = threading.Timer(STALL_S, log.error, ("disk not responding",), {"extra": fields})
+    timer.daemon = True
+    timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
 
 
 class StateStore:
@@ -262,6 +343,11 @@ class StateStore:
         found = self.rows("SELECT value FROM setting WHERE key = ?", (key,))
         return str(found[0][0]) if found else None
 
+    def set_setting(self, key: str, value: str) -> None:
+        """Store one setting durably. Raises ConfigError if the disk refuses."""
+        with self.change() as connection:
+            connection.execute(SET_SETTING, (key, value))
+
     def forget_setting(self, key: str) -> None:
         """Remove a setting, if there is one.
 
@@ -340,11 +426,6 @@ class StateStore:
     def _unreadable(self, err: Exception) -> ConfigError:
         return ConfigError(f"--db-prefix: cannot read {self.path}: {err}")
 
-    def set_setting(self, key: str, value: str) -> None:
-        """Store one setting durably. Raises ConfigError if the disk refuses."""
-        with self.change() as connection:
-            connection.execute(SET_SETTING, (key, value))
-
     def _prepare(self) -> None:
         execute = self._connection.execute
         try:
@@ -419,6 +500,41 @@ def _migrate(connection: sqlite3.Connection, version: int) -> None:
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
     connection.execute("COMMIT")
+
+
+def supports_strict() -> bool:
+    """Return whether this SQLite supports STRICT tables.
+
+    Tables are STRICT where SQLite supports it: its check of a file then also finds values of a
+    wrong type. A file may move between machines, so an older SQLite first rewrites the definitions
+    of tables that a newer one has made. Both kinds of table store rows alike.
+
+    Source of truth: sqlite.org, "STRICT Tables", section 4, and "ALTER TABLE", section 7.
+    """
+    return sqlite3.sqlite_version_info >= (3, 37)
+
+
+def without_strict(definition: str) -> str:
+    """Remove STRICT from a CREATE TABLE statement."""
+    for old, new in _REPLACED:
+        definition = definition.replace(old, new)
+    return definition
+
+
+def drop_strict(connection: sqlite3.Connection) -> None:
+    """Rewrite the definitions of all STRICT tables, in one transaction."""
+    execute = connection.execute
+    execute("PRAGMA writable_schema = ON")  # also makes SQLite ignore what it cannot parse
+    execute("BEGIN IMMEDIATE")
+    changed = execute(
+        "UPDATE sqlite_master SET sql = replace(replace(sql, ?, ?), ?, ?) WHERE instr(sql, ?)",
+        (*_REPLACED[0], *_REPLACED[1], _REPLACED[1][0]),
+    ).rowcount
+    if changed:
+        (version,) = execute("PRAGMA schema_version").fetchone()
+        execute(f"PRAGMA schema_version = {version + 1}")  # makes SQLite read them again
+    execute("COMMIT")
+    execute("PRAGMA writable_schema = OFF")
 
 
 def put_name(connection: sqlite3.Connection, name: PeerName) -> None:

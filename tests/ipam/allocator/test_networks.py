@@ -12,7 +12,7 @@ from tests.ipam.cluster import Cluster, Host, alone, text_of
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.allocator.donations import SILENT_S
-from weftnet.ipam.allocator.fixed_addresses import FIXED_MAX, FixedAddresses
+from weftnet.ipam.allocator.state import FIXED_MAX, FixedAddresses
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.events import SendUnicast
 from weftnet.ipam.idents import NETWORK_IDENT

@@ -10,7 +10,7 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
 from weftnet.ipam.allocator.donations import LOG_INTERVAL_S
 from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
-from weftnet.ipam.allocator.refusals import REFUSAL_S
+from weftnet.ipam.allocator.peer_states import REFUSAL_S
 from weftnet.ipam.events import Notice
 from weftnet.ipam.options import Mode
 from weftnet.ipam.ring.ring import TAKEOVER_STEP

@@ -10,6 +10,8 @@ Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.m
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
+from enum import Enum
 from typing import Final
 
 from weftnet.base.go import gob
@@ -18,9 +20,8 @@ from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.donations import Donations
+from weftnet.ipam.allocator.event_buffer import EventBuffer
 from weftnet.ipam.allocator.hold_down import HOLD_DOWN_S
-from weftnet.ipam.allocator.refusals import Refusals
-from weftnet.ipam.allocator.separate_rings import Reaction, SeparateRings
 from weftnet.ipam.allocator.shares import Shares
 from weftnet.ipam.ring.delta import Delta
 from weftnet.ipam.ring.merge import (
@@ -31,7 +32,8 @@ from weftnet.ipam.ring.merge import (
     merge_foreign,
     seed_mismatch,
 )
-from weftnet.ipam.ring.ring import RingError, check_entries
+from weftnet.ipam.ring.ring import Ring, RingError, check_entries
+from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import GossipState, RingState
 
 #: The least time between two requests for a whole ring that deltas cause.
@@ -42,6 +44,105 @@ _REMEDY: Final = (
     "(/var/lib/weave/weft-data.db) and run 'weft launch' with a host of the other side "
     "and the previous options: containers keep their addresses"
 )
+#: The time for which a refusal is shown if the peer does not connect again. It is longer than the
+#: longest pause between two connections.
+REFUSAL_S: Final = 900.0
+_REFUSALS_MAX: Final = 16
+#: The time that the other node has to yield.
+YIELD_S: Final = 10.0
+#: A peer whose ring has not been seen for this long counts as new.
+_FORGET_S: Final = 60.0
+
+
+class Refusals:
+    """Why each peer's ring was last refused: logged once, and shown until the cause has gone."""
+
+    def __init__(self, out: EventBuffer) -> None:
+        self._out = out
+        self._known: dict[int, tuple[str, float]] = {}
+
+    def record(self, peer: int, text: str, now: float) -> None:
+        """Record why a peer's ring is refused, and log the reason if it is new.
+
+        Each connection to the peer breaks for the same reason, which is logged only once.
+        """
+        if text not in self.texts():
+            self._out.notice(text, warning=True)
+        self._known.pop(peer, None)
+        if len(self._known) >= _REFUSALS_MAX:
+            del self._known[next(iter(self._known))]
+        self._known[peer] = text, now + REFUSAL_S
+
+    def clear(self, peer: int) -> None:
+        """Clear the refusal of a peer whose ring is accepted."""
+        self._known.pop(peer, None)
+
+    def texts(self) -> list[str]:
+        """List the reasons, each of them once."""
+        return list(dict.fromkeys(text for text, _ in self._known.values()))
+
+    def next_deadline(self) -> float | None:
+        """Return the time at which the next refusal expires; None if there is none."""
+        return min((until for _, until in self._known.values()), default=None)
+
+    def expire(self, now: float) -> None:
+        """Expire refusals that have not recurred."""
+        self._known = {peer: one for peer, one in self._known.items() if one[1] > now}
+
+
+class Reaction(Enum):
+    """The reaction to a ring with other seeds."""
+
+    JOIN = "we take theirs"
+    WAIT = "they will take ours"
+    REFUSE = "neither can"
+
+
+class SeparateRings:
+    """The peers seen with a separately seeded ring, and the decision which node yields.
+
+    A node can yield if no other peer depends on its ring: it owns the whole range, or the other
+    owners have adopted another ring. It replaces its own ring with the other one. Its containers
+    keep their addresses, which the node claims from the new owners. If both nodes can yield, the
+    one with fewer addresses in use does. Weave Net refuses every ring with other seeds, so after a
+    timeout this node yields to it.
+
+    Between two clusters neither node yields: that would join their containers into one network with
+    many duplicate addresses. An operator decides, as docs/design/ipam.md describes.
+    """
+
+    def __init__(self, peer: int) -> None:
+        self._peer = peer
+        #: Peers that have such a ring, with the first and the last time that their ring was seen.
+        self._met: dict[int, tuple[float, float]] = {}
+
+    def agreed(self, peer: int) -> None:
+        """Record that a peer's ring has the same seeds as ours."""
+        self._met.pop(peer, None)
+
+    def decide(self, ours: Ring, theirs: RingState, now: float) -> Reaction:
+        """Decide between two rings; both nodes come to the same result."""
+        first, last = self._met.get(theirs.peer, (now, now))
+        if last + _FORGET_S < now:
+            first = now
+        self._met[theirs.peer] = first, now
+        is_late = first + YIELD_S < now
+        we_can = ours.peers() <= {self._peer, *self._met}
+        they_can = {entry.peer for entry in theirs.entries} <= {theirs.peer}
+        if we_can and (
+            not they_can
+            or is_late
+            or _weight(ours.universe, ours.entries) < _weight(ours.universe, theirs.entries)
+        ):
+            self._met.clear()
+            return Reaction.JOIN
+        return Reaction.WAIT if they_can and not is_late else Reaction.REFUSE
+
+
+def _weight(universe: Range, entries: Sequence[Entry]) -> tuple[int, int]:
+    """Return a key to compare rings: the addresses in use, then the lower name wins."""
+    free = sum(entry.free for entry in entries)
+    return universe.size - free, -min(entry.peer for entry in entries)
 
 
 class PeerStates:

@@ -13,7 +13,7 @@ Source of truth: docs/protocol/addresses.md#free-and-used-addresses.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from itertools import islice
 from typing import Final
 
@@ -22,7 +22,6 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address
 from weftnet.ipam.allocator.allocation_table import AllocationTable
-from weftnet.ipam.allocator.fixed_addresses import FixedAddresses
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.allocator.resting import Resting
 from weftnet.ipam.allocator.space import Space
@@ -36,6 +35,8 @@ _NOWHERE: Final = Range(0, 0)
 #: The number of blocks that are compared to find the best one to donate; a fragmented space has
 #: many.
 _BLOCKS_MAX: Final = 256
+#: Twice the number of ports that a bridge can have.
+FIXED_MAX: Final = 2048
 
 
 class Shown(msgspec.Struct, frozen=True):
@@ -43,6 +44,40 @@ class Shown(msgspec.Struct, frozen=True):
 
     entries: tuple[Entry, ...] = ()
     seeds: tuple[int, ...] = ()
+
+
+class FixedAddresses:
+    """The addresses whose last use on this host began with a claim.
+
+    Their containers may come back, so they are allocated and donated last. The list is a hint, so a
+    rollback does not undo its changes. ``is_stored`` is false after a change.
+
+    Source of truth: docs/protocol/addresses.md#fixed-addresses.
+    """
+
+    def __init__(self, stored: Iterable[int] = ()) -> None:
+        #: Address → the ident that claimed it, or "" after a restart; the oldest claim comes first.
+        self.by_age = dict.fromkeys(list(stored)[-FIXED_MAX:], "")
+        self.ranges = RangeSet(Range(addr, addr + 1) for addr in self.by_age)
+        self.is_stored = True
+
+    def add(self, addr: int, ident: str, is_used: Callable[[int], bool]) -> None:
+        """Record a claim; at the limit, forget the oldest address, if possible an unused one."""
+        if addr not in self.by_age:
+            if len(self.by_age) == FIXED_MAX:
+                unused = (one for one in self.by_age if not is_used(one))
+                self.discard(next(unused, next(iter(self.by_age))))
+            self.ranges.add(addr, addr + 1)
+            self.is_stored = False
+        self.by_age.pop(addr, None)
+        self.by_age[addr] = ident
+
+    def discard(self, addr: int) -> None:
+        """Forget an address, if it is a fixed one."""
+        if addr in self.by_age:
+            del self.by_age[addr]
+            self.ranges.remove(addr, addr + 1)
+            self.is_stored = False
 
 
 class LocalState:
