@@ -1,308 +1,243 @@
-"""The named network of a CNI configuration.
+"""The decision which named network a CNI configuration gets. Sans-IO.
 
 A configuration has no step of creation that could be refused, and earlier releases ignored its
 name. So one that cannot be isolated keeps working, with a warning, unless it has the keys
 ``network`` or ``internal``, or would enter the isolated network of another name.
+
+:mod:`weftnet.cni.cni_networks` carries the decision out.
 
 Source of truth: docs/protocol/cni.md#named-networks.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import asynccontextmanager, suppress
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface
-from pathlib import Path
-from typing import Final
+import enum
+from collections.abc import Iterable, Sequence
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface
+from typing import NamedTuple
 
-import msgspec
-from anyio.to_thread import run_sync
 from msgspec.structs import replace
 
-from weftnet.base.errors import CniError, ConfigError, WeftError
-from weftnet.base.log import kv
-from weftnet.cni import fields
-from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import invalid
-from weftnet.cni.config import (
-    BUILT_IN_IPAM,
-    CONFIG_LEN_MAX,
-    WeaveIpamConfig,
-    WeaveNetConfig,
-    allocation_timeout,
-    decode_object,
-    parse_base,
-    parse_static,
-    parse_weave_ipam,
-    parse_weave_net,
-    subnet_of,
-)
-from weftnet.cni.network_lists import SUFFIXES
-from weftnet.cni.plugin import Call
-from weftnet.containers.inventory import Overlap
-from weftnet.containers.local_networks import ATTACH, CNI, NetworkHolds
-from weftnet.containers.records import Attachment, is_of_docker_driver
+from weftnet.cni.config import WeaveIpamConfig, subnet_of
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
-from weftnet.ipam.mapping import number_of, numbers_of
-from weftnet.state.store import StateStore
-
-log = logging.getLogger(__name__)
-
-#: The setting with the names that were in use before this release, separated by spaces.
-_INHERITED: Final = "cni-inherited-networks"
+from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
 
 
-class CniNetworks:
-    """The choice of networks; ``directory`` has the runtime's configurations.
+class Configuration(NamedTuple):
+    """What an ADD says about its network.
 
-    ``is_upgrade``: the state is that of an earlier run, or of Weave Net.
+    ``needs_network``: it has the key ``network`` or ``internal``. ``is_pod``: it is of Kubernetes.
     """
 
-    def __init__(
-        self, holds: NetworkHolds, state: StateStore, directory: Path, *, is_upgrade: bool
-    ) -> None:
-        self.holds = holds
-        self._service = holds.service
-        self._mapping = holds.mapping
-        self._state = state
-        self._directory = directory
-        self._is_upgrade = is_upgrade
-        self._inherited: set[str] = set()
-        self._found: list[tuple[NetworkRequest, str]] = []
-        holds.after_removal.append(self._forget)
+    name: str
+    ipam: WeaveIpamConfig
+    mapping: AddressMapping
+    internal: bool | None = None
+    needs_network: bool = False
+    is_pod: bool = False
 
-    # --- networks of earlier releases ------------------------------------------------------------
+    @property
+    def subnet(self) -> IPv4Network:
+        """The subnet that the configuration allocates from by itself. Raises CniError."""
+        return subnet_of(self.ipam, self.mapping)
 
-    def load(self, records: Iterable[Attachment]) -> None:
-        """Read the inherited names; at the first start, find and store them. Blocks."""
-        stored = self._state.setting(_INHERITED)
-        if stored or (stored is None and self._is_upgrade):
-            self._found = [(one, CNI) for one in self._configured()]
-            self._found += dict.fromkeys(self._attached(records))
-        if stored is None:
-            stored = " ".join(sorted({one.name for one, _ in self._found} - {DEFAULT_NETWORK}))
-            try:
-                self._state.set_setting(_INHERITED, stored)
-            except ConfigError as err:  # a node starts with a full disk, too
-                log.warning("inherited CNI networks not stored", extra=kv(err=err))
-        self._inherited = set(stored.split())
-
-    async def announce_inherited(self) -> None:
-        """Record the inherited networks as open, so that other hosts join them as they are."""
-        for request, user in self._found:
-            if request.name in self._inherited and request.name not in self._service.users():
-                try:
-                    await self.holds.acquire(request, user)
-                except WeftError as err:
-                    log.warning("network not recorded", extra=kv(name=request.name, err=err))
-
-    def _attached(self, records: Iterable[Attachment]) -> Iterator[tuple[NetworkRequest, str]]:
-        for record in records:
-            is_cni = record.network and not is_of_docker_driver(record)
-            cni_record = CniRecord.of(record)
-            is_built_in = cni_record.ipam_type in BUILT_IN_IPAM
-            # podman's networks end with their files, so its records count only while they last
-            user = ATTACH if cni_record.pod.keys() == {"K8S_POD_NAME"} else CNI
-            if is_cni and is_built_in and record.bridge == self.holds.bridge:
-                for subnet in self.holds.subnets_of(record.addresses[:1]):
-                    yield NetworkRequest(record.network, subnet, isolated=False), user
-
-    def _configured(self) -> Iterator[NetworkRequest]:
-        # nerdctl has a subdirectory for each namespace of containerd
-        for path in sorted((*self._directory.glob("*"), *self._directory.glob("*/*"))):
-            with suppress(OSError, CniError):
-                if path.suffix in SUFFIXES and path.is_file():
-                    with path.open("rb") as file:
-                        yield from self._in_file(file.read(CONFIG_LEN_MAX))
-
-    def _in_file(self, content: bytes) -> Iterator[NetworkRequest]:
-        shape = decode_object(content)
-        for plugin in fields.rows(shape, "plugins") or [shape]:
-            if isinstance(plugin, dict) and plugin.get("type") == "weave-net":
-                keys = plugin | {"name": shape.get("name"), "cniVersion": "1.0.0"}
-                base = parse_base(msgspec.json.encode(keys))
-                config = parse_weave_net(base, {}, self.holds.bridge)
-                is_ours = config.bridge == self.holds.bridge and base.ipam_type in BUILT_IN_IPAM
-                if is_ours and not (config.network or config.internal):
-                    subnet = subnet_of(parse_weave_ipam(base, {}), self._mapping)
-                    yield NetworkRequest(base.name, subnet, isolated=False)
-
-    async def _forget(self, name: str) -> None:
-        if name in self._inherited:
-            self._inherited.remove(name)
-            await run_sync(self._state.set_setting, _INHERITED, " ".join(sorted(self._inherited)))
-
-    # --- ADD -------------------------------------------------------------------------------------
-
-    @asynccontextmanager
-    async def entering(
-        self, call: Call, config: WeaveNetConfig, ipam: WeaveIpamConfig
-    ) -> AsyncIterator[WeaveIpamConfig]:
-        """Hold the network of an ADD; yield ``ipam`` with the network's subnet and gateway.
-
-        Raises:
-            WeftError: the configuration contradicts a network, or the host gets no address in it.
-        """
-        name = config.network or call.base.name
-        with self.holds.pinned(name):
-            network = await self._choose(name, call, config, ipam)
-            if network is not None and ipam.subnet is None:
-                ipam = replace(ipam, subnet=network.subnet)
-            fixed = self.holds.subnets_of(parse_static(ipam, self._mapping))
-            check_outside(self.holds, name, fixed or [subnet_of(ipam, self._mapping)])
-            if network is not None and network.isolated:
-                ipam = await self._with_gateway(network, ipam)
-            yield ipam
-
-    def is_harmless(self, overlap: Overlap) -> bool:
-        """Return whether the narrower of two subnets is isolated, so that the wider avoids it."""
-        wide, narrow = sorted((overlap.subnet, overlap.other), key=lambda one: one.prefixlen)
-        subnet = self._mapping.plan.number(narrow)
-        return wide != narrow and subnet is not None and self.holds.isolated_at(subnet) is not None
-
-    async def _choose(
-        self, name: str, call: Call, config: WeaveNetConfig, ipam: WeaveIpamConfig
-    ) -> NamedNetwork | None:
-        """Acquire the network; with None, the configuration alone decides the addresses."""
-        if config.needs_network:
-            return await self._require(self._request(name, config, ipam), ipam)
-        if not self._is_isolated(name, ipam):
-            if name == DEFAULT_NETWORK or "K8S_POD_NAMESPACE" in call.environment.args:
-                return None
-            if name in self._inherited:
-                await self.holds.acquire(self._open(name, ipam), CNI)
-                return None
-        return await self._prefer(call, self._request(name, config, ipam), ipam)
-
-    async def _with_gateway(self, network: NamedNetwork, ipam: WeaveIpamConfig) -> WeaveIpamConfig:
-        own = await self.holds.join(network, timeout_s=allocation_timeout(ipam.timeout_s))
-        gateway = ipam.gateway or network.gateway or own
-        if number_of(gateway) in numbers_of(ipam.static):  # this container is the gateway
-            gateway = own
-        routes = ipam.routes
-        if network.internal:
-            routes = tuple(one for one in routes or () if one.gateway or one.destination.prefixlen)
-        return replace(ipam, gateway=gateway, routes=routes)
-
-    def _is_isolated(self, name: str, ipam: WeaveIpamConfig) -> bool:
-        found = self.holds.isolated_at(subnet_of(ipam, self._mapping))
-        return found is not None and found.name == name
-
-    def _request(self, name: str, config: WeaveNetConfig, ipam: WeaveIpamConfig) -> NetworkRequest:
+    @property
+    def as_isolated(self) -> NetworkRequest:
+        """The request for an isolated network, with the settings that the configuration has."""
+        gateway = self.ipam.gateway
         return NetworkRequest(
-            name,
-            subnet=None if ipam.subnet is None else subnet_of(ipam, self._mapping),
-            gateway=None if ipam.gateway is None else self._mapping.plan.number(ipam.gateway),
-            internal=config.internal,
+            self.name,
+            subnet=None if self.ipam.subnet is None else self.subnet,
+            gateway=None if gateway is None else self.mapping.plan.number(gateway),
+            internal=self.internal,
         )
 
-    def _open(self, name: str, ipam: WeaveIpamConfig) -> NetworkRequest:
-        return NetworkRequest(name, subnet_of(ipam, self._mapping), isolated=False)
+    @property
+    def as_open(self) -> NetworkRequest:
+        """The request for an open network on the configuration's own subnet."""
+        return NetworkRequest(self.name, self.subnet, isolated=False)
 
-    async def _require(self, request: NetworkRequest, ipam: WeaveIpamConfig) -> NamedNetwork:
-        await self._release_outdated(request)
-        network = await self.holds.acquire(request, CNI)
-        if request.internal and not network.isolated:
-            raise invalid(
-                f'internal: the network "{network.name}" is not isolated',
-                "give it a new name, and a part of the allocation range or no subnet",
-            )
-        if network.isolated and (reason := self._misfit(ipam, network.subnet)):
-            raise invalid(f'the configuration does not fit the network "{network.name}"', reason)
-        return network
 
-    async def _prefer(
-        self, call: Call, request: NetworkRequest, ipam: WeaveIpamConfig
-    ) -> NamedNetwork | None:
-        """Acquire the network if the configuration fits it, else warn."""
-        await self._release_outdated(request)
-        name = request.name
-        may_be_old = await self._service.may_be_of_old_nodes(
-            name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
+class Known(NamedTuple):
+    """What the node knows of networks.
+
+    - ``named``: the network that the configuration's name means on this host, if any.
+    - ``networks``: the networks of all hosts.
+    - ``enforced``: the networks that this host isolates.
+    - ``is_inherited``: the name was in use on this host under an earlier release.
+    - ``may_be_of_earlier_nodes``: nodes of earlier releases may use the name, and cannot say so.
+    """
+
+    named: NamedNetwork | None = None
+    networks: Sequence[NamedNetwork] = ()
+    enforced: Sequence[NamedNetwork] = ()
+    is_inherited: bool = False
+    may_be_of_earlier_nodes: bool = False
+
+
+class Mode(enum.Enum):
+    """What a configuration's name means."""
+
+    #: Nothing: it is the default network, or that of a pod.
+    IGNORED = enum.auto()
+    #: An open network, as before the upgrade.
+    INHERITED = enum.auto()
+    #: An isolated network, if the configuration fits one.
+    PREFERRED = enum.auto()
+    #: The network of this name, or an error.
+    REQUIRED = enum.auto()
+
+
+class Action(enum.Enum):
+    """What the node does with the request of a :class:`Decision`."""
+
+    #: Acquire nothing. The configuration alone decides the addresses.
+    SKIP = enum.auto()
+    #: Acquire the network for other hosts to know. The configuration alone decides the addresses.
+    RECORD = enum.auto()
+    #: Acquire the network, and take the addresses from it.
+    JOIN = enum.auto()
+    #: Join a new network; if that is refused, go on with :func:`without_isolation`.
+    CREATE = enum.auto()
+
+
+class Decision(NamedTuple):
+    """A decision. ``warning`` is why the container is not isolated, if the user expects it."""
+
+    action: Action
+    request: NetworkRequest
+    warning: str = ""
+
+
+def mode_of(config: Configuration, known: Known) -> Mode:
+    """Decide what the name means. The mode stays while the node catches up with its peers."""
+    if config.needs_network:
+        return Mode.REQUIRED
+    if _is_in_own_subnet(config, known):
+        return Mode.PREFERRED
+    if config.name == DEFAULT_NETWORK or config.is_pod:
+        return Mode.IGNORED
+    return Mode.INHERITED if known.is_inherited else Mode.PREFERRED
+
+
+def decide(mode: Mode, config: Configuration, known: Known) -> Decision:
+    """Decide which network a configuration gets. Raises as :func:`without_isolation`."""
+    if mode is Mode.IGNORED:
+        return Decision(Action.SKIP, config.as_open)
+    if mode is Mode.INHERITED:
+        return Decision(Action.RECORD, config.as_open)
+    request = config.as_isolated
+    if mode is Mode.REQUIRED:
+        return Decision(Action.JOIN, request)
+    if (network := known.named) is None:
+        reason = _misfit(config, request.subnet)
+        if not reason and known.may_be_of_earlier_nodes:
+            reason = "nodes of earlier releases may have containers on it"
+        if reason:
+            return without_isolation(config, known, reason)
+        return Decision(Action.CREATE, request)
+    if not network.isolated and _is_recorded_as_open(config, known):
+        return Decision(Action.JOIN, config.as_open)
+    reason = _misfit(config, network.subnet)
+    if not reason or _is_in_own_subnet(config, known):
+        # each host may name a gateway of its own, which is then only a route
+        return Decision(Action.JOIN, replace(request, gateway=None))
+    return Decision(Action.SKIP, config.as_open, reason if network.isolated else "")
+
+
+def without_isolation(config: Configuration, known: Known, reason: str) -> Decision:
+    """Decide about a new name that cannot be isolated for ``reason``.
+
+    It is recorded as an open network, unless that record would contest an isolated subnet.
+
+    Raises:
+        CniError: its subnet lies in the isolated network of another name.
+    """
+    subnet = config.subnet
+    if subnet != config.mapping.default_subnet:
+        for other in known.enforced:
+            if subnet.subnet_of(other.subnet):
+                check_outside(config.name, [other.subnet], known.enforced)
+            if subnet.overlaps(other.subnet):
+                return Decision(Action.SKIP, config.as_open, reason)
+    return Decision(Action.RECORD, config.as_open, reason)
+
+
+def outdated(config: Configuration, known: Known) -> list[NamedNetwork]:
+    """List the networks that an edited or renamed configuration contradicts."""
+    request, found = config.as_isolated, []
+    if (named := known.named) is not None:
+        asked = (request.subnet, request.gateway if named.isolated else None, request.internal)
+        pairs = zip(asked, (named.subnet, named.gateway, named.internal), strict=True)
+        if not named.conflict and all(one in (None, other) for one, other in pairs):
+            return []
+        found.append(named)
+    if request.subnet is not None:
+        found += [one for one in known.enforced if request.subnet.subnet_of(one.subnet)]
+    return found
+
+
+def check_required(config: Configuration, network: NamedNetwork) -> None:
+    """Raise CniError if a configuration does not fit the network that it requires."""
+    if config.internal and not network.isolated:
+        raise invalid(
+            f'internal: the network "{network.name}" is not isolated',
+            "give it a new name, and a part of the allocation range or no subnet",
         )
-        if (known := self._service.get(name)) is not None:
-            if not known.isolated and self._is_recorded(as_open := self._open(name, ipam)):
-                return await self.holds.acquire(as_open, CNI)
-            reason = self._misfit(ipam, known.subnet)
-            if not reason or self._is_isolated(name, ipam):
-                # each host may name a gateway of its own, which is then only a route
-                return await self.holds.acquire(replace(request, gateway=None), CNI)
-        else:
-            reason = self._misfit(ipam, request.subnet)
-            if not reason and may_be_old:
-                reason = "nodes of earlier releases may have containers on it"
-            if not reason:
-                try:
-                    return await self.holds.acquire(request, CNI)
-                except ConfigError as err:
-                    reason = str(err)
-            await self._record_as_open(name, ipam)
-        if known is None or known.isolated:
-            call.notes.append(f'warning: this container of "{name}" is not isolated: {reason}')
-            fields = kv(container=call.container_id, network=name, reason=reason)
-            log.warning("container is not isolated", extra=fields)
-        return None
-
-    def _is_recorded(self, request: NetworkRequest) -> bool:
-        """Return whether a host has this open network; one name may have several subnets."""
-        return any(
-            (one.name, one.subnet, one.isolated) == (request.name, request.subnet, False)
-            for one in self._service.networks()
-        )
-
-    async def _record_as_open(self, name: str, ipam: WeaveIpamConfig) -> None:
-        """Record a new open network, unless its record would contest an isolated subnet."""
-        subnet = subnet_of(ipam, self._mapping)
-        if subnet != self._mapping.default_subnet:
-            for other in self._service.enforced():
-                if subnet.subnet_of(other.subnet):
-                    check_outside(self.holds, name, [other.subnet])
-                if subnet.overlaps(other.subnet):
-                    return
-        await self.holds.acquire(self._open(name, ipam), CNI)
-
-    def _misfit(self, ipam: WeaveIpamConfig, subnet: IPv4Network | None) -> str:
-        """Return which address of a configuration is outside of a network's subnet, or ""."""
-        if ipam.subnet is not None and subnet_of(ipam, self._mapping) != subnet:
-            return f"ipam.subnet is {ipam.subnet}, but the network has {subnet}"
-        plan = self._mapping.plan
-        gateways = (ipam.gateway, *(one.gateway for one in ipam.routes or ()))
-        for one in (*ipam.static, *filter(None, gateways)):
-            if subnet is None:
-                return f"the address {one} needs ipam.subnet"
-            if isinstance(one, IPv4Interface | IPv6Interface):
-                fits = plan.number(one.network) == subnet
-            else:
-                fits = (number := plan.number(one)) is not None and number in subnet
-            if not fits:
-                return f"{one} is not an address of its subnet {subnet}"
-        return ""
-
-    async def _release_outdated(self, request: NetworkRequest) -> None:
-        """Release the unused networks that an edited or renamed configuration contradicts."""
-        outdated = []
-        if (known := self._service.get(request.name)) is not None:
-            asked = (request.subnet, request.gateway if known.isolated else None, request.internal)
-            present = (known.subnet, known.gateway, known.internal)
-            pairs = zip(asked, present, strict=True)
-            if not known.conflict and all(one in (None, other) for one, other in pairs):
-                return
-            outdated.append(known)
-        if request.subnet is not None:
-            isolated = self._service.enforced()
-            outdated += [one for one in isolated if request.subnet.subnet_of(one.subnet)]
-        for one in outdated:
-            own = int(one.name == request.name)
-            if self.holds.attaches(one.name) == own and not self.holds.members(one.name):
-                await self.holds.release(one.name, CNI)
+    if network.isolated and (reason := _misfit(config, network.subnet)):
+        raise invalid(f'the configuration does not fit the network "{network.name}"', reason)
 
 
-def check_outside(holds: NetworkHolds, name: str, subnets: Iterable[IPv4Network]) -> None:
+def check_outside(
+    name: str, subnets: Iterable[IPv4Network], enforced: Sequence[NamedNetwork]
+) -> None:
     """Raise CniError if addresses of the network ``name`` would be in another, isolated one."""
     for subnet in subnets:
-        if (other := holds.isolated_at(subnet)) is not None and other.name != name:
-            raise invalid(
-                f'{subnet} is the subnet of the network "{other.name}"',
-                f'use that network, or give "{name}" another subnet',
-            )
+        for other in enforced:
+            if other.subnet == subnet and other.name != name:
+                raise invalid(
+                    f'{subnet} is the subnet of the network "{other.name}"',
+                    f'use that network, or give "{name}" another subnet',
+                )
+
+
+def with_gateway(ipam: WeaveIpamConfig, network: NamedNetwork, own: IPv4Address) -> WeaveIpamConfig:
+    """Return ``ipam`` with the gateway of an isolated network, in which the host has ``own``."""
+    gateway = ipam.gateway or network.gateway or own
+    if number_of(gateway) in numbers_of(ipam.static):  # this container is the gateway
+        gateway = own
+    routes = ipam.routes
+    if network.internal:
+        routes = tuple(one for one in routes or () if one.gateway or one.destination.prefixlen)
+    return replace(ipam, gateway=gateway, routes=routes)
+
+
+def _is_in_own_subnet(config: Configuration, known: Known) -> bool:
+    """Return whether the configuration's subnet is that of the isolated network of its name."""
+    subnet = config.subnet
+    return any(one.name == config.name and one.subnet == subnet for one in known.enforced)
+
+
+def _is_recorded_as_open(config: Configuration, known: Known) -> bool:
+    """Return whether a host has this open network; one name may have several subnets."""
+    wanted = (config.name, config.subnet, False)
+    return any((one.name, one.subnet, one.isolated) == wanted for one in known.networks)
+
+
+def _misfit(config: Configuration, subnet: IPv4Network | None) -> str:
+    """Return which address of a configuration is outside of a network's subnet, or ""."""
+    ipam, plan = config.ipam, config.mapping.plan
+    if ipam.subnet is not None and config.subnet != subnet:
+        return f"ipam.subnet is {ipam.subnet}, but the network has {subnet}"
+    gateways = (ipam.gateway, *(one.gateway for one in ipam.routes or ()))
+    for one in (*ipam.static, *filter(None, gateways)):
+        if subnet is None:
+            return f"the address {one} needs ipam.subnet"
+        if isinstance(one, IPv4Interface | IPv6Interface):
+            fits = plan.number(one.network) == subnet
+        else:
+            fits = (number := plan.number(one)) is not None and number in subnet
+        if not fits:
+            return f"{one} is not an address of its subnet {subnet}"
+    return ""

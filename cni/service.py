@@ -34,6 +34,7 @@ from weftnet.base.errors import (
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
 from weftnet.cni.gateway import Bridges, Gateways
 from weftnet.cni.hostlocal.plugin import HostLocal, StandaloneHostLocal
@@ -41,7 +42,6 @@ from weftnet.cni.ipams import Ipams
 from weftnet.cni.netavark.messages import DRIVER
 from weftnet.cni.netavark.plugin import NetavarkFront, PodmanNet
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
-from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.orphans import Orphans
 from weftnet.cni.pending_releases import PendingReleases

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import CniError, NetlinkError, WeftError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
+from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.cni_record import CniRecord, compose, expected_state
 from weftnet.cni.codes import Code, invalid, unsupported
 from weftnet.cni.config import (
@@ -44,7 +45,6 @@ from weftnet.cni.fields import requested_names
 from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
-from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.network_lists import may_add_qdisc
 from weftnet.cni.plugin import Call, PodAddressing
 from weftnet.cni.readiness import Readiness

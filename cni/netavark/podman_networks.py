@@ -130,7 +130,7 @@ class PodmanNetworks:
             return named
         subnet = network.subnet or self.holds.mapping.default_subnet
         await self.holds.acquire(replace(request, subnet=subnet, isolated=False), PODMAN)
-        check_outside(self.holds, network.name, [subnet])
+        check_outside(network.name, [subnet], self.holds.service.enforced())
         return self.holds.isolated_at(subnet)
 
     async def _find_directories(self, variables: Mapping[str, str]) -> None:

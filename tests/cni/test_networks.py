@@ -17,8 +17,8 @@ from tests.containers.attached_node import DEFAULT_SUBNET, NAME, Node, hosted, o
 from tests.containers.wires import new_netns
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
+from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
-from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService, CniSettings, NamedNetworks
 from weftnet.containers.local_networks import NetworkHolds

@@ -24,10 +24,10 @@ from msgspec.structs import replace
 from weftnet.api.http_addr import loopback_ports
 from weftnet.api.node_view import KnownNetworks, Membership, NodeView
 from weftnet.base.names import PeerName
+from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
-from weftnet.cni.network_choice import CniNetworks
 from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing

@@ -1,0 +1,216 @@
+"""The named networks of CNI configurations: the shell around :mod:`weftnet.cni.network_choice`.
+
+Source of truth: docs/protocol/cni.md#named-networks.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from anyio.to_thread import run_sync
+from msgspec.structs import replace
+
+from weftnet.base.errors import CniError, ConfigError, WeftError
+from weftnet.base.log import kv
+from weftnet.cni import fields
+from weftnet.cni.cni_record import CniRecord
+from weftnet.cni.config import (
+    BUILT_IN_IPAM,
+    CONFIG_LEN_MAX,
+    WeaveIpamConfig,
+    WeaveNetConfig,
+    allocation_timeout,
+    decode_object,
+    parse_base,
+    parse_static,
+    parse_weave_ipam,
+    parse_weave_net,
+    subnet_of,
+)
+from weftnet.cni.network_choice import (
+    Action,
+    Configuration,
+    Known,
+    Mode,
+    check_outside,
+    check_required,
+    decide,
+    mode_of,
+    outdated,
+    with_gateway,
+    without_isolation,
+)
+from weftnet.cni.network_lists import SUFFIXES
+from weftnet.cni.plugin import Call
+from weftnet.containers.inventory import Overlap
+from weftnet.containers.local_networks import ATTACH, CNI, NetworkHolds
+from weftnet.containers.records import Attachment, is_of_docker_driver
+from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
+from weftnet.state.store import StateStore
+
+log = logging.getLogger(__name__)
+
+#: The setting with the names that were in use before this release, separated by spaces.
+_INHERITED: Final = "cni-inherited-networks"
+
+
+class CniNetworks:
+    """The networks that this host has for CNI; ``directory`` has the runtime's configurations.
+
+    ``is_upgrade``: the state is that of an earlier run, or of Weave Net.
+    """
+
+    def __init__(
+        self, holds: NetworkHolds, state: StateStore, directory: Path, *, is_upgrade: bool
+    ) -> None:
+        self.holds = holds
+        self._service = holds.service
+        self._mapping = holds.mapping
+        self._state = state
+        self._directory = directory
+        self._is_upgrade = is_upgrade
+        self._inherited: set[str] = set()
+        self._found: list[tuple[NetworkRequest, str]] = []
+        holds.after_removal.append(self._forget)
+
+    # --- networks of earlier releases ------------------------------------------------------------
+
+    def load(self, records: Iterable[Attachment]) -> None:
+        """Read the inherited names; at the first start, find and store them. Blocks."""
+        stored = self._state.setting(_INHERITED)
+        if stored or (stored is None and self._is_upgrade):
+            self._found = [(one, CNI) for one in self._configured()]
+            self._found += dict.fromkeys(self._attached(records))
+        if stored is None:
+            stored = " ".join(sorted({one.name for one, _ in self._found} - {DEFAULT_NETWORK}))
+            try:
+                self._state.set_setting(_INHERITED, stored)
+            except ConfigError as err:  # a node starts with a full disk, too
+                log.warning("inherited CNI networks not stored", extra=kv(err=err))
+        self._inherited = set(stored.split())
+
+    async def announce_inherited(self) -> None:
+        """Record the inherited networks as open, so that other hosts join them as they are."""
+        for request, user in self._found:
+            if request.name in self._inherited and request.name not in self._service.users():
+                try:
+                    await self.holds.acquire(request, user)
+                except WeftError as err:
+                    log.warning("network not recorded", extra=kv(name=request.name, err=err))
+
+    def _attached(self, records: Iterable[Attachment]) -> Iterator[tuple[NetworkRequest, str]]:
+        for record in records:
+            is_cni = record.network and not is_of_docker_driver(record)
+            cni_record = CniRecord.of(record)
+            is_built_in = cni_record.ipam_type in BUILT_IN_IPAM
+            # podman's networks end with their files, so its records count only while they last
+            user = ATTACH if cni_record.pod.keys() == {"K8S_POD_NAME"} else CNI
+            if is_cni and is_built_in and record.bridge == self.holds.bridge:
+                for subnet in self.holds.subnets_of(record.addresses[:1]):
+                    yield NetworkRequest(record.network, subnet, isolated=False), user
+
+    def _configured(self) -> Iterator[NetworkRequest]:
+        # nerdctl has a subdirectory for each namespace of containerd
+        for path in sorted((*self._directory.glob("*"), *self._directory.glob("*/*"))):
+            with suppress(OSError, CniError):
+                if path.suffix in SUFFIXES and path.is_file():
+                    with path.open("rb") as file:
+                        yield from self._in_file(file.read(CONFIG_LEN_MAX))
+
+    def _in_file(self, content: bytes) -> Iterator[NetworkRequest]:
+        shape = decode_object(content)
+        for plugin in fields.rows(shape, "plugins") or [shape]:
+            if isinstance(plugin, dict) and plugin.get("type") == "weave-net":
+                keys = plugin | {"name": shape.get("name"), "cniVersion": "1.0.0"}
+                base = parse_base(msgspec.json.encode(keys))
+                config = parse_weave_net(base, {}, self.holds.bridge)
+                is_ours = config.bridge == self.holds.bridge and base.ipam_type in BUILT_IN_IPAM
+                if is_ours and not (config.network or config.internal):
+                    subnet = subnet_of(parse_weave_ipam(base, {}), self._mapping)
+                    yield NetworkRequest(base.name, subnet, isolated=False)
+
+    async def _forget(self, name: str) -> None:
+        if name in self._inherited:
+            self._inherited.remove(name)
+            await run_sync(self._state.set_setting, _INHERITED, " ".join(sorted(self._inherited)))
+
+    # --- ADD -------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def entering(
+        self, call: Call, config: WeaveNetConfig, ipam: WeaveIpamConfig
+    ) -> AsyncIterator[WeaveIpamConfig]:
+        """Acquire the network of an ADD; yield ``ipam`` with the network's subnet and gateway.
+
+        Raises:
+            WeftError: the configuration contradicts a network, or the host gets no address in it.
+        """
+        name = config.network or call.base.name
+        is_pod = "K8S_POD_NAMESPACE" in call.environment.args
+        given = Configuration(
+            name, ipam, self._mapping, config.internal, config.needs_network, is_pod
+        )
+        with self.holds.pinned(name):
+            network = await self._acquire(call, given)
+            if network is not None and ipam.subnet is None:
+                ipam = replace(ipam, subnet=network.subnet)
+            fixed = self.holds.subnets_of(parse_static(ipam, self._mapping))
+            check_outside(name, fixed or [subnet_of(ipam, self._mapping)], self._service.enforced())
+            if network is not None and network.isolated:
+                own = await self.holds.join(network, timeout_s=allocation_timeout(ipam.timeout_s))
+                ipam = with_gateway(ipam, network, own)
+            yield ipam
+
+    def is_harmless(self, overlap: Overlap) -> bool:
+        """Return whether the narrower of two subnets is isolated, so that the wider avoids it."""
+        wide, narrow = sorted((overlap.subnet, overlap.other), key=lambda one: one.prefixlen)
+        subnet = self._mapping.plan.number(narrow)
+        return wide != narrow and subnet is not None and self.holds.isolated_at(subnet) is not None
+
+    async def _acquire(self, call: Call, config: Configuration) -> NamedNetwork | None:
+        """Carry out the decision; return the network, unless the addresses do not come from one."""
+        mode = mode_of(config, self._known(config.name))
+        action, request, warning = decide(mode, config, await self._prepare(mode, config))
+        if action is Action.CREATE:
+            try:
+                return await self.holds.acquire(request, CNI)
+            except ConfigError as err:
+                known = self._known(config.name)
+                action, request, warning = without_isolation(config, known, str(err))
+        if action is Action.JOIN:
+            network = await self.holds.acquire(request, CNI)
+            if mode is Mode.REQUIRED:
+                check_required(config, network)
+            return network
+        if action is Action.RECORD:
+            await self.holds.acquire(request, CNI)
+        if warning:
+            name = config.name
+            call.notes.append(f'warning: this container of "{name}" is not isolated: {warning}')
+            fields = kv(container=call.container_id, network=name, reason=warning)
+            log.warning("container is not isolated", extra=fields)
+        return None
+
+    async def _prepare(self, mode: Mode, config: Configuration) -> Known:
+        """Drop unused outdated networks and catch up with the peers; return what is then known."""
+        name, ipam = config.name, config.ipam
+        if mode in (Mode.PREFERRED, Mode.REQUIRED):
+            for one in outdated(config, self._known(name)):
+                own = int(one.name == name)  # this ADD counts as an attach
+                if self.holds.attaches(one.name) == own and not self.holds.members(one.name):
+                    await self.holds.release(one.name, CNI)
+        is_in_doubt = mode is Mode.PREFERRED and await self._service.may_be_of_old_nodes(
+            name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
+        )
+        return self._known(name)._replace(may_be_of_earlier_nodes=is_in_doubt)
+
+    def _known(self, name: str) -> Known:
+        service = self._service
+        return Known(
+            service.get(name), service.networks(), service.enforced(), name in self._inherited
+        )
