@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
@@ -12,6 +11,7 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
+from weftnet.cli.terminal import notify
 from weftnet.cli.waiting import reporting_waits
 from weftnet.containers.runtimes import description
 from weftnet.containers.runtimes.names import Container, UnknownContainerError, find
@@ -46,7 +46,7 @@ def attach_container(name: str, options: AttachOptions) -> dict[str, Any] | None
     is_given = options.addresses or "networks" in options.fields
     addresses = options.addresses if is_given else addresses_in_environment(name, found)
     if addresses is None:
-        print(f"weft: {name} is not attached: it has WEAVE_CIDR=none", file=sys.stderr)
+        notify(f"{name} is not attached: it has WEAVE_CIDR=none")
         return None
     body = options.fields | {"addresses": addresses, "netns": found.netns, "label": found.label}
     if options.pid is not None:
@@ -61,9 +61,9 @@ def attach_container(name: str, options: AttachOptions) -> dict[str, Any] | None
         path = f"/attach/{found.ident}"
         attachment: dict[str, Any] = client.call_json(http_addr, "POST", path, body, timeout_s=None)
     for network, subnets in attachment.pop("Created", {}).items():
-        print(f'weft: created the network "{network}": {" ".join(subnets)}', file=sys.stderr)
+        notify(f'created the network "{network}": {" ".join(subnets)}')
     if reason := attachment.pop("NotLasting", ""):
-        print(f"weft: {name} is attached only until it stops: {reason}", file=sys.stderr)
+        notify(f"{name} is attached only until it stops: {reason}")
     if options.without_dns or options.hostnames or found.names:
         names = () if options.without_dns else (*options.hostnames, *found.names)
         _register_names(http_addr, found.ident, names)
@@ -125,7 +125,7 @@ def _warn_of_overlap(addresses: list[str], bridge: str) -> None:
         try:
             check_address(address, routes)
         except OverlapError as err:
-            print(f"weft: warning: {err}", file=sys.stderr)
+            notify(f"warning: {err}")
 
 
 def _register_names(http_addr: str, container: str, names: Iterable[str]) -> None:
@@ -133,7 +133,7 @@ def _register_names(http_addr: str, container: str, names: Iterable[str]) -> Non
     form = [("remarks", "true"), *(("fqdn", name) for name in names)]
     try:
         for line in client.call(http_addr, "PUT", f"/name/{container}", form).splitlines():
-            print(f"weft: {line}", file=sys.stderr)
+            notify(line)
     except client.ApiError as err:
         if err.exit_code != client.EXIT_NOT_FOUND:
             raise

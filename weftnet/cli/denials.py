@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import sys
 import time
 from collections.abc import Iterator
 from http import HTTPStatus
@@ -11,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.api.views.printable import printable
 from weftnet.cli import client
+from weftnet.cli.terminal import notify
 from weftnet.policy.watch.records import ClusterDenials, Denial
 
 _RETRY_S: Final = 1.0
@@ -66,7 +65,7 @@ def of_cluster(http_addr: str) -> Iterator[Denial]:
     except client.ApiError as err:
         if err.status not in (HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND):
             raise
-        _note(f"no denials from other nodes: {err}")
+        notify(f"no denials from other nodes: {err}")
     yield from of_node(http_addr)
 
 
@@ -77,13 +76,9 @@ def _of_cluster(poller: _Poller) -> Iterator[Denial]:
         found = msgspec.convert(poller.after(cursor), ClusterDenials)
         cursor, omitted = found.cursor, omitted + found.omitted
         for text in found.changes(before):
-            _note(text)
+            notify(text)
         before = found
         yield from found.denials
         if omitted and time.monotonic() - noted_at > _NOTE_S:
-            _note(f"too many denials: {omitted} omitted, of the namespaces that cause the most")
+            notify(f"too many denials: {omitted} omitted, of the namespaces that cause the most")
             omitted, noted_at = 0, time.monotonic()
-
-
-def _note(text: str) -> None:
-    print(f"weft: {printable(text)}", file=sys.stderr, flush=True)

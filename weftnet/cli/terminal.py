@@ -1,4 +1,4 @@
-"""Output: colours and table headings on a terminal only, and encodings other than UTF-8.
+"""Output: messages, colours and tables on a terminal, and encodings other than UTF-8.
 
 The module does not use rich, whose import would slow down short commands.
 """
@@ -27,6 +27,13 @@ _COLOURS: Final = re.compile(r"\x1b\[\d+m")
 _HANDLER: Final = "weft"
 #: ASCII replacements for the characters that our own messages use.
 _PLAIN: Final = {"→": "->", "←": "<-", "…": "...", "×": "x", "µ": "u"}
+
+
+def notify(*lines: str) -> None:
+    """Print a message on standard error. Control characters, as from other hosts, are escaped."""
+    from weftnet.api.views.printable import printable  # slow to import, and seldom needed
+
+    print("weft: " + "\n".join(map(printable, lines)), file=sys.stderr, flush=True)
 
 
 def is_terminal() -> bool:

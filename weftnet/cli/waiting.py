@@ -6,7 +6,6 @@ A command that is done within a second prints nothing.
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ from typing import Final
 
 from weftnet.base.errors import WeftError
 from weftnet.cli import client
+from weftnet.cli.terminal import notify
 
 #: Poll interval, and the number of polls without a known cause before a generic message.
 _POLL_S: Final = 1.0
@@ -50,7 +50,7 @@ def _poll(http_addr: str, ident: str, done: threading.Event) -> None:
             ]
         for cause in dict.fromkeys(causes):
             if cause not in printed and not done.is_set():
-                print(f"weft: waiting for {cause}", file=sys.stderr, flush=True)
+                notify(f"waiting for {cause}")
                 printed.add(cause)
 
 

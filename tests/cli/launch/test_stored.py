@@ -21,7 +21,7 @@ def launch(directory: Path, stored: str, typed: str) -> tuple[str, list[str]]:
     path.write_text(f'WEFT_ARGS="{stored}"\n')
     context = typer.main.get_command(app).commands["launch"].make_context("launch", typed.split())
     found = Launch(context, LaunchOptions(**context.params), Stored(path))
-    lines = "\n".join(found.describe(is_stored=True)).splitlines()
+    lines = [line for message in found.describe(is_stored=True) for line in message]
     return " ".join(found.arguments), [" ".join(line.split()) for line in lines]
 
 

@@ -7,7 +7,6 @@ truth: docs/protocol/attachments.md#attaching-a-container, docs/reference/script
 from __future__ import annotations
 
 import json
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -21,6 +20,7 @@ from weftnet.cli import options as opt
 from weftnet.cli.client import own_bridge
 from weftnet.cli.container_ids import RUNTIME_ID, id_of_name, ids_with_prefix
 from weftnet.cli.hints import ADDRESS, command_line
+from weftnet.cli.terminal import notify
 from weftnet.host.address_spec import FixedAddress, parse_specs
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
@@ -296,7 +296,7 @@ def detach(
         if not is_chosen:
             _print_remaining(http_addr, text, container, name, removed)
         elif networks and not removed:  # no error: scripts repeat this
-            print(f"weft: {text} is not on {' or '.join(networks)}", file=sys.stderr)
+            notify(f"{text} is not on {' or '.join(networks)}")
 
     _for_each(containers, detach_one)
 
@@ -391,7 +391,7 @@ def _for_each(containers: list[str], act: Callable[[str], None]) -> None:
         except (AccessDeniedError, client.NodeUnreachableError):
             raise
         except WeftError as err:
-            print(f"weft: {container}: {err}", file=sys.stderr)
+            notify(f"{container}: {err}")
             failed = True
     if failed:
         raise typer.Exit(client.EXIT_REFUSED)
@@ -445,9 +445,9 @@ def _print_remaining(
     left = [row for row in rows if (row["Container"], row["Interface"]) == (container, ifname)]
     if left:
         addresses = " ".join(left[0]["Addresses"])
-        print(f"weft: {text} keeps {addresses}: weft detach --all {text}", file=sys.stderr)
+        notify(f"{text} keeps {addresses}: weft detach --all {text}")
     elif not removed:
-        print(f"weft: not attached here: {text}", file=sys.stderr)  # no error: scripts repeat this
+        notify(f"not attached here: {text}")  # no error: scripts repeat this
 
 
 def _print(found: Any, *, as_json: bool) -> None:

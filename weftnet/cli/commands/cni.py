@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -21,6 +20,7 @@ from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.base.node_container import in_container
 from weftnet.cli import options as opt
 from weftnet.cli.client import running_bridge
+from weftnet.cli.terminal import notify
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX
 
 _POLL_S: Final = 0.5
@@ -196,7 +196,7 @@ def _print_result(done: list[str], warnings: list[str]) -> None:
     for line in done:
         print(line)
     for line in warnings:
-        print(f"weft: setup-cni: {line}", file=sys.stderr)
+        notify(f"setup-cni: {line}")
 
 
 def _until_ready(stub: Path, network: Callable[[], dict[str, Any]], wait_s: float) -> str:

@@ -19,7 +19,7 @@ from weftnet.cli import client
 from weftnet.cli import options as opt
 from weftnet.cli.client import own_bridge
 from weftnet.cli.hints import ADDRESS
-from weftnet.cli.terminal import highlight, is_terminal
+from weftnet.cli.terminal import highlight, is_terminal, notify
 from weftnet.cli.waiting import reporting_waits
 from weftnet.host.address_spec import parse_specs
 from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
@@ -111,7 +111,7 @@ def expose(
         try:
             check_domain(http_addr, fqdn)
         except DnsDisabledError as err:
-            print(f"weft: {err}", file=sys.stderr)
+            notify(str(err))
             fqdn = None
     with reporting_waits(http_addr, EXPOSE_IDENT):
         response = client.call(http_addr, "POST", "/expose", form, timeout_s=None)

@@ -15,6 +15,7 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
+from weftnet.cli.terminal import notify
 from weftnet.cli.waiting import reporting_waits
 from weftnet.contract.members import Role
 from weftnet.options.common import DEFAULT_HTTP_ADDR
@@ -115,10 +116,10 @@ def rmpeer(
         elif error is None:
             sys.stdout.write(text)
             if text.startswith("0 "):
-                print(f"weft: no peer {peer} owns addresses; see weft status ipam", file=sys.stderr)
+                notify(f"no peer {peer} owns addresses; see weft status ipam")
             if name := _listed_member(http_addr, peer):
                 remedy = f"run 'weft revoke {name}' on an admin"
-                print(f"weft: the key of {peer} is still valid; {remedy}", file=sys.stderr)
+                notify(f"the key of {peer} is still valid; {remedy}")
             for target in _failing_targets(http_addr):
                 print(
                     f"{target} is unreachable, but this node keeps retrying; if that was {peer}, "
@@ -126,7 +127,7 @@ def rmpeer(
                     file=sys.stderr,
                 )
         else:
-            print(f"weft: {error}", file=sys.stderr)
+            notify(str(error))
     if failed:
         raise typer.Exit(1)
 

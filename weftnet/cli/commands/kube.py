@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Final
@@ -19,6 +18,7 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import options as opt
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir, writable_plugin_dir
+from weftnet.cli.terminal import notify
 from weftnet.kube_pod import spare
 from weftnet.options import variables
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_CONTROL_SOCKET, DEFAULT_PREFIX, PROC
@@ -203,7 +203,7 @@ def kube_init(
     for line in into.done:
         print(line)
     for line in into.warnings:
-        print(f"weft: kube-init: {line}", file=sys.stderr)
+        notify(f"kube-init: {line}")
 
 
 @app.command("kube-uninstall", help=_UNINSTALL)

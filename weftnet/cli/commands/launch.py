@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -22,10 +21,11 @@ from weftnet.cli.hints import refuse_tokens
 from weftnet.cli.launch import running
 from weftnet.cli.launch.control import check_static, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_take_over
-from weftnet.cli.launch.stored import Launch, Stored, explicit, notify, typed_in
+from weftnet.cli.launch.stored import Launch, Stored, explicit, typed_in
 from weftnet.cli.legacy import strip_legacy, variable_warnings
 from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, router_argv
+from weftnet.cli.terminal import notify
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.options.node import ControlOptions, LaunchOptions
@@ -79,7 +79,7 @@ class LegacyCommand(TyperCommand):
         valued = {name for each in self.params for name in each.opts if name.startswith("-")}
         kept, warnings = strip_legacy(args, flags, valued - flags)
         for warning in warnings:
-            print(f"weft: {warning}", file=sys.stderr)
+            notify(warning)
         return super().parse_args(ctx, kept)
 
 
@@ -188,7 +188,7 @@ def _with_stored(options: LaunchOptions, planned: Launch) -> LaunchOptions:
 
     file = planned.stored.file
     for message in planned.describe(is_stored=False):
-        notify(message)
+        notify(*message)
     os.environ.update({k: v for k, v in file.variables.items() if not os.environ.get(k)})
     found = planned.options()
     password = options.password or found.password

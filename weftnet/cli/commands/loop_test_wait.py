@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from typing import Final
 
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import client
+from weftnet.cli.terminal import notify
 from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.host.lans.loop_guard import TEST_LONGEST_S, TEST_S
 from weftnet.linux.links import find_link
@@ -45,7 +45,7 @@ def wait_for_loop_test(port: str, http_addr: str) -> None:
         if waited_s > TEST_S + _MARGIN_S and _forwards(port):
             return
         time.sleep(_POLL_S)
-    print(f"weft: {port} is still being tested for a loop; see 'weft status'", file=sys.stderr)
+    notify(f"{port} is still being tested for a loop; see 'weft status'")
 
 
 def _forwards(port: str) -> bool:

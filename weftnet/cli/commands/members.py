@@ -23,7 +23,7 @@ from weftnet.base.text import list_some
 from weftnet.cli import client
 from weftnet.cli import options as opt
 from weftnet.cli.secret_input import read_secret
-from weftnet.cli.terminal import table
+from weftnet.cli.terminal import notify, table
 from weftnet.contract.members import KEY_SHOWN_LEN, Role
 from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.options.common import DEFAULT_HTTP_ADDR
@@ -218,26 +218,26 @@ def invite(
     is_old = "Id" not in made  # a node of release 0.4 sends no settings
     command = shlex.join(["weft", "launch", "--detach", *(made["Options"] if is_old else ()), *how])
     if made["RootKeyFile"]:
-        _note(
+        notify(
             "this host is now the network's admin. To replace it if it is lost, you need the root "
             f"key: move {made['RootKeyFile']} to a safe place"
         )
         _explain_migration(http_addr, asks=not as_json)
     if made.get("NeedsPassword"):
-        _note(
+        notify(
             "the network is unlocked: to connect to its hosts without a key, the new host needs "
             "the password too; add --password-file FILE"
         )
     if made["Options"] and not is_old:
-        _note(f"a host of release 0.4 also needs: {shlex.join(made['Options'])}")
+        notify(f"a host of release 0.4 also needs: {shlex.join(made['Options'])}")
     where = list_some(made["Addresses"], separator=" or ")
     if as_json:
         print(json.dumps({**made, "Command": command}, indent=4))
     elif uses == 1:
-        _note(f"run this within {ttl} on the new host, which has to reach {where}:")
+        notify(f"run this within {ttl} on the new host, which has to reach {where}:")
         print(command)
     else:
-        _note(
+        notify(
             f"save the token in a FILE, and run this within {ttl} on up to {uses} hosts: {command}"
         )
         print(made["Token"])
@@ -267,22 +267,22 @@ def _explain_migration(http_addr: str, *, asks: bool) -> None:
         return
     waiting = _with_role(listed, Role.WAITING)
     if waiting and not _approve(http_addr, waiting, asks=asks):
-        _note("admit them with 'weft admin approve'")
+        notify("admit them with 'weft admin approve'")
     if keyless := _with_role(listed, Role.KEYLESS):
-        _note(f"these hosts need an update or a token: {_names(keyless)}")
-    _note("hosts without a key may still connect until you run 'weft admin lock'")
+        notify(f"these hosts need an update or a token: {_names(keyless)}")
+    notify("hosts without a key may still connect until you run 'weft admin lock'")
 
 
 def _approve(http_addr: str, waiting: list[Any], *, asks: bool, yes: bool = False) -> bool:
     """Show the waiting hosts, and admit them if the user agrees; return whether they are."""
-    lines = (f"\n  {_shown(each['Key'])}  {_names([each])}" for each in waiting)
-    print(f"weft: these hosts have sent their keys:{''.join(lines)}", file=sys.stderr)
+    lines = (f"  {_shown(each['Key'])}  {_names([each])}" for each in waiting)
+    notify("these hosts have sent their keys:", *lines)
     if not (yes or (asks and _is_interactive() and typer.confirm("Admit them?", err=True))):
         return False
     keys = [each["Key"] for each in waiting]
     for at in range(0, len(keys), 500):  # the size of a request is limited
         _post(http_addr, "approve", Hosts=keys[at : at + 500])
-    _note(f"hosts admitted: {len(keys)}")
+    notify(f"hosts admitted: {len(keys)}")
     return True
 
 
@@ -296,7 +296,7 @@ def members(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_
     if not listed["Key"]:
         found = from_report(client.report(http_addr)[1])
         refused = (str(each) for each in found if each.code is WarningCode.NOT_A_MEMBER)
-        _note(next(refused, "this network has no host keys; 'weft invite' begins to use them"))
+        notify(next(refused, "this network has no host keys; 'weft invite' begins to use them"))
         return
 
     def state(each: dict[str, Any]) -> str:
@@ -320,9 +320,9 @@ def members(as_json: opt.AsJson = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_
     ]
     sys.stdout.write(table(("HOST", "NAME", "KEY", "ROLE", "STATE"), rows))
     if not listed["Locked"]:
-        _note("the network is unlocked: hosts without a key may still connect")
+        notify("the network is unlocked: hosts without a key may still connect")
     if listed["Tokens"]:
-        _note(f"valid tokens of this host: {listed['Tokens']}")
+        notify(f"valid tokens of this host: {listed['Tokens']}")
 
 
 @app.command(help=_REVOKE)
@@ -345,12 +345,12 @@ def revoke(
 def _explain_tokens(outcome: dict[str, Any]) -> None:
     # a node of release 0.4 does not have the key
     if old := list_some(outcome.get("OldAdmins", ["this host"]), _SHOWN_MAX):
-        _note(
+        notify(
             "all tokens from before the revocation have ended, except on admins of release 0.4; "
             f"run 'weft invite --cancel' on {old}"
         )
     else:
-        _note(
+        notify(
             "all tokens from before the revocation have ended, on every admin; make new ones with "
             "'weft invite'"
         )
@@ -364,7 +364,7 @@ def _offer_addresses(http_addr: str, outcome: dict[str, Any], *, asks: bool) -> 
         if asks and _is_interactive() and typer.confirm(question, err=True):
             sys.stdout.write(client.call(http_addr, "DELETE", f"/peer/{name}"))
         else:
-            _note(f"{host} still owns addresses; if it never comes back, run 'weft rmpeer {name}'")
+            notify(f"{host} still owns addresses; if it never comes back, run 'weft rmpeer {name}'")
 
 
 @admin.command(help=_APPROVE)
@@ -380,7 +380,7 @@ def approve(
         for each in _post(http_addr, "approve", Hosts=hosts)["Hosts"]:
             print(f"{printable(each)} is a member")
     elif not (waiting := _with_role(_list(http_addr), Role.WAITING)):
-        _note("no host waits for approval; see 'weft members'")
+        notify("no host waits for approval; see 'weft members'")
     elif not _approve(http_addr, waiting, asks=True, yes=yes):
         raise ConfigError("no host was admitted; name the hosts, or add --yes")
 
@@ -456,7 +456,7 @@ def lock(
     outcome = _post(http_addr, "admin/lock", RootKey=_read_root(root_key, http_addr), Force=force)
     print("the network is locked: only hosts with a listed key connect")
     if force and outcome["Hosts"]:
-        _note(f"locked out: {list_some(outcome['Hosts'], _SHOWN_MAX)}")
+        notify(f"locked out: {list_some(outcome['Hosts'], _SHOWN_MAX)}")
     _require_confirmed(http_addr, outcome, "accept hosts without a key")
 
 
@@ -483,7 +483,7 @@ def new_root(yes: _Yes = False, http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> 
     if not (yes or (_is_interactive() and typer.confirm(question, err=True))):
         raise ConfigError("the root key stays; add --yes to disconnect this host from all others")
     print(f"the new root key is {_post(http_addr, 'admin/new-root')}; move it to a safe place")
-    _note("join each other host again, with a token from 'weft invite'")
+    notify("join each other host again, with a token from 'weft invite'")
 
 
 def _read_root(file: Path | None, http_addr: str) -> str:
@@ -493,7 +493,7 @@ def _read_root(file: Path | None, http_addr: str) -> str:
     members = _with_role(listed, Role.ADMIN) + _with_role(listed, Role.MEMBER)
     others = [each for each in members if each["Key"] != listed["Key"]]
     if others and not any(each["Reachable"] for each in others):
-        _note(
+        notify(
             f"this host reaches no other member, so its list may be out of date: {_names(others)}"
         )
         if _is_interactive() and not typer.confirm("Change it all the same?", err=True):
@@ -514,7 +514,7 @@ def _require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> No
 
 def _note_unconfirmed(outcome: dict[str, Any]) -> None:
     if missing := outcome["Unconfirmed"]:
-        _note(f"not confirmed by {list_some(missing, _SHOWN_MAX)}, which get it when they connect")
+        notify(f"not confirmed by {list_some(missing, _SHOWN_MAX)}, which get it when they connect")
 
 
 def _list(http_addr: str) -> Any:
@@ -550,7 +550,3 @@ def _shown(key: str) -> str:
 
 def _is_interactive() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
-
-
-def _note(text: str) -> None:
-    print(f"weft: {printable(text)}", file=sys.stderr)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import sys
 from http import HTTPStatus
 from typing import Annotated, Any, Final
 from urllib.parse import quote
@@ -20,6 +19,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli import options as opt
 from weftnet.cli.hints import ADDRESS, command_line
+from weftnet.cli.terminal import notify
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 #: The owner of records whose address does not belong to a container.
@@ -151,7 +151,7 @@ def dns_lookup(
     if ipv6 or (not ipv4 and (not found or _is_local(http_addr, name))):
         found += _resolve(response.text, name, "AAAA")
     if not found:  # no error: scripts read the output
-        print(f"weft: no address record for {name}", file=sys.stderr)
+        notify(f"no address record for {name}")
     for address in found:
         print(address)
 
@@ -199,7 +199,7 @@ def dns_args(http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR) -> None:
     """Print the DNS options for a container."""
     response = client.get(http_addr, "/dns-args")
     if response.status == 503:
-        print(f"weft: the DNS server has no address: {response.text.strip()}", file=sys.stderr)
+        notify(f"the DNS server has no address: {response.text.strip()}")
     print(response.text if response.is_success else "")
 
 
@@ -252,7 +252,7 @@ def _warn_if_nothing_matches(
     origins = {each["Origin"] for each in matching} - {router["Name"]}
     hosts = ", ".join(sorted(nicks.get(origin, origin) for origin in origins))
     remedy = f"it is registered on {hosts}" if hosts else "see 'weft status dns'"
-    print(f"weft: nothing removed: no record of this host matches; {remedy}", file=sys.stderr)
+    notify(f"nothing removed: no record of this host matches; {remedy}")
 
 
 def _has_name(entry: dict[str, Any], names: tuple[str, str], ident: str) -> bool:

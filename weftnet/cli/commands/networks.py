@@ -19,10 +19,11 @@ import typer
 from typer.core import TyperGroup
 
 from weftnet.base.errors import ConfigError
+from weftnet.base.text import list_some
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
 from weftnet.cli.container_ids import EXPOSE_ID, RUNTIME_ID, matching_ids
-from weftnet.cli.terminal import is_terminal, table
+from weftnet.cli.terminal import is_terminal, notify, table
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 _ID_SHOWN_LEN: Final = 12
@@ -133,7 +134,7 @@ def ps(
         found = _call(http_addr, "GET", "/endpoints")
         rows, matching, formatted = found["Endpoints"], _matching_endpoints, _format_endpoints
         if hosts := found["UnlistedHosts"]:
-            _note(f"not listed: the containers of older nodes ({_hosts(hosts, _HOSTS_SHOWN)})")
+            notify(f"not listed: the containers of older nodes ({_hosts(hosts, _HOSTS_SHOWN)})")
     else:
         attached = client.call_json(http_addr, "GET", "/attach")
         rows, matching, formatted = rows_of(attached), matching_ids, format_rows
@@ -149,7 +150,7 @@ def ps(
     else:
         sys.stdout.write(formatted(rows))
     if unknown:  # no error, since scripts test by this whether a container is attached
-        _note(f"not attached {'on any host' if all_hosts else 'here'}: {', '.join(unknown)}")
+        notify(f"not attached {'on any host' if all_hosts else 'here'}: {', '.join(unknown)}")
 
 
 @network.command(help=_LS)
@@ -218,7 +219,7 @@ def rm(
         try:
             left = _call(http_addr, "DELETE", _path(name), [("force", "true")] if force else ())
         except client.ApiError as err:
-            _note(str(err))
+            notify(str(err))
             code = err.exit_code
             continue
         removed.append(left)
@@ -226,7 +227,9 @@ def rm(
             print(name)
         if hosts := left["Hosts"]:
             remedy = "" if all(one["Reachable"] for one in hosts) else ", or add --force"
-            _note(f"{name} is still on {_hosts(hosts)}; remove it there to free its subnet{remedy}")
+            notify(
+                f"{name} is still on {_hosts(hosts)}; remove it there to free its subnet{remedy}"
+            )
     if as_json:
         print(json.dumps(removed, indent=4))
     raise typer.Exit(code)
@@ -298,9 +301,8 @@ def _shown(row: _Row) -> str:
 
 
 def _hosts(hosts: list[_Row], most: int | None = None) -> str:
-    names = [one["Host"] + ("" if one["Reachable"] else " (unreachable)") for one in hosts[:most]]
-    more = len(hosts) - len(names)
-    return ", ".join(names) + (f" and {more} more" if more else "")
+    names = [one["Host"] + ("" if one["Reachable"] else " (unreachable)") for one in hosts]
+    return list_some(names, most or len(names))
 
 
 def _path(name: str) -> str:
@@ -322,10 +324,6 @@ def _call(http_addr: str, method: str, path: str, query: client.Fields = ()) -> 
 
 def _table(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return table(titles, [[_printable(cell) for cell in row] for row in rows])
-
-
-def _note(text: str) -> None:
-    print(f"weft: {_printable(text)}", file=sys.stderr)
 
 
 def _printable(text: str) -> str:

@@ -18,7 +18,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
 from weftnet.cli.hints import refuse_tokens
-from weftnet.cli.terminal import highlight, is_terminal, table
+from weftnet.cli.terminal import highlight, is_terminal, notify, table
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR
 
 EXIT_NOT_READY: Final = 1
@@ -266,7 +266,7 @@ def forget(
     targets = set(map(same_spelling, client.get(http_addr, "/status/targets").text.splitlines()))
     client.call(http_addr, "POST", "/forget", [("peer", peer) for peer in peers])
     if unknown := [peer for peer in peers if same_spelling(peer) not in targets]:
-        print(f"weft: not among the targets: {', '.join(unknown)}", file=sys.stderr)
+        notify(f"not among the targets: {', '.join(unknown)}")
 
 
 @app.command(help=_STOP)

@@ -15,7 +15,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.text import list_some, milliseconds
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
-from weftnet.cli.terminal import highlight, table
+from weftnet.cli.terminal import highlight, notify, table
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 EXIT_FAILED: Final = 1
@@ -182,7 +182,7 @@ def _print_result(result: Record) -> None:
 def _print_cause(result: Record) -> None:
     if cause := result["Cause"]:
         sys.stdout.flush()
-        print(printable(f"weft: {cause['Text']}; {cause['Remedy']}"), file=sys.stderr)
+        notify(f"{cause['Text']}; {cause['Remedy']}")
 
 
 def _print_table(results: list[Record]) -> None:

@@ -12,6 +12,7 @@ import typer
 from weftnet.base.errors import ConfigError
 from weftnet.cli import options as opt
 from weftnet.cli.commands import policy_activity
+from weftnet.cli.terminal import notify
 from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
 
 EXIT_DENIED: Final = 1
@@ -200,7 +201,7 @@ def explain(
             raise typer.Exit(EXIT_DEPENDS if outcome is Outcome.DEPENDS else EXIT_DENIED)
     elif outcome.value != expect.value:
         sys.stdout.flush()
-        print(f"weft: --expect {expect}: the result is '{result.result}'", file=sys.stderr)
+        notify(f"--expect {expect}: the result is '{result.result}'")
         raise typer.Exit(EXIT_UNEXPECTED)
 
 

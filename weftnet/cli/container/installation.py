@@ -18,7 +18,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file
 from weftnet.base.node_container import HOST_ROOT, MARK, in_container
 from weftnet.cli.launch.service import SPLIT_UNITS, UNIT
-from weftnet.cli.launch.stored import notify
+from weftnet.cli.terminal import notify
 from weftnet.cni.install import Installed
 from weftnet.containers.runtimes.names import DOCKER_SOCKET, NAMED
 from weftnet.control.run_lock import RunLock

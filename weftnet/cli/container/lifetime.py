@@ -23,8 +23,8 @@ import anyio.to_thread
 from weftnet.base.errors import WeftError
 from weftnet.cli import client
 from weftnet.cli.container.installation import HOST, REMOVE, RETIRED
-from weftnet.cli.launch.stored import notify
 from weftnet.cli.launch.supervisor import Child
+from weftnet.cli.terminal import notify
 from weftnet.containers.runtimes.api_client import request
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.options.common import DEFAULT_HTTP_ADDR

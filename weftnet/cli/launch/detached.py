@@ -22,7 +22,8 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.sdnotify import NotifyReceiver
 from weftnet.cli.launch import service
 from weftnet.cli.launch.env_file import SECRETS, WITHOUT_OPTION
-from weftnet.cli.launch.stored import Launch, command_line, given, notify
+from weftnet.cli.launch.stored import Launch, command_line, given
+from weftnet.cli.terminal import notify
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.password import VARIABLE, find_password
 from weftnet.control.run_lock import RunLock, already_running
@@ -97,7 +98,7 @@ def _announce(launch: Launch, units: Sequence[str]) -> None:
             f"variables in {path}, or run systemctl disable weft-control weft-router"
         )
     for message in launch.describe(is_stored=True):
-        notify(message)
+        notify(*message)
     for name in unstored:
         effect = "does not reach the service" if units else "counts only for this launch"
         notify(f"{service.WARNING}{name} {effect}; set it in {path}")

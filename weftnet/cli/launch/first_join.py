@@ -16,7 +16,7 @@ from weftnet.base.errors import ConfigError, OptionError, PlatformError
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.base.names import PeerName
 from weftnet.cli.commands.peer_name import peer_name
-from weftnet.cli.launch.stored import notify
+from weftnet.cli.terminal import notify
 from weftnet.contract.members import Joined
 from weftnet.control.membership.configured_peers import store_inviter
 from weftnet.control.password import find_password

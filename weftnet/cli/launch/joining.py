@@ -26,8 +26,9 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cli import client
 from weftnet.cli.launch import running
 from weftnet.cli.launch.service import WARNING
-from weftnet.cli.launch.stored import explicit, notify
+from weftnet.cli.launch.stored import explicit
 from weftnet.cli.secret_input import STANDARD_INPUT, read_secret
+from weftnet.cli.terminal import notify
 from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined
 from weftnet.contract.warnings import WarningCode, from_report
 from weftnet.members import storage

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-import sys
 from collections.abc import Iterator, MutableMapping
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +19,7 @@ from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.base.files import replace_file
 from weftnet.cli.launch import service
 from weftnet.cli.launch.env_file import ARGS, SECRETS, EnvFile, split_words
+from weftnet.cli.terminal import notify
 from weftnet.options.common import DEFAULT_PREFIX
 from weftnet.options.declaration import declared, words_by_field
 from weftnet.options.node import LaunchOptions
@@ -113,13 +113,13 @@ class Launch:
         before, after = self._before, self._after
         return [name for name in before | after if before.get(name) != after.get(name)]
 
-    def describe(self, *, is_stored: bool) -> Iterator[str]:
-        """Yield messages about the stored options that are used, and those that change."""
+    def describe(self, *, is_stored: bool) -> Iterator[list[str]]:
+        """Yield the lines of each message about stored options that are used or change."""
         path = self.stored.path
-        yield from (f"{service.WARNING}{each}" for each in self.stored.file.warnings)
+        yield from ([f"{service.WARNING}{each}"] for each in self.stored.file.warnings)
         kept = [each for name, each in self._before.items() if self._after.get(name) == each]
         if self.uses_stored and kept:
-            yield f"using the options in {path}: {' '.join(map(_shown, kept))}"
+            yield [f"using the options in {path}: {' '.join(map(_shown, kept))}"]
         lines = []
         for name in self.changed():
             old, new = self._before.get(name, []), self._after.get(name, [])
@@ -128,7 +128,7 @@ class Launch:
             lines += [f"  added:   {label}{_shown([word])}" for word in new if word not in old]
         if lines and ARGS in self.stored.file.variables:
             verb = "changing" if is_stored else "only this run differs from"
-            yield "\n".join([f"{verb} the options in {path}:", *lines])
+            yield [f"{verb} the options in {path}:", *lines]
 
     def _stored_words(self) -> Words:
         try:
@@ -208,11 +208,6 @@ def correct_service(words: list[str], path: Path, environ: MutableMapping[str, s
             if words[at : at + len(passed)] == passed:
                 return [*words[:at], *file.arguments, *words[at + len(passed) :]]
     return words
-
-
-def notify(text: str) -> None:
-    """Print a message for the user."""
-    print(f"weft: {text}", file=sys.stderr)
 
 
 def explicit(context: typer.Context) -> frozenset[str]:

@@ -17,8 +17,8 @@ Watchdog: a keep-alive says only that the supervisor works. It restarts children
 restart by the service manager would end both.
 
 Standby: while another node runs here, both children are started, prepare themselves and wait. When
-the other node ends, control begins first, while the old router keeps forwarding. Then the new
-router begins, and the old one hands over to it (:mod:`weftnet.router.handover`). The old node ends
+the other node ends, control begins first, while the predecessor's router keeps forwarding. Then
+the new router begins, and takes over from it (:mod:`weftnet.router.handover`). The predecessor ends
 its processes in the same order, and waits for its router.
 
 Children report by sd_notify on the supervisor's own socket. A message counts only if the kernel
