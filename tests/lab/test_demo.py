@@ -14,6 +14,7 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from tests.lab.leftovers import environment, processes
 from tests.waiting import until_sync
@@ -127,6 +128,9 @@ def test_one_screen() -> None:
     assert "All containers reach each other by address and by name." in lines
     for expected in ("not encrypted", "MTU 1438", "median of 2 pairs", "weft demo --details"):
         assert expected in done.stdout
+    for path in ("encrypted (router)", "unencrypted (kernel)"):
+        (row,) = (line for line in lines if line.startswith(path))
+        assert float(row.split()[-2]) > 0
 
 
 @pytest.mark.netns
@@ -166,6 +170,7 @@ def test_details_of_ipv6() -> None:
     ):
         assert expected in done.stdout
     assert "c2 → c1" in done.stderr
+    assert "c1 → c2, encrypted" in done.stderr
 
 
 @contextmanager
@@ -242,6 +247,8 @@ def test_the_screen_shows_a_failure(
     view.show(Findings(summary, None, ()))
     out = " ".join(capsys.readouterr().out.split())
     assert f"fd00:ab:cd::1 {int(pair.ok)} of 1 0 of 1 Some tests" in out
+    working = replace(summary, pairs=(replace(pair, ok=True, by_name=True),))
+    assert Findings(working, None, (), encrypted=pair).ok == pair.ok
 
 
 @pytest.mark.netns

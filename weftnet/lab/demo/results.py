@@ -96,8 +96,17 @@ class Details(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True):
-    """The results that the demo shows."""
+    """The results that the demo shows.
+
+    ``encrypted`` is the pair that an unencrypted network is compared with; ``--json`` has none.
+    """
 
     summary: Summary
     details: Details | None
     errors: tuple[str, ...]
+    encrypted: PairResult | None = None
+
+    @property
+    def ok(self) -> bool:
+        """True if all pairs work, also the encrypted one."""
+        return self.summary.ok and (self.encrypted is None or self.encrypted.ok)

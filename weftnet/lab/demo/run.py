@@ -54,6 +54,16 @@ class Options:
     details: bool
     as_json: bool
 
+    @property
+    def family(self) -> str:
+        """The family of the hosts' and the containers' addresses."""
+        return "ipv6" if self.ipv6 else "ipv4"
+
+    def for_nodes(self, nodes: int) -> list[str]:
+        """Return the options of ``weft launch`` in a network of so many nodes."""
+        prefix = [f"--ipalloc-range6={plan.RANGE6}"] if self.ipv6 else []
+        return [f"--ipalloc-init=consensus={nodes}", f"--ip-families={self.family}", *prefix]
+
 
 def main(options: Options) -> int:
     """Run the demo, print the results and return the exit code.
@@ -85,36 +95,28 @@ async def _until_signal(options: Options) -> int:
         print(msgspec.json.encode(findings.summary).decode(), flush=True)
     else:
         demo_view.show(findings)
-    return 0 if findings.summary.ok else 1
+    return 0 if findings.ok else 1
 
 
 async def _run(options: Options) -> Findings:
     nodes, seconds = options.nodes, options.seconds
     password = secrets.token_urlsafe(24) if options.encrypted else None
-    family = "ipv6" if options.ipv6 else "ipv4"
     is_complete = options.details or options.as_json
-    steps = 7 + nodes * (nodes - 1) + options.details + is_complete
-    details = addresses = None
+    compares = not (options.encrypted or options.as_json)
+    steps = 7 + nodes * (nodes - 1) + options.details + is_complete + 2 * compares
+    details = addresses = encrypted = None
     errors: list[str] = []
     with demo_view.progress(steps, log_steps=is_complete) as step:
         step(f"build {nodes} hosts")
-        async with Lab(nodes, options.topology, containers=0, underlay=family) as lab:
+        async with Lab(nodes, options.topology, containers=0, underlay=options.family) as lab:
             raw_ends = lab.raw_pair()
             step("start the nodes")
-            given = [f"--ipalloc-init=consensus={nodes}", f"--ip-families={family}"]
-            given += [f"--ipalloc-range6={plan.RANGE6}"] if options.ipv6 else []
+            given = options.for_nodes(nodes)
             await lab.start_weft(*given, mesh=True, password=password, connect_timeout_s=None)
             step("initialise IPAM")
             division_s = await demo_addresses.seed_ring(lab)
             step("attach containers")
-            for host in lab.hosts:
-                guest = lab.new_guest(host, plan.container_name(host.index, 1, 1))
-                await guest.attach()
-                host.containers.append(guest)
-            try:
-                await lab.wait_connected()
-            except CommandError as err:
-                errors.append(str(err))  # the table will show which pairs fail
+            await _attach_containers(lab, errors)
             step("measure raw veth")
             raw = await _measure_raw(*raw_ends, seconds, ipv6=options.ipv6)
             pairs = [
@@ -135,7 +137,9 @@ async def _run(options: Options) -> Findings:
             if is_complete:
                 step("kill a node")
                 addresses = await demo_addresses.kill_and_reclaim(lab, division_s)
-            step("remove everything")
+            step("remove the hosts")
+        if compares:
+            encrypted = await _measure_encrypted(options, step, errors)
     summary = Summary(
         containers=tuple(
             ContainerResult(each.name, each.host.name, each.address, dns_name(each))
@@ -150,7 +154,36 @@ async def _run(options: Options) -> Findings:
         topology=lab.topology,
         ipv6=options.ipv6,
     )
-    return Findings(summary, details, tuple(errors))
+    return Findings(summary, details, tuple(errors), encrypted)
+
+
+async def _attach_containers(lab: Lab, errors: list[str]) -> None:
+    """Attach a container on each host, and wait until they reach each other."""
+    for host in lab.hosts:
+        guest = lab.new_guest(host, plan.container_name(host.index, 1, 1))
+        await guest.attach()
+        host.containers.append(guest)
+    try:
+        await lab.wait_connected()
+    except CommandError as err:
+        errors.append(str(err))  # the table will show which pairs fail
+
+
+async def _measure_encrypted(options: Options, step: Step, errors: list[str]) -> PairResult:
+    """Join two new hosts by a token, as users do, and measure from one container to the other."""
+    step("join hosts by a token")
+    failures: list[str] = []
+    async with Lab(2, containers=0, underlay=options.family) as lab:
+        await lab.start_weft(*options.for_nodes(2), keys=True, connect_timeout_s=None)
+        await _attach_containers(lab, failures)
+        one, other = lab.containers
+        pair = await measure_pair(
+            one, other, options.seconds, lambda text: step(f"{text}, encrypted"), failures
+        )
+        if failures:
+            failures += [f"{host.name}: {line}" for host in lab.hosts for line in host.alarms()]
+    errors += [f"encrypted: {each}" for each in failures]
+    return pair
 
 
 async def _with_names(lab: Lab, pairs: list[PairResult], errors: list[str]) -> list[PairResult]:

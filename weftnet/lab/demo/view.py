@@ -15,12 +15,12 @@ from rich.text import Text
 
 from weftnet.base.console import literal_console
 from weftnet.lab.demo.details import number, show_details
-from weftnet.lab.demo.results import Findings, Summary
+from weftnet.lab.demo.results import Findings, PairResult, Summary
 
 _PIPE_WIDTH = 120
 _NEXT = {
     "demo --details": "trace a packet, kill a node, show counters",
-    "demo --help": "encryption, IPv6, more hosts, relays",
+    "demo --help": "IPv6, more hosts, relays",
     "launch --detach": "start a node on this host",
 }
 
@@ -61,7 +61,7 @@ def progress(total: int, *, log_steps: bool = True) -> Iterator[Callable[[str], 
 def show(findings: Findings) -> None:
     """Print the details if there are any, and then the summary, which so stays on the screen."""
     console = literal_console(pipe_width=_PIPE_WIDTH)
-    summary = findings.summary
+    summary, compares = findings.summary, findings.encrypted is not None
     if findings.details is not None:
         show_details(console, summary, findings.details)
     for part in (
@@ -70,10 +70,11 @@ def show(findings: Findings) -> None:
         "",
         _containers_table(summary),
         Text("All containers reach each other by address and by name.", "bold green")
-        if summary.ok
+        if findings.ok
         else Text("Some tests between the containers failed; see the errors above.", "bold red"),
         "",
-        _speed_table(summary),
+        _speed_table(findings),
+        *(["The encrypted pair ran on two more hosts, joined by weft invite."] if compares else []),
         "All nodes, containers and iperf3 shared this machine's cores.",
         "",
         "Everything is removed again. Try next:",
@@ -115,18 +116,27 @@ def _count(passed: list[bool]) -> Text:
     return Text(f"{sum(passed)} of {len(passed)}", "green" if all(passed) else "bold red")
 
 
-def _speed_table(summary: Summary) -> Table:
+def _speed_table(findings: Findings) -> Table:
     table = _table(("Speed",), ("ping ms", "TCP Gbit/s", "UDP Gbit/s"))
-    pairs, raw = [pair for pair in summary.pairs if pair.ok], summary.raw
-    table.add_row(
-        f"Weftnet, median of {len(pairs)} pairs",
+    summary, raw = findings.summary, findings.summary.raw
+    if findings.encrypted is not None:
+        table.add_row("encrypted (router), one pair", *_medians([findings.encrypted]))
+    pairs = [pair for pair in summary.pairs if pair.ok]
+    overlays = {link.overlay for link in summary.connections if link.overlay}
+    kind = "encrypted" if summary.encrypted else "unencrypted"
+    forwarder = "kernel" if overlays == {"fastdp"} else "router"
+    table.add_row(f"{kind} ({forwarder}), median of {len(pairs)} pairs", *_medians(pairs))
+    figures = number(raw.ping_ms, 3), number(raw.tcp_gbps, 2), number(raw.udp_gbps, 2)
+    table.add_row("raw veth, no overlay", *figures)
+    return table
+
+
+def _medians(pairs: list[PairResult]) -> tuple[str, str, str]:
+    return (
         number(_median(pair.ping_ms for pair in pairs), 3),
         number(_median(pair.tcp_gbps for pair in pairs), 2),
         number(_median(pair.udp_gbps for pair in pairs), 2),
     )
-    figures = number(raw.ping_ms, 3), number(raw.tcp_gbps, 2), number(raw.udp_gbps, 2)
-    table.add_row("raw veth, no overlay", *figures)
-    return table
 
 
 def _median(values: Iterable[float | None]) -> float | None:
