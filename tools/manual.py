@@ -1,6 +1,6 @@
 """Write the man pages of ``weft`` and its commands: ``python tools/manual.py DIRECTORY``.
 
-Everything in the pages comes from the command line itself, so they have what ``--help`` shows.
+Everything in the pages comes from the command line itself, so they have the texts of ``--help``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,17 @@ from typing import Any, Final
 import typer
 
 from weftnet.base.version import VERSION
+from weftnet.cli.help import (
+    by_panel,
+    meaning_of,
+    names_of,
+    options_of,
+    paragraphs,
+    split_examples,
+    synopsis,
+)
 from weftnet.cli.main import app
+from weftnet.options.declaration import Panel
 
 _FILES: Final = (
     ("/etc/weft/weft.env", 'Variables of the node, and its stored options as WEFT_ARGS="...".'),
@@ -33,15 +43,15 @@ _EXIT_CODES: Final = (
 def main(directory: Path) -> None:
     """Write all pages into ``directory``."""
     directory.mkdir(parents=True, exist_ok=True)
-    shown = visible_commands()
+    shown = documented_commands()
     (directory / "weft.1").write_text(_lines(_overview(shown)), encoding="utf-8")
     for name, command in leaves(shown):
         page = _lines(_page(name, command))
         (directory / f"weft-{name.replace(' ', '-')}.1").write_text(page, encoding="utf-8")
 
 
-def visible_commands() -> dict[str, Any]:
-    """Return the commands that ``weft --help`` lists, in its order."""
+def documented_commands() -> dict[str, Any]:
+    """Return the commands of ``weft --help`` in its order, then those for services and pods."""
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
     return {name: command for name, command in commands.items() if not command.hidden}
 
@@ -87,50 +97,22 @@ def _overview(commands: dict[str, Any]) -> Iterator[str]:
 
 def _page(name: str, command: Any) -> Iterator[str]:
     yield from _head(f"weft-{name.replace(' ', '-')}", command.short_help)
-    options = options_of(command)
     yield from (".SH SYNOPSIS", f".B weft {_text(name)}")
     yield _text(synopsis(command)) or "\\&"
     yield ".SH DESCRIPTION"
-    for paragraph in command.help.split("\n\n"):
-        if paragraph == "Examples:":
-            yield ".SH EXAMPLES"
-        elif paragraph.startswith("  "):
-            yield from (".PP", ".RS 4", ".nf", _text(paragraph.strip()), ".fi", ".RE")
-        else:
-            yield from (".PP", _text(paragraph))
-    if options:
-        yield ".SH OPTIONS"
-    for option in sorted(options, key=lambda each: each.rich_help_panel or ""):
-        default = f" Default: {shown}." if (shown := default_of(option)) else ""
-        yield from _item(", ".join(spellings(option)), f"{option.help or ''}{default}")
+    for paragraph in (*paragraphs(command.help), *paragraphs(command.epilog)):
+        prose, examples = split_examples(paragraph)
+        yield from (".PP", _text(prose))
+        if examples:
+            yield from (".RS 4", ".nf", *map(_text, examples), ".fi", ".RE")
+    panels = by_panel(options_of(command))
+    if hidden := options_of(command, hidden=True):
+        panels[Panel.INTERNAL] = hidden
+    for title, options in panels.items():
+        yield f".SH {_text(title.upper())}"
+        for option in options:
+            yield from _item(names_of(option), meaning_of(option))
     yield from (".SH SEE ALSO", ".BR weft (1)")
-
-
-def options_of(command: Any) -> list[Any]:
-    """Return the options that a command's help lists."""
-    return [p for p in command.params if p.param_type_name != "argument" and not p.hidden]
-
-
-def synopsis(command: Any) -> str:
-    """Return what follows a command's name on the command line."""
-    arguments = [p.metavar or "" for p in command.params if p.param_type_name == "argument"]
-    return " ".join(["[OPTION]..." if options_of(command) else "", *arguments]).strip()
-
-
-def spellings(option: Any) -> list[str]:
-    """Return each name of an option, with the placeholder for its value."""
-    value = f" {option.metavar}" if option.metavar else ""
-    return [f"{name}{value}" for name in (*option.opts, *option.secondary_opts)]
-
-
-def default_of(option: Any) -> str:
-    """Return the default of an option as the help shows it; "" if it shows none."""
-    shown = option.show_default
-    if isinstance(shown, str):
-        return shown
-    if option.is_flag or shown is False or option.default in (None, "") or callable(option.default):
-        return ""
-    return str(option.default)
 
 
 def _item(term: str, about: str) -> tuple[str, ...]:

@@ -9,6 +9,7 @@ node is scraped, so their declarations are read from the source.
 from __future__ import annotations
 
 import ast
+import collections
 import importlib
 import json
 import re
@@ -18,16 +19,27 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import chart
-from manual import default_of, leaves, options_of, spellings, synopsis, visible_commands
+from manual import documented_commands, leaves
 
+from weftnet.cli.help import (
+    by_panel,
+    default_of,
+    names_of,
+    options_of,
+    paragraphs,
+    split_examples,
+    synopsis,
+)
 from weftnet.contract.counters import DROP_REASONS, Counter
-from weftnet.options.declaration import Option
+from weftnet.options.declaration import Option, Panel
 from weftnet.options.variables import DECLARED
 
 _ROOT: Final = Path(__file__).resolve().parent.parent
 _NOTICE: Final = "<!-- Generated from the code by `make reference`. Do not edit. -->"
 #: Commands that take options of ``weft launch``, which are described only there.
 _PARTS_OF_LAUNCH: Final = ("control", "router")
+#: An option is described once if this many commands take it.
+_SHARED_BY: Final = 3
 _CHART: Final = "../deploy/helm/weftnet"
 #: A generated part of a file that is otherwise edited.
 _PART: Final = re.compile(
@@ -35,6 +47,8 @@ _PART: Final = re.compile(
     r"(?:.*\n)*?(?=.*End of generated)"
 )
 _METRIC_NAME: Final = re.compile(r"""f?['"](weft|weave)_""")
+
+_Row = tuple[str, str]
 
 
 def _table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
@@ -56,6 +70,10 @@ def _prose(text: str) -> str:
     return re.sub(code, lambda found: f"`{found[1] or found[0]}`", plain)
 
 
+def _anchor(heading: str) -> str:
+    return re.sub(r"[^\w-]", "", heading.lower().replace(" ", "-"))
+
+
 def _sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."
 
@@ -65,90 +83,115 @@ def _sentence(text: str) -> str:
 
 def commands() -> Iterator[str]:
     """Yield the paragraphs of the page of commands."""
-    shown = visible_commands()
+    documented = dict(leaves(documented_commands()))
+    listed = {name: c for name, c in documented.items() if c.rich_help_panel != Panel.INTERNAL}
+    others = [c for name, c in documented.items() if name not in ("launch", *_PARTS_OF_LAUNCH)]
+    counts = collections.Counter(_option(each) for c in others for each in options_of(c))
+    shared = sorted(row for row, count in counts.items() if count >= _SHARED_BY)
     yield "# Commands and options"
     yield (
-        "`weft COMMAND --help` and `man weft COMMAND` show the same texts. `weft` exits with 0 on "
-        "success, 1 on an error, and 2 if the node was launched but does not run "
-        "([all exit codes](scripting.md#exit-codes)). "
-        "[Some variables](variables.md) have no option."
+        "`weft COMMAND --help` and `man weft COMMAND` show the same texts, and `weft help options` "
+        "all options of `weft launch`. `weft` exits with 0 on success, 1 on an error, and 2 if the "
+        "node was launched but does not run ([all exit codes](scripting.md#exit-codes)). "
+        "[Some variables](variables.md) have no option. The help leaves out the commands and "
+        f"options [{Panel.INTERNAL.lower()}](#{_anchor(Panel.INTERNAL)})."
     )
-    yield _table(
-        ("Command", "Purpose"),
-        (
-            (f"[`weft {name}`](#weft-{name.replace(' ', '-')})", _prose(command.short_help))
-            for name, command in leaves(shown)
-        ),
-    )
-    for name, command in leaves(shown):
+    rows = ((f"[`weft {n}`](#weft-{_anchor(n)})", _prose(c.short_help)) for n, c in listed.items())
+    yield _table(("Command", "Purpose"), rows)
+    yield "## Shared options"
+    yield "Each command below names those that it takes."
+    yield _table(("Option", "Meaning"), shared)
+    for name, command in listed.items():
         yield f"## weft {name}"
         yield f"    weft {name} {synopsis(command)}".rstrip()
-        yield from _description(command.help)
-        options = options_of(command)
-        if name in _PARTS_OF_LAUNCH:
-            described = [_option(each) for each in options_of(shown["launch"])]
-            shared = ", ".join(_code(o.opts[0]) for o in options if _option(o) in described)
-            yield f"As for [`weft launch`](#weft-launch): {shared}."
-            options = [each for each in options if _option(each) not in described]
-        yield from _options(options)
+        for paragraph in (*paragraphs(command.help), *paragraphs(command.epilog)):
+            prose, examples = split_examples(paragraph)
+            yield _prose(prose)
+            if examples:
+                yield "\n".join(f"    {each}" for each in examples)
+        yield from _launch_options(command) if name == "launch" else _options(command, shared)
+    yield f"## {Panel.INTERNAL}"
+    yield "These keep working, and each command among them has a `--help` with examples."
+    yield _table(("Command or option", "Meaning"), _internal(documented, shared))
 
 
-def _description(text: str) -> Iterator[str]:
-    examples: list[str] = []
-    for paragraph in text.replace("\b\n", "").strip().split("\n\n"):
-        if paragraph.startswith("  "):
-            examples += [f"  {line}" for line in paragraph.splitlines()]
-            continue
-        if examples:
-            yield "\n".join(examples)
-            examples = []
-        yield _prose(paragraph)
-    if examples:
-        yield "\n".join(examples)
+def _launch_options(launch: Any) -> Iterator[str]:
+    for panel, options in by_panel(options_of(launch)).items():
+        yield f"### {panel}"
+        yield _table(("Option", "Meaning"), map(_option, options))
 
 
-def _options(options: list[Any]) -> Iterator[str]:
-    panels: dict[str, list[Any]] = {}
-    for option in options:
-        panel = option.rich_help_panel
-        panels.setdefault(panel if isinstance(panel, str) else "Options", []).append(option)
-    for panel, members in panels.items():
-        yield _table((panel, "Meaning"), map(_option, members))
+def _options(command: Any, shared: list[_Row]) -> Iterator[str]:
+    if own := [row for row in map(_option, options_of(command)) if row not in shared]:
+        yield _table(("Option", "Meaning"), own)
+    if names := _shared_names(command, shared):
+        yield names
 
 
-def _option(option: Any) -> tuple[str, str]:
+def _shared_names(command: Any, shared: list[_Row]) -> str:
+    names = [_code(max(o.opts, key=len)) for o in options_of(command) if _option(o) in shared]
+    return f"[Shared options](#shared-options): {', '.join(names)}." if names else ""
+
+
+def _internal(documented: dict[str, Any], shared: list[_Row]) -> Iterator[_Row]:
+    """Yield the commands that the help leaves out, then such options with their commands."""
+    takers: dict[_Row, list[str]] = {}
+    for name, command in documented.items():
+        is_part = name in _PARTS_OF_LAUNCH
+        options = [] if is_part else options_of(command, hidden=True)
+        if command.rich_help_panel == Panel.INTERNAL:
+            texts = map(split_examples, paragraphs(command.help))
+            meaning = _prose(" ".join(prose for prose, examples in texts if not examples))
+            if not is_part:
+                meaning = f"{meaning} {_shared_names(command, shared)}".rstrip()
+                options += [each for each in options_of(command) if _option(each) not in shared]
+            yield _code(f"weft {name}"), meaning
+        for each in options:
+            takers.setdefault(_option(each), []).append(_code(name))
+    for (names, meaning), taking in sorted(takers.items()):
+        yield names, f"{meaning} For {', '.join(taking)}."
+
+
+def _option(option: Any) -> _Row:
     meaning = _prose(option.help or "")
     if default := default_of(option):
         meaning += f" Default: {_prose(default) if ' ' in default else _code(default)}."
     if option.envvar:
         meaning += f" Variable: `{option.envvar}`."
-    return ", ".join(map(_code, spellings(option))), meaning
+    return _code(names_of(option)), meaning
 
 
 # ---- variables and the chart's values ------------------------------------------------------------
 
 
-def _variables(*, pod: bool) -> list[str]:
-    """Return the table of the variables that only pods read, or of those that all nodes read."""
-    rows = (_variable(each) for each in DECLARED if bool(each.pod) == pod)
-    return ["", _table(("Variable", "Option", "Meaning", "Default"), rows), ""]
+def _variables() -> dict[str, list[str]]:
+    """Return the tables of the variables: of all nodes, of pods, and those without an option."""
+    hosts = ((_code(each.variable), _link(each)) for each in DECLARED if not each.pod)
+    pods = ((_code(e.pod), _link(e), _pod_default(e)) for e in DECLARED if e.pod and e.name)
+    others = (
+        (_code(e.pod), _prose(e.help), _prose(e.show_default) or _literal(e.default))
+        for e in DECLARED
+        if not e.name
+    )
+    return {
+        "hosts": ["", _table(("Variable", "Option"), hosts), ""],
+        "pods": ["", _table(("Variable", "Option", "Default, if it differs"), pods), ""],
+        "others": ["", _table(("Variable", "Meaning", "Default"), others), ""],
+    }
 
 
-def _variable(option: Option) -> tuple[str, ...]:
-    meaning, words = option.help.partition(". ")[0].rstrip("."), option.name
-    default = option.default if option.pod_default is None else option.pod_default
-    shown = option.pod_show_default or (option.show_default if default == option.default else "")
-    # an empty variable counts as not set
-    meaning = re.sub(r'; "" .*', "", meaning)
-    if option.if_set:
-        (words,), shown = option.words(option.if_set[1]), "not set"
-        meaning += ". Any value counts, even 0, as in Weave Net"
-    elif option.kind is bool:
-        meaning, default = f"`1`: {meaning}", int(default)
-    elif option.choices:
-        meaning += f": {', '.join(map(_code, option.choices))}"
-    shown = _prose(shown) or ("none" if default in ("", None) else _code(str(default)))
-    return _code(option.variable), words and _code(words), f"{_prose(meaning)}.", shown
+def _link(option: Option) -> str:
+    (words,) = option.words(option.if_set[1]) if option.if_set else (option.name,)
+    link = f"[{_code(words)}](commands.md#{_anchor(option.panel)})"
+    return f"{link}; any value counts, even 0, as in Weave Net" if option.if_set else link
+
+
+def _pod_default(option: Option) -> str:
+    return option.pod_show_default if option.pod_default is None else _literal(option.pod_default)
+
+
+def _literal(value: str | bool) -> str:
+    return "none" if value == "" else _code(str(int(value) if isinstance(value, bool) else value))
 
 
 def _values() -> list[str]:
@@ -189,7 +232,7 @@ def metrics() -> Iterator[str]:
     yield (
         "A node serves these at `/metrics`; [Monitoring](../operate/monitoring.md#metrics) shows "
         "how to scrape them. Metrics of a feature that is off, or of a router that is down, are "
-        "absent. Each [counter of the data path](counters.md) is a metric too, and `process_*` "
+        "absent. Each [counter of the data path](#counters) is a metric too, and `process_*` "
         "describes the control process."
     )
     for title, prefix in (("Weftnet's", "weft_"), ("Weave Net's", "weave_")):
@@ -207,6 +250,7 @@ def metrics() -> Iterator[str]:
         "`yes` or empty. Both values of `encryption` are present for each state and type that "
         'occurs. `weave_ips` has only `state="local-used"`.'
     )
+    yield from _counters()
 
 
 def _declared_metrics() -> Iterator[_Metric]:
@@ -234,7 +278,7 @@ def _metrics_in(node: ast.AST, module: ast.Module, names: dict[str, Any]) -> Ite
                 for statement in node.body:
                     yield from _metrics_in(statement, module, names | bound)
         case ast.For(iter=ast.Name(id="Counter")):
-            return  # these have their own page
+            return  # these have their own section
         case ast.Call(args=[name, meaning, *_]) if _METRIC_NAME.match(ast.unparse(name)):
             family = _constructor(node, module)
             kind = ast.unparse(family.func).removesuffix("MetricFamily").lower()
@@ -268,19 +312,19 @@ def _value(expression: ast.expr, names: dict[str, Any]) -> Any:
 # ---- counters ------------------------------------------------------------------------------------
 
 
-def counters() -> Iterator[str]:
-    """Yield the paragraphs of the page of counters."""
+def _counters() -> Iterator[str]:
+    """Yield the paragraphs of the section on counters."""
 
     def table(*, drops: bool) -> str:
         chosen = (each for each in Counter if (each in DROP_REASONS) == drops)
         return _table(("Counter", "Meaning"), ((_code(c), _sentence(c.meaning)) for c in chosen))
 
-    yield "# Counters"
+    yield "## Counters"
     yield "The router counts what it forwards and drops. `weft report` shows the counters."
-    yield "## Traffic"
+    yield "### Traffic"
     yield "The metric of each is `weft_NAME_total`."
     yield table(drops=False)
-    yield "## Drops"
+    yield "### Drops"
     yield (
         'The metric of `drop_REASON` is `weft_drops_total{reason="REASON"}`. '
         "[Troubleshooting](../troubleshoot/packets.md#packets-are-lost) says which are normal."
@@ -291,14 +335,13 @@ def counters() -> Iterator[str]:
 PAGES: Final = {
     "reference/commands.md": commands,
     "reference/metrics.md": metrics,
-    "reference/counters.md": counters,
 }
 
 
 def main(directory: Path) -> None:
     """Write all files, by their paths from ``directory``."""
     parts = {
-        "reference/variables.md": {"hosts": _variables(pod=False), "pods": _variables(pod=True)},
+        "reference/variables.md": _variables(),
         "operate/helm.md": {"values": _values()},
         f"{_CHART}/values.yaml": chart.defaults(),
         f"{_CHART}/templates/_helpers.tpl": {"variables": list(chart.variables())},
@@ -306,8 +349,8 @@ def main(directory: Path) -> None:
     files = {name: _filled(name, each) for name, each in parts.items()}
     schema = f"{_CHART}/values.schema.json"
     files[schema] = chart.schema((_ROOT / "docs" / schema).read_text(encoding="utf-8"))
-    for name, paragraphs in PAGES.items():
-        title, *rest = paragraphs()
+    for name, page in PAGES.items():
+        title, *rest = page()
         files[name] = "\n\n".join([title, _NOTICE, *rest]) + "\n"
     for name, text in files.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 
 import pytest
 
@@ -37,7 +38,7 @@ def test_removed_commands_end_with_a_hint(command: str, capsys: pytest.CaptureFi
 
 @pytest.mark.slow
 def test_removed_commands_are_not_advertised() -> None:
-    commands = [line.split()[1] for line in weft("--help").stdout.splitlines() if "│ " in line]
+    commands = re.findall(r"(?m)^  (\S+)", weft("--help").stdout)
     assert "help" in commands
     assert not set(commands) & set(REMOVED)
 

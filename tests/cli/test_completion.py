@@ -21,6 +21,9 @@ from weftnet.cli.main import main
         ("weft launch --log-level w", ["warning"]),
         ("weft router --capture ", ["tap", "packet"]),
         ("weft detach ", []),
+        ("weft do", ["doctor"]),
+        ("weft launch --passw", ["--password-file"]),
+        ("weft launch --dns-t", ["--dns-ttl"]),
     ],
 )
 def test_bash(

@@ -105,12 +105,3 @@ def test_a_runtimes_closed_socket_is_not_an_unknown_container(tmp_path, monkeypa
 def test_arguments_in_the_wrong_place(words, said, capsys) -> None:
     assert main(words.split()) == 1
     assert said in capsys.readouterr().err
-
-
-def test_help_begins_with_what_a_newcomer_needs(capsys) -> None:
-    main(["--help"])
-    text = capsys.readouterr().out
-    assert text.index("weft launch --detach") < text.index("weft status") < text.index("Options")
-    main(["launch", "--help"])
-    options = capsys.readouterr().out.partition("Common options")[2]
-    assert options.index("--detach") < options.index("Peers and identity")

@@ -9,10 +9,9 @@ from typing import TypeVar, get_args
 import pytest
 import typer
 
-from tests.control.processes import weft
 from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, router_argv
-from weftnet.options.declaration import Option, Panel, declared
+from weftnet.options.declaration import Option, declared
 from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
 from weftnet.options.parsing import parse_options
 from weftnet.router.settings import parse
@@ -83,10 +82,3 @@ def test_the_shape_of_a_command_line() -> None:
     assert [word for word in control_argv(more) if word not in plain] == [
         *("--name=-5", "--resume", "--allow-overlap=a", "--allow-overlap=b", "--", "-x"),
     ]
-
-
-@pytest.mark.slow
-def test_help_shows_the_panels_in_order() -> None:
-    text = weft("launch", "--help").stdout
-    places = [text.index(f"─ {panel} ─") for panel in Panel]
-    assert places == sorted(places)

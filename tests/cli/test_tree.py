@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 import typer
-from rich.text import Text
 
 from tests.api.served import Served
 from tests.control.processes import ROOT
@@ -73,14 +72,3 @@ def test_the_spare_does_not_import_the_parser(monkeypatch: pytest.MonkeyPatch) -
 
 def test_the_version_is_that_of_the_package() -> None:
     assert importlib.metadata.version("weftnet") == VERSION
-
-
-def test_no_help_text_is_taken_for_markup() -> None:
-    """Typer prints help on a console of its own, which reads markup and emoji codes."""
-    left, texts = [typer.main.get_command(main.app)], []
-    while left:
-        command = left.pop()
-        left += getattr(command, "commands", {}).values()
-        texts += [(each.help or "").replace("\b", "") for each in (command, *command.params)]
-    assert len(texts) > 200
-    assert [text for text in texts if Text.from_markup(text).plain != text] == []

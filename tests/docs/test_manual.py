@@ -25,7 +25,7 @@ NOT_REPLAYED = {
 def test_generated_pages_and_chart_files_are_current(tmp_path: Path) -> None:
     subprocess.run([sys.executable, ROOT / "tools" / "reference.py", tmp_path / "docs"], check=True)
     generated = {path.relative_to(tmp_path): path.read_bytes() for path in tmp_path.rglob("*.*")}
-    assert len(generated) == 8
+    assert len(generated) == 7
     stale = [str(name) for name, text in generated.items() if (ROOT / name).read_bytes() != text]
     assert stale == [], "run make reference"
 

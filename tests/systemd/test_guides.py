@@ -193,7 +193,7 @@ def test_monitoring_and_ipv6(hosts: list[Machine]) -> None:
     Page("operate/monitoring.md").replay(shell_on(*hosts))
     served = re.findall(r"# TYPE (wea?\w+)", hosts[0].run("curl", "-s", "127.0.0.1:6784/metrics"))
     documented = set(re.findall(r"`(\w+)`", Page("reference/metrics.md").text))
-    counters = re.findall(r"(?m)^\| `(\w+)`", Page("reference/counters.md").text)
+    counters = re.findall(r"(?m)^\| `(\w+)`", Page("reference/metrics.md", "Counters").text)
     assert len(served) > 50
     assert set(served) - documented - {f"weft_{name}_total" for name in counters} == set()
     assert "Service: router" in follow(hosts[0], Page("reference/http-api.md").commands())

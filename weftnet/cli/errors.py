@@ -11,7 +11,7 @@ from typing import Final
 
 from weftnet.base.errors import AccessDeniedError, WeftError
 from weftnet.base.node_container import in_local_terms
-from weftnet.cli.hints import command_line
+from weftnet.cli.hints import command_line, hide_tokens
 from weftnet.cli.terminal import tolerate_encoding
 
 EXIT_USER_ERROR: Final = 1
@@ -49,7 +49,7 @@ def print_error(err: WeftError) -> int:
 
     Returns the exit code.
     """
-    line = in_local_terms(" ".join(str(err).split()))
+    line = in_local_terms(hide_tokens(" ".join(str(err).split())))
     if (err.denied or isinstance(err.__cause__, PermissionError)) and os.geteuid() != 0:
         line += f" ({command_line('sudo', 'weft', *sys.argv[1:]) or 'repeat it with sudo'})"
     print(f"weft: {line}", file=sys.stderr)

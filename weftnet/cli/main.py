@@ -7,19 +7,19 @@ Weave Net. Source of truth: docs/reference/scripting.md#legacy-options, #output.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import sys
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import typer
 
-from weftnet.base.node_container import HOST_ROOT, in_container, in_local_terms
-from weftnet.cli.errors import EXIT_USER_ERROR, reporting_errors
-from weftnet.cli.hints import command_first
+from weftnet.base.errors import ConfigError
+from weftnet.base.node_container import HOST_ROOT, in_container
+from weftnet.cli.errors import EXIT_USER_ERROR, print_error, reporting_errors
+from weftnet.cli.hints import command_first, similar
 from weftnet.cli.tree import AS_SERVICE, COMMANDS, Root
 
 #: The errors of policy queries, whose exit code 1 means "denied".
@@ -29,25 +29,27 @@ ENV_FILE_VARIABLE: Final = "WEFT_ENV_FILE"
 NOT_ROOT: Final = "weft must be run as 'root' when run locally"
 
 _HELP = """
-Connect containers across hosts, compatibly with Weave Net. To get started, run as root:
+Connect containers across hosts, encrypted, and compatibly with Weave Net.
 
-\b
-  weft launch --detach [PEER]    on each host; PEER is any host already in the network
-  docker run --net=weave IMAGE   start a container, which others reach by its name
-  weft status                    show this node and its peers
-
-A node is Weftnet running on one host. Its peers are the other nodes of the network. For podman, see
-weft setup-cni; for a container that runs already, weft attach.
+To get started, run as root:
+  weft launch --detach               on the first host: start its node
+  weft invite                        there: print a token for another host
+  weft launch --detach --join TOKEN  on that host: start its node, and join
+  docker run --net=weave IMAGE       on any host: start a container
+"""
+_EPILOG = """
+Each command has --help. For podman, see weft setup-cni.
 """
 
 app = typer.Typer(
     name="weft",
     cls=Root,
     help=_HELP,
+    epilog=_EPILOG,
     add_completion=True,
     no_args_is_help=False,
     pretty_exceptions_enable=False,
-    rich_markup_mode="rich",
+    rich_markup_mode=None,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
 
@@ -66,8 +68,7 @@ def _weft(
 
         print_version()
     elif context.invoked_subcommand is None:
-        with contextlib.redirect_stdout(sys.stderr):  # rich prints help instead of returning it
-            typer.echo(context.get_help())
+        typer.echo(context.get_help(), err=True)
         raise typer.Exit(EXIT_USER_ERROR)
 
 
@@ -109,8 +110,10 @@ def _invoke(words: list[str], failure: int) -> int:
             words, role = correct_service(words, Path(path), os.environ), AS_SERVICE
         result = command.main(words, prog_name="weft", standalone_mode=False, obj=role)
     except typer.TyperException as err:
-        if message := _usage_error(err, words):
-            print(f"weft: {in_local_terms(message)}", file=sys.stderr)
+        if type(err).__name__ == "NoArgsIsHelpError":  # typer does not export the class
+            typer.echo(err.message)
+        else:
+            print_error(ConfigError(_usage_error(err, words)))
     except typer.Abort:
         return 128 + signal.SIGINT
     else:
@@ -119,10 +122,7 @@ def _invoke(words: list[str], failure: int) -> int:
 
 
 def _usage_error(err: typer.TyperException, words: list[str]) -> str:
-    """Turn typer's usage error into one line, with the option first and the remedy last.
-
-    Returns "" if typer has printed the help instead.
-    """
+    """Turn typer's usage error into one line, with the option first and the remedy last."""
     context = getattr(err, "ctx", None)
     param = getattr(err, "param", None)
     if context is None:  # an option without its value
@@ -131,8 +131,17 @@ def _usage_error(err: typer.TyperException, words: list[str]) -> str:
         return hint
     else:
         command = context.command_path
+    unknown: Any = err
+    if getattr(unknown, "possibilities", None) and context is not None:
+        unknown.possibilities = _similar_options(unknown.option_name, context.command)
     message = err.message if param is not None and err.message else err.format_message()
     message = " ".join(message.split()).rstrip(".")
     if param is not None and param.param_type_name == "option":
         message = f"{param.opts[-1]}: {message}"
-    return f"{message}; see '{command} --help'" if message else ""
+    return f"{message}; see '{command} --help'"
+
+
+def _similar_options(typo: str, command: Any) -> list[str]:
+    options = [each for each in command.params if each.param_type_name == "option"]
+    known = {name: each for each in options for name in (*each.opts, *each.secondary_opts)}
+    return similar(typo, ["--help", *(name for name in known if not known[name].hidden)], known)

@@ -29,10 +29,11 @@ def takes(group: type) -> Callable[[Callable[..., None]], Callable[..., None]]:
             function(group(**values), **others)
 
         keyword = functools.partial(inspect.Parameter, kind=inspect.Parameter.KEYWORD_ONLY)
-        options = declared(group).items()
+        own = inspect.get_annotations(group)
+        options = sorted(declared(group).items(), key=lambda item: item[0] not in own)
         parameters = [keyword(name, annotation=typer.Context) for name in extra] + [
             keyword(name, annotation=each.kind, default=_parameter(each, _default(each)))
-            for panel in Panel  # typer shows panels in the order of their first options
+            for panel in Panel  # the help shows panels in the order of their first options
             for name, each in options
             if each.panel is panel
         ]
@@ -51,7 +52,10 @@ def _default(option: Option) -> Any:
 
 
 def _parameter(option: Option, *default: Any) -> Any:
-    """Describe an option to typer, which takes no ``default`` within ``Annotated``."""
+    """Describe an option to typer, which takes no ``default`` within ``Annotated``.
+
+    Only the options of a class have one, and only they are so many that they need panels.
+    """
 
     def validate(value: Any) -> Any:
         try:
@@ -65,7 +69,8 @@ def _parameter(option: Option, *default: Any) -> Any:
         *default,
         *filter(None, (option.name, option.short)),
         help=option.help,
-        rich_help_panel=option.panel.value,
+        rich_help_panel=option.panel.value if default else None,
+        hidden=option.panel is Panel.INTERNAL,
         metavar=option.metavar or "|".join(option.choices) or None,
         show_default=option.show_default or option.kind is not bool,
         min=option.min,
@@ -78,7 +83,7 @@ def _parameter(option: Option, *default: Any) -> Any:
 
 
 _NODE_BRIDGE = common.BRIDGE._replace(
-    help="Bridge that containers attach to.", panel=Panel.SERVICE, show_default="the node's"
+    help="Bridge that containers attach to.", show_default="the node's"
 )
 NodeBridge = Annotated[str | None, _parameter(_NODE_BRIDGE)]
 DbPrefix = Annotated[str, _parameter(common.DB_PREFIX)]

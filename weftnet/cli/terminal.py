@@ -41,6 +41,11 @@ def is_terminal() -> bool:
     return sys.stdout is not None and sys.stdout.isatty()
 
 
+def bold(text: str) -> str:
+    """Return a heading in bold, on a terminal."""
+    return _colour(_BOLD, text)
+
+
 def highlight(text: str) -> str:
     """Return status text with colours, on a terminal."""
     for pattern, colour in _MARKS:
@@ -66,7 +71,7 @@ def table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
         ).rstrip()
         for row in (titles, *rows)
     ]
-    return "\n".join([_colour(_BOLD, lines[0]), *lines[1:], ""])
+    return "\n".join([bold(lines[0]), *lines[1:], ""])
 
 
 def _colour(colour: str, text: str) -> str:

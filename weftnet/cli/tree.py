@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator, Mapping
-from difflib import get_close_matches
 from importlib import import_module
 from typing import Any, Final
 
@@ -18,7 +17,9 @@ from typer.core import TyperGroup
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
-from weftnet.cli.hints import JOINING, command_first
+from weftnet.cli.help import help_text, summary
+from weftnet.cli.hints import command_first, joining, refuse_stray_tokens, similar
+from weftnet.options.declaration import Panel
 
 #: The ``obj`` of the context of a command that one of the systemd units has started.
 AS_SERVICE: Final = "service"
@@ -30,7 +31,8 @@ _ADDRESSES: Final = "IP address management"
 _DNS: Final = "DNS"
 _HOST: Final = "Host"
 _DIAGNOSIS: Final = "Diagnostics"
-_SERVICES: Final = "For service managers and Kubernetes"
+#: The help does not list these commands, but reference and man pages do.
+_SERVICES: Final = Panel.INTERNAL
 
 #: Command → its module and its panel in ``weft --help``, in the order shown there.
 COMMANDS: Final = {
@@ -58,12 +60,21 @@ COMMANDS: Final = {
     **dict.fromkeys(("kube-init", "kube-node", "kube-spare"), ("kube", _SERVICES)),
     "kube-uninstall": ("kube", _SERVICES),
 }
-#: The module of all commands that the help does not list.
+_LISTED: Final = [name for name, (_, panel) in COMMANDS.items() if panel != _SERVICES]
+#: The module of all other commands, which are kept for Weave Net's scripts.
 _HIDDEN: Final = "compat"
+
+
+class _Context(typer.Context):
+    def get_help(self) -> str:
+        """Return the command's help, in place of typer's, which cuts off long names."""
+        return help_text(self.command, self.command_path)
 
 
 class Root(TyperGroup):
     """The command ``weft`` itself."""
+
+    context_class = _Context
 
     def __init__(self, **settings: Any) -> None:
         settings["commands"] = _Commands()
@@ -71,10 +82,12 @@ class Root(TyperGroup):
 
     def list_commands(self, ctx: Any) -> list[str]:  # noqa: ARG002
         """Return the names of the visible commands, without importing them."""
-        return list(COMMANDS)
+        return _LISTED
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the arguments. Raises ConfigError if one is not UTF-8, as all names must be."""
+        """Parse the arguments. Raises ConfigError for a stray token, or text that is not UTF-8."""
+        if not ctx.resilient_parsing:
+            refuse_stray_tokens(args)
         for word in args:
             if not word.isascii() and any("\ud800" <= char <= "\udfff" for char in word):
                 raise ConfigError(f"{ascii(word)[1:-1]}: this argument is not valid UTF-8")
@@ -86,9 +99,9 @@ class Root(TyperGroup):
             if hint := command_first(args, COMMANDS):
                 raise ConfigError(hint)
             if args[0] == "join":
-                raise ConfigError(f"No such command 'join'; {JOINING}")
-            similar = " or ".join(f"'weft {name}'" for name in get_close_matches(args[0], COMMANDS))
-            hint = f"; did you mean {similar}?" if similar else ""
+                raise ConfigError(f"No such command 'join'; {joining()}")
+            meant = " or ".join(f"'weft {name}'" for name in similar(args[0], _LISTED, COMMANDS))
+            hint = f"; did you mean {meant}?" if meant else ""
             raise ConfigError(f"No such command '{args[0]}'{hint}; see 'weft --help'")
         return super().resolve_command(ctx, args)
 
@@ -111,15 +124,13 @@ def _load(module: str) -> Mapping[str, Any]:
         app = import_module(f"weftnet.cli.commands.{module}").app
         commands = typer.main.get_group(app).commands
     for name, command in commands.items():
-        _format_help(command, COMMANDS[name][1] if name in COMMANDS else None)
+        _prepare(command, COMMANDS[name][1] if name in COMMANDS else None)
     return commands
 
 
-def _format_help(command: Any, panel: str | None) -> None:
-    """Join the lines of each paragraph, and make the first sentence the command's summary."""
-    paragraphs = [" ".join(part.split("\n")) for part in (command.help or "").split("\n\n")]
-    command.help = "\n\n".join(paragraphs)
-    command.short_help = paragraphs[0].partition(". ")[0].rstrip(".") + "."
-    command.rich_help_panel = panel
+def _prepare(command: Any, panel: str | None) -> None:
+    """Give a command our help, its heading there, and its first sentence as its summary."""
+    command.short_help = summary(command.help or "")
+    command.context_class, command.rich_help_panel = _Context, panel
     for inner in getattr(command, "commands", {}).values():
-        _format_help(inner, "Commands")
+        _prepare(inner, "Commands")

@@ -48,15 +48,15 @@ HOST_ROOT: Final = Option(
     "",
     "In a container: mount point of the host's root file system. Paths in other options then "
     "refer to the host, and its machine-id and CNI files are used.",
-    Panel.HOST,
+    Panel.INTERNAL,
     metavar="PATH",
-    show_default="none",
     envvar="HOST_ROOT",
 )
 CONTROL_SOCKET: Final = Option(
     "--control-socket",
     DEFAULT_CONTROL_SOCKET,
     "Unix socket between the control and router processes.",
+    Panel.INTERNAL,
     metavar="PATH",
     readable=False,  # or a forgotten sudo is reported as a wrong option
 )

@@ -26,6 +26,7 @@ class Panel(enum.StrEnum):
     POLICY = "Network policy, on Kubernetes"
     DATA_PATH = "Data path"
     SERVICE = "Service"
+    INTERNAL = "For services, pods and old scripts"  #: in the reference, but not in the help
 
 
 class Chart(NamedTuple):

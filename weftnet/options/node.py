@@ -4,7 +4,8 @@ Each field declares one option: name, default and help, then further attributes 
 :class:`~weftnet.options.declaration.Option`. After a change, run ``make reference``.
 
 Each class is the group of options that one subsystem takes. A process's class inherits its groups,
-so none can have slots. Within a panel, the help lists the fields of the last base class first.
+so none can have slots. Within a panel, the help lists a class's own fields, then those of its last
+base class. ``weft launch --help`` has only the common options, each with its first sentence.
 
 Source of truth: docs/reference/commands.md#weft-launch.
 """
@@ -65,6 +66,7 @@ _host = partial(_declare, Panel.HOST)
 _policy = partial(_declare, Panel.POLICY)
 _data_path = partial(_declare, Panel.DATA_PATH)
 _service = partial(_declare, Panel.SERVICE)
+_internal = partial(_declare, Panel.INTERNAL)
 
 
 @group
@@ -84,6 +86,7 @@ class NodeOptions:
         "--port",
         DEFAULT_PORT,
         "TCP and UDP port for peers. The fast path uses the next UDP port.",
+        metavar="PORT",
         min=1,
         max=65534,
         envvar="WEAVE_PORT",
@@ -128,13 +131,13 @@ class RouterOptions(NodeOptions):
             unset=0,
         ),
     )
-    capture: str = _data_path(
+    capture: str = _internal(
         "--capture",
         "tap",
         "How the router captures frames from the bridge: by a TAP port or a packet socket.",
         choices=("tap", "packet"),
     )
-    loops: str = _data_path(
+    loops: str = _internal(
         "--loops",
         "auto",
         "The router's workers: as many as --workers allows, or at most one or two. With none, the "
@@ -205,7 +208,7 @@ class PeerOptions:
     peers: list[str] | None = _identity(
         POSITIONAL,
         None,
-        "Peers to connect to. One is enough; the others are discovered.",
+        "Peers to connect to; with a token, none is needed.",
         metavar="[HOST[:PORT]]...",
     )
     static: Path | None = _identity(
@@ -222,7 +225,7 @@ class PeerOptions:
         metavar="NAME",
         show_default="the bridge's MAC, else the stored name, else random; see --adopt",
     )
-    nickname: str = _identity(
+    nickname: str = _common(
         "--nickname",
         socket.gethostname,
         "Name of this node in listings. With --static it also selects the node's entry in the "
@@ -291,21 +294,21 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         metavar="FILE",
         show_default="Weave Net's default path",
     )
-    kubernetes: bool = _identity(
+    kubernetes: bool = _internal(
         "--kubernetes",
         False,
         "Run in a pod of a Kubernetes cluster. weft kube-node sets this option.",
     )
     version: bool = _service("--version", False, "Print the version and exit.")
-    print_peer_name: bool = _identity(
+    print_peer_name: bool = _internal(
         "--print-peer-name", False, "Print the peer name that this node has or would get, and exit."
     )
     password_file: Path | None = _common(
         "--password-file",
         None,
-        "Encrypt traffic with the password in this one-line file, which all nodes must share. "
-        "Generate it with 'openssl rand -base64 32'. Alternatives: WEAVE_PASSWORD, or the systemd "
-        "credential weave-password.",
+        "Encrypt with a shared password, as Weave Net does. The file has one line, the same on all "
+        "hosts; generate it with 'openssl rand -base64 32'. Alternatives: WEAVE_PASSWORD, or the "
+        "systemd credential weave-password.",
         metavar="FILE",
         pod_term="the Secret weave-passwd",
     )
@@ -330,7 +333,6 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         "On a host outside a Kubernetes cluster with host keys: read the cluster's members with "
         "this kubeconfig.",
         metavar="FILE",
-        show_default="none",
     )
     host_keys: bool = _security(
         "--host-keys",
@@ -356,9 +358,8 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         "",
         "Do not encrypt data traffic to peers in these subnets, if they also trust this node.",
         metavar="CIDR,...",
-        show_default="none",
     )
-    min_protocol_version: int | None = _data_path(
+    min_protocol_version: int | None = _internal(
         "--min-protocol-version",
         None,
         "Lowest mesh protocol version to accept. Weave Net has used 2 since release 1.2. Version "
@@ -396,13 +397,12 @@ class IpamOptions:
             {"pattern": _RANGE},
         ),
     )
-    ipalloc_range6: str = _addresses(
+    ipalloc_range6: str = _common(
         "--ipalloc-range6",
         "",
-        "IPv6 prefix, /96 or shorter, from which containers get addresses too. It must be the "
+        "IPv6 prefix from which containers get addresses too. It must be /96 or shorter, and the "
         "same on every host.",
         metavar="PREFIX",
-        show_default="none",
         pod="IPALLOC_RANGE6",
         chart=Chart(
             "range6",
@@ -430,7 +430,6 @@ class IpamOptions:
         None,
         "Host route that may overlap the address range. Repeatable.",
         metavar="CIDR",
-        show_default="none",
     )
     ipalloc_default_subnet: str = _addresses(
         "--ipalloc-default-subnet",
@@ -553,7 +552,6 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "",
         "DNS servers besides the cluster's whose responses count for rules with domainNames.",
         metavar="IP,...",
-        show_default="none",
         check=_ip_addresses,
         pod="POLICY_RESOLVERS",
         chart=Chart("policy.resolvers", schema=_IP_SCHEMA, separator=","),
@@ -574,7 +572,6 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "",
         "Another bridge on this host, whose containers are blocked from the node's ports.",
         metavar="NAME",
-        show_default="none",
         envvar="DOCKER_BRIDGE",
     )
     no_docker_plugin: bool = _host(
@@ -602,13 +599,13 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         pod="PORT_SECURITY",
         pod_default=True,
     )
-    legacy_veth_names: bool = _host(
+    legacy_veth_names: bool = _internal(
         "--legacy-veth-names",
         False,
         "Name host-side veth interfaces after the first 7 characters of the container ID, as old "
         "scripts expect. These 7 must then be unique.",
     )
-    proc_path: str = _host(
+    proc_path: str = _internal(
         "--proc-path",
         PROC,
         "In a container: mount point of the host's /proc, for containers given by PID.",
@@ -623,14 +620,12 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "Group whose members may control the node, as root may. Other local users may only read "
         "its status over TCP.",
         metavar="GROUP",
-        show_default="none",
     )
     status_addr: str = _service(
         "--status-addr",
         "",
         "Also serve status, report and metrics here, read-only.",
         metavar="PATH|IP:PORT,...",
-        show_default="none",
         envvar="WEAVE_STATUS_ADDR",
     )
     metrics_addr: str = _service(
@@ -638,7 +633,6 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "",
         "Also serve metrics here, and nothing else.",
         metavar="PATH|IP:PORT,...",
-        show_default="none",
         pod="WEAVE_METRICS_ADDR",
         pod_default=":6782",
     )
@@ -652,35 +646,33 @@ class LaunchOptions(RouterOptions, ControlOptions):
     control or router.
     """
 
+    detach: bool = _common(
+        "--detach",
+        False,
+        "Run in the background, and start at every boot. The command returns when the node is "
+        "ready. Without weft.service, the node runs only until the next boot.",
+        short="-d",
+    )
     join: str | None = _common(
         "--join",
         None,
-        'Join the network of the host on which weft invite has printed this token; "-" reads it '
-        "from standard input. A node that runs already joins without a restart. A token is applied "
-        "once, so the launch can be repeated.",
+        'Join a network by a token of weft invite. "-" reads the token from standard input. A '
+        "running node joins without a restart. A token is applied once, so the launch can be "
+        "repeated.",
         metavar="TOKEN",
-        show_default="none",
     )
-    join_file: Path | None = _security(
+    join_file: Path | None = _common(
         "--join-file",
         None,
         "Join by the token in this file. A token with several uses is not accepted by --join.",
         metavar="FILE",
-        show_default="none",
     )
-    password: str | None = _security(
+    password: str | None = _internal(
         "--password",
         None,
         "The password itself, for old scripts. It shows in the process list, so prefer "
         "--password-file.",
         metavar="TEXT",
-    )
-    detach: bool = _common(
-        "--detach",
-        False,
-        "Run in the background, and return when the node is ready. If weft.service is installed, "
-        "the node also starts at every boot.",
-        short="-d",
     )
     no_stored_options: bool = _service(
         "--no-stored-options",
@@ -694,11 +686,10 @@ class LaunchOptions(RouterOptions, ControlOptions):
         "If a node already runs on this host, wait, and take over without interrupting traffic "
         "when it stops.",
     )
-    ready_file: Path | None = _service(
+    ready_file: Path | None = _internal(
         "--ready-file",
         None,
         "Keep an empty file at this path while the node is ready or on standby. With "
         "--kubernetes, PATH.reason says why it is missing.",
         metavar="PATH",
-        show_default="none",
     )

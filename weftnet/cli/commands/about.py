@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
-import sys
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.version import described
+from weftnet.cli.help import help_text
 
 app = typer.Typer()
 
@@ -23,14 +22,14 @@ def print_version() -> None:
 @app.command("help")
 def help_(
     context: typer.Context,
-    command: Annotated[str, typer.Argument(metavar="[COMMAND]", show_default=False)] = "",
+    command: Annotated[str, typer.Argument(metavar="[COMMAND|options]", show_default=False)] = "",
 ) -> None:
-    """Show the help for weft or for one command."""
-    shown = context.find_root()
-    if command:
-        found = shown.command.get_command(shown, command)  # type: ignore[attr-defined]
-        if found is None:
-            raise ConfigError(f"help: no command {command!r}; see 'weft help'")
-        shown = type(shown)(found, info_name=command, parent=shown)
-    with contextlib.redirect_stdout(sys.stderr):  # Weave Net prints help there
-        typer.echo(shown.get_help())
+    """Show the help for weft or for one command. With "options", list all those of weft launch."""
+    root: Any = context.find_root().command
+    if command == "options":
+        typer.echo(help_text(root.commands["launch"], "weft launch", is_complete=True))
+    elif command and command not in root.commands:
+        raise ConfigError(f"help: no command {command!r}; see 'weft help'")
+    else:
+        text = help_text(root.commands[command] if command else root, f"weft {command}".rstrip())
+        typer.echo(text, err=True)  # as in Weave Net

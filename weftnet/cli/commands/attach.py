@@ -49,21 +49,13 @@ Give its name, its ID or a prefix of the ID; for a pod also NAMESPACE/NAME, or o
 containers. With --netns or --pid, CONTAINER is a name of your choice.
 
 Examples:
-
   weft attach web1
-
   weft attach --network front --network back web1
-
   weft attach 10.2.1.3/24 net:10.2.2.0/24 web1
-
   weft attach $(docker compose ps -q)
-
   weft attach --rewrite-hosts kafka1
-
   weft attach default/web-0
-
   weft attach --pid 4711 job-17
-
   weft attach --netns /run/netns/blue --name eth1 net:10.2.2.0/24 blue
 """
 
@@ -75,13 +67,9 @@ interface with its last one. Never waits for peers.
 CONTAINER is given as for weft attach, or as a prefix of an ID that weft ps shows.
 
 Examples:
-
   weft detach web1
-
   weft detach net:10.2.2.0/24 web1
-
   weft detach --network back web1
-
   weft detach --all web1
 """
 
@@ -90,9 +78,7 @@ Check for leaked interfaces and addresses. Finds interfaces without a record, re
 interface, and addresses whose container is gone. Exits with 1 if there are any.
 
 Examples:
-
   weft audit
-
   weft audit --json | jq .Leaks
 """
 
@@ -109,9 +95,7 @@ com.docker.network.bridge.trusted_host_interfaces=weave, or start Docker with
 --allow-direct-routing.
 
 Examples:
-
   weft attach-bridge
-
   weft attach-bridge br0
 """
 
@@ -121,21 +105,16 @@ _Netns = Annotated[
     typer.Option(
         "--netns",
         metavar="PATH",
-        show_default="none",
         help="Path of the container's network namespace.",
     ),
 ]
 _Pid = Annotated[
     int | None,
-    typer.Option(
-        "--pid", metavar="N", show_default="none", help="PID of any process in the container."
-    ),
+    typer.Option("--pid", metavar="N", help="PID of any process in the container."),
 ]
 _Networks = Annotated[
     list[str] | None,
-    typer.Option(
-        "--network", metavar="NAME", show_default="none", help="Name of a network. Repeatable."
-    ),
+    typer.Option("--network", metavar="NAME", help="Name of a network. Repeatable."),
 ]
 _Name = Annotated[
     str, typer.Option("--name", metavar="IFNAME", help="Interface name in the container.")
@@ -184,7 +163,6 @@ def attach(
             "--hostname",
             "-h",
             metavar="NAME",
-            show_default="none",
             help="Additional DNS name for the container. Repeatable.",
         ),
     ] = None,
@@ -203,7 +181,6 @@ def attach(
         typer.Option(
             "--add-host",
             metavar="NAME:ADDRESS",
-            show_default="none",
             help="Add a line to the container's /etc/hosts. Repeatable.",
         ),
     ] = None,

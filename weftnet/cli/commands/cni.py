@@ -40,11 +40,8 @@ Also install the network driver weave for podman 5, unless it came with the pack
 Weave Net's plugins are replaced in place. A configuration that you wrote yourself is kept.
 
 Examples:
-
   weft setup-cni --wait 60
-
   weft setup-cni --now --no-hairpin --weave-bridge wb7
-
   weft setup-cni --uninstall
 """
 
@@ -85,7 +82,6 @@ Extra = Annotated[
         "--extra-plugins",
         metavar="JSON",
         envvar="CNI_EXTRA_PLUGINS",
-        show_default="none",
         help='CNI plugins to chain after weave-net, as a JSON list: [{"type": "bandwidth"}].',
     ),
 ]

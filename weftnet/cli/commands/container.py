@@ -17,9 +17,7 @@ Run the node as a container of Docker. It takes the options and peers of weft la
 needs --privileged --net=host --pid=host -v /:/host:rslave, and sees the host's /etc/weft.
 
 Examples:
-
   weft docker-node --join TOKEN
-
   weft docker-node --password-file /etc/weft/password 192.0.2.10
 """
 
@@ -28,7 +26,6 @@ Remove a node whose container is gone. It does what weft reset --force does, fro
 with the same access to the host as for weft docker-node.
 
 Examples:
-
   weft docker-uninstall
 """
 _REFUSED = {

@@ -20,10 +20,8 @@ Run only the control process: mesh, IPAM, DNS and HTTP API. weft launch starts i
 the same options.
 
 Examples:
-
   weft control 192.0.2.10 --password-file /etc/weft/password
-
-  weft control --static peers.toml --nickname host1 --http-addr 127.0.0.1:6784
+  weft control --static peers.toml --nickname host1
 """
 
 _ROUTER = """
@@ -31,10 +29,8 @@ Run only the router process, which forwards frames. It gets its configuration fr
 process. weft launch starts it for you, and takes the same options.
 
 Examples:
-
   weft router
-
-  weft router --weave-bridge weave --mtu auto --capture tap --loops auto
+  weft router --weave-bridge weave --mtu 1400
 """
 
 

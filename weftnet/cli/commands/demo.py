@@ -16,14 +16,12 @@ app = typer.Typer()
 _DEMO = """
 Run a temporary network on this machine, and measure it. Nodes in network namespaces discover each
 other from one address, and their containers send real traffic. The output shows whether they reach
-each other by address and by name, and how fast. Everything is removed afterwards. Needs root.
+each other by address and by name, and how fast: unencrypted, and between two more hosts that join
+by a token, encrypted. Everything is removed afterwards. Needs root.
 
 Examples:
-
   weft demo
-
   weft demo --details
-
   weft demo --nodes 5 --topology line --encrypted
 """
 
@@ -45,7 +43,7 @@ def demo(
         int, typer.Option("--seconds", metavar="S", help="Duration of each test.")
     ] = 1,
     encrypted: Annotated[
-        bool, typer.Option("--encrypted", help="Encrypt traffic, with a random password.")
+        bool, typer.Option("--encrypted", help="Encrypt the whole network, by a password.")
     ] = False,
     ipv6: Annotated[
         bool, typer.Option("--ipv6", help="Use only IPv6, in containers and between hosts.")

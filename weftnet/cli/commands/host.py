@@ -38,11 +38,8 @@ IPv6 the host gets both addresses, and ADDRESS may be of either family. Running 
 nothing.
 
 Examples:
-
   weft expose
-
   weft expose 10.2.1.132/24 net:10.2.2.0/24
-
   weft expose --without-masquerade
 """
 
@@ -51,9 +48,7 @@ Remove this host's address from the network. This undoes weft expose, including 
 Prints the removed addresses, and never waits for peers.
 
 Examples:
-
   weft hide
-
   weft hide 10.2.1.132/24 net:10.2.2.0/24
 """
 
@@ -63,11 +58,8 @@ its warnings are included. Exits with 1 if a check fails. To test the paths to o
 weft ping --all.
 
 Examples:
-
   weft doctor
-
   weft doctor --ipalloc-range 10.32.0.0/12
-
   weft doctor --json | jq '.[] | select(.State != "ok")'
 """
 
@@ -93,7 +85,6 @@ def expose(
             "-h",
             "--hostname",
             metavar="NAME",
-            show_default="none",
             help="DNS name for these addresses.",
         ),
     ] = None,
@@ -175,7 +166,6 @@ def doctor(
         typer.Option(
             "--allow-overlap",
             metavar="CIDR",
-            show_default="none",
             help="Host route that may overlap the address range. Repeatable.",
         ),
     ] = None,

@@ -29,9 +29,7 @@ the consensus among the peers.
 Afterwards containers get addresses without waiting. Exits with 1 if --timeout expires first.
 
 Examples:
-
   weft prime
-
   weft prime --timeout 60
 """
 
@@ -43,11 +41,8 @@ addresses that it still uses would be allocated twice. To remove a running node,
 its host; on Kubernetes, delete its Node.
 
 Examples:
-
   weft rmpeer host3
-
   weft rmpeer ce:03:00:00:00:03 ce:04:00:00:00:04
-
   weft rmpeer host3 --json
 """
 

@@ -18,6 +18,7 @@ import typer
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.cli import options as opt
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR, ConfigDir, PluginDir, writable_plugin_dir
+from weftnet.cli.hints import has_token
 from weftnet.cli.terminal import notify
 from weftnet.kube_pod import spare
 from weftnet.options import variables
@@ -27,22 +28,17 @@ from weftnet.options.variables import DECLARED, METRICS_ADDR, given_node_name, r
 
 app = typer.Typer()
 
-_VARIABLES = ("WEAVE_PASSWORD", "IPTABLES_BACKEND", *(each.variable for each in DECLARED))
-_NODE = f"""
+_NODE = """
 Run the node in a Kubernetes pod on the host's network. It starts the same processes as weft launch,
-and takes the same options.
+and takes the same options, and the variables of the manual's reference/variables.md.
 
 Peers, the initialisation of the address ring and the removal of deleted nodes come from the
 Kubernetes API. While the API server is unreachable, the node continues with its last known state.
 The CNI configuration is written once the node can serve pods. If Weave Net ran on this host, its
 bridge and addresses are taken over (--adopt).
 
-Environment variables, all optional: {", ".join(sorted(_VARIABLES))}.
-
 Examples:
-
   weft kube-node
-
   NODE_NAME=node1 IPALLOC_RANGE=10.40.0.0/16 weft kube-node --log-format json
 """
 
@@ -55,9 +51,7 @@ The standard plugins portmap, loopback and bandwidth are copied unless the host 
 configuration is written later, by the node, once it can serve pods.
 
 Examples:
-
   weft kube-init
-
   weft kube-init --plugin-dir /home/kubernetes/bin
 """
 
@@ -68,7 +62,6 @@ The node passes its options and environment over the socket that WEFT_SPARE_SOCK
 containers. It needs --standby to take over again.
 
 Examples:
-
   WEFT_SPARE_SOCKET=/run/pod/spare.sock weft kube-spare
 """
 
@@ -80,7 +73,6 @@ Once no host has a pod of weave-net, it also deletes the ConfigMap.
 Refused while the DaemonSet weave-net has a pod on this host. It may be repeated.
 
 Examples:
-
   NODE_NAME=node1 weft kube-uninstall --host-root /host
 """
 _DELETE_FIRST: Final = "so nothing was changed; delete the DaemonSet weave-net first"
@@ -154,6 +146,8 @@ def _options(environ: Mapping[str, str]) -> Iterator[str]:
 
 
 def _words(option: Option, environ: Mapping[str, str]) -> list[str]:
+    if option is variables.KUBE_PEERS and has_token(environ.get(option.pod, "")):
+        raise ConfigError(f"{option.pod}: a token is no peer, and a pod needs none; remove it")
     try:
         return shlex.split(environ.get(option.pod, ""))
     except ValueError as err:

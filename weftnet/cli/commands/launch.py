@@ -17,7 +17,7 @@ from typer.core import TyperCommand
 from weftnet.base import log
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.cli.commands.about import print_version
-from weftnet.cli.hints import refuse_tokens
+from weftnet.cli.hints import refuse_stray_tokens, refuse_tokens
 from weftnet.cli.launch import running
 from weftnet.cli.launch.control import check_static, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_take_over
@@ -38,34 +38,28 @@ logger = logging.getLogger(__name__)
 app = typer.Typer()
 
 _LAUNCH = """
-Start a node on this host, and connect it to the peers that you name. It runs in the background with
---detach, otherwise until Ctrl-C.
-
-On the first host, name no peer. There, weft invite prints the command for each further host, which
-joins encrypted. Without a token, one peer is enough to join a network, and all nodes need the same
-password, or none. The node restarts its own processes if they fail, and runs until weft stop.
-
---detach stores the options and peers in /etc/weft/weft.env, and prints what changes. A launch
-without any uses the stored ones. If the node runs with the same options, nothing happens.
+Start a node on this host. On the first host, weft invite then prints the command by which another
+host joins, encrypted.
 
 Examples:
-
-  weft launch
-
+  weft launch --detach
   weft launch --detach --join TOKEN
+  weft launch --detach --ipalloc-range 10.40.0.0/16
+"""
 
-  weft launch --detach 192.0.2.10
+_DETAILS = """
+The node restarts its own processes if they fail, and runs until weft stop, or without --detach
+until Ctrl-C. --detach stores the options and peers in /etc/weft/weft.env, and prints what changes.
+A launch without any uses the stored ones. If the node runs with the same options, nothing happens.
 
-  weft launch 192.0.2.10 --password-file /etc/weft/password
+A network without tokens, such as one with Weave Net routers, is joined by the address of any peer;
+the others are discovered. All its nodes need the same password. Without a password, traffic is not
+encrypted, and anybody who reaches the port can join.
 
-  weft launch host1 host2:6783 --no-discovery --trusted-subnets 10.0.0.0/8
-
-  weft launch host1 --ipalloc-range 10.40.0.0/16 --ipalloc-init consensus=3
-
-  weft launch --resume
-
-  weft launch --static /etc/weft/peers.toml
-
+More examples:
+  weft launch --detach --password-file /etc/weft/password 192.0.2.10
+  weft launch --detach --join-file /root/token
+  weft launch --static /etc/weft/peers.toml --password-file /etc/weft/password
   weft launch --resume --standby
 """
 
@@ -75,6 +69,8 @@ class LegacyCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments that are left, as the base class does."""
+        if not ctx.resilient_parsing:  # stored options do not pass the root command
+            refuse_stray_tokens([ctx.info_name, *args])
         flags = {name for each in self.params if _is_flag(each) for name in each.opts}
         valued = {name for each in self.params for name in each.opts if name.startswith("-")}
         kept, warnings = strip_legacy(args, flags, valued - flags)
@@ -87,7 +83,7 @@ def _is_flag(param: Any) -> bool:
     return bool(getattr(param, "is_flag", False))
 
 
-@app.command(help=_LAUNCH, cls=LegacyCommand)
+@app.command(help=_LAUNCH, epilog=_DETAILS, cls=LegacyCommand)
 @takes(LaunchOptions)
 def launch(options: LaunchOptions, context: typer.Context) -> None:
     """Start and supervise control and router."""
@@ -95,12 +91,12 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     if print_only(options):
         return
     check_kernel()
-    refuse_tokens(options.peers or ())
     token = None
     if options.join is not None or options.join_file is not None:
         from weftnet.cli.launch import joining
 
         options, token = joining.take_token(options)
+    refuse_tokens(options.peers or ())
     # an additional node has its own socket; a service or pod has got its settings already
     has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
     if token is not None and not options.standby and running.is_running(options):

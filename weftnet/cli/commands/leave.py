@@ -53,11 +53,8 @@ Refused while containers on this host have addresses: detach them first. With --
 addresses are handed over too, and may be allocated a second time.
 
 Examples:
-
   weft drain
-
   weft drain --force
-
   weft drain --undo
 """
 
@@ -73,11 +70,8 @@ rmpeer on another host. On a host without any trace of a node, nothing happens.
 Refused in the node's own pod. On Kubernetes, use the manifest uninstall.yaml.
 
 Examples:
-
   weft reset
-
   weft reset --force
-
   weft reset --kubernetes
 """
 
@@ -90,9 +84,7 @@ Containers stay attached, and the command prints how to start Weave Net. With --
 lose their network instead: drain the Kubernetes node and delete its weave-net pod first.
 
 Examples:
-
   weft hand-back
-
   weft hand-back --kubernetes
 """
 

@@ -48,26 +48,19 @@ minutes, and this node has to run until then. A token with several uses is print
 launch --join-file. Any revocation ends all older tokens.
 
 Examples:
-
   weft invite
-
   weft invite --uses 20 --ttl 2h > token
-
   weft invite --address gateway.example.org:16783
-
   weft invite --list
-
   weft invite --cancel 3fa1c09e55d2
 """
 
 _MEMBERS = """
-List the hosts that have a key in this network, and those that are revoked.
+List the hosts that have a key, and those that are revoked.
 
 Examples:
-
   weft members
-
-  weft members --json | jq -r '.Members[] | select(.Reachable | not) | .NickName'
+  weft members --json | jq -r '.Members[] | select(.Reachable|not) | .NickName'
 """
 
 _REVOKE = """
@@ -79,7 +72,6 @@ All older tokens end, so a revoked host can return only with a new one. No host 
 and on a terminal you are asked whether to free its addresses.
 
 Examples:
-
   weft revoke host2
 """
 
@@ -90,11 +82,8 @@ Without arguments, it lists those hosts and asks on a terminal. Each host shows 
 status.
 
 Examples:
-
   weft admin approve
-
   weft admin approve --yes
-
   weft admin approve host2 host3
 """
 
@@ -103,9 +92,7 @@ Appoint a member as an admin, which can invite and revoke. By default that is th
 key replaces admins that are lost.
 
 Examples:
-
   weft admin add host2
-
   weft admin add --root-key /media/usb/weft-root.key
 """
 
@@ -116,9 +103,7 @@ The host stays a member, as do the hosts that it invited. With --revoke it is sh
 decide about each host that it invited.
 
 Examples:
-
   weft admin remove host2
-
   weft admin remove --revoke laptop --keep host3 --keep host4
 """
 
@@ -126,7 +111,6 @@ _LOCK = """
 Refuse all hosts without a listed key from now on; the password no longer admits anybody.
 
 Examples:
-
   weft admin lock
 """
 
@@ -135,7 +119,6 @@ Let hosts with the password connect again, as before a rollback. That includes r
 know the password.
 
 Examples:
-
   weft admin unlock
 """
 
@@ -145,7 +128,6 @@ of a new list. Join each other host again with a token; addresses and containers
 that another network refuses, it founds a separate one.
 
 Examples:
-
   weft admin new-root
 """
 

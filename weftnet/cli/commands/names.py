@@ -44,9 +44,7 @@ stops. Without CONTAINER, it stays until you remove it. Without -h, the containe
 are restored.
 
 Examples:
-
   weft dns-add web1 -h shop
-
   weft dns-add 192.0.2.7 -h printer.weave.local
 """
 
@@ -56,11 +54,8 @@ Remove DNS names registered on this host. Only records that match all arguments 
 CONTAINER is given as for weft attach, or as a prefix of an ID that weft status dns shows.
 
 Examples:
-
   weft dns-remove web1
-
   weft dns-remove web1 -h shop
-
   weft dns-remove 192.0.2.7 -h printer
 """
 
@@ -69,19 +64,15 @@ Resolve a name with this node's DNS server, as containers do. IPv4 addresses com
 container on an isolated network, give NAME.NETWORK.
 
 Examples:
-
   weft dns-lookup web1
-
   weft dns-lookup db.shop
-
   weft dns-lookup -6 web1.weave.local
 """
 
 _ARGS: Final = """
-Print the docker or podman options for using this node's DNS server.
+Print the docker or podman options to use this node's DNS.
 
 Examples:
-
   podman run $(weft dns-args) --name web1 IMAGE
 """
 

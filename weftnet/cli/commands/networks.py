@@ -68,13 +68,9 @@ CONTAINER is a prefix of an ID in this list, or a name as for weft attach. With 
 also be a DNS name, such as that of a Compose service.
 
 Examples:
-
   weft ps
-
   weft ps web1 default/web-0
-
   weft ps --all-hosts db
-
   weft ps --json | jq '.[].Addresses'
 """
 
@@ -83,9 +79,7 @@ List the networks of all hosts. KIND is isolated, internal (isolated, and withou
 open (not isolated by the packet filter), or conflict (see weft status).
 
 Examples:
-
   weft network ls
-
   weft network ls --json | jq -r '.[].Name'
 """
 
@@ -93,9 +87,7 @@ _INSPECT = """
 Show a network with its hosts and containers. Exits with 4 if no host has the network.
 
 Examples:
-
   weft network inspect shop_back
-
   weft network inspect --json shop_back | jq '.Endpoints[].Addresses'
 """
 
@@ -104,9 +96,7 @@ Remove networks from this host. A network must have no containers here. Its subn
 host has the network; the command names those that still do.
 
 Examples:
-
   weft network rm shop_back
-
   weft network rm --force shop_back
 """
 

@@ -17,7 +17,6 @@ from weftnet.api.views.printable import printable
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client, completion
 from weftnet.cli import options as opt
-from weftnet.cli.hints import refuse_tokens
 from weftnet.cli.terminal import highlight, is_terminal, notify, table
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET, DEFAULT_HTTP_ADDR
 
@@ -31,17 +30,11 @@ _STATUS = """
 Show the status of the node. Exits with 1 while the node is not ready.
 
 Examples:
-
   weft status
-
   weft status connections
-
   weft status ipam
-
   weft status dns
-
   weft status peers --json | jq '.[].NickName'
-
   weft status --svg > network.svg
 """
 
@@ -50,25 +43,19 @@ Show a detailed report: connections, MAC addresses, counters. Prints tables on a
 JSON.
 
 Examples:
-
   weft report
-
   weft report --json | jq .Counters
-
   weft report -f '{{range .Router.Peers}}{{.NickName}} {{end}}'
 """
 
 _CONNECT = """
-Connect to more peers. The node reconnects to them whenever a connection is lost.
+Connect to more hosts of this network. The node reconnects to them whenever a connection is lost.
+To add a new host to the network, see weft invite.
 
 Examples:
-
   weft connect 192.0.2.11
-
   weft connect host2 host3:6783
-
   weft connect 2001:db8::11 '[2001:db8::12]:6783'
-
   weft connect --replace 192.0.2.11
 """
 
@@ -77,7 +64,6 @@ Stop reconnecting to peers. Name them as weft status targets does. Established c
 open.
 
 Examples:
-
   weft forget 192.0.2.11
 """
 
@@ -88,7 +74,6 @@ DNS stops too. Until the node runs again, the network's names do not resolve on 
 containers that have the node as their DNS server (weft dns-args) cannot resolve any name.
 
 Examples:
-
   weft stop
 """
 
@@ -180,7 +165,6 @@ def report(
             "-f",
             "--format",
             metavar="TEMPLATE",
-            show_default="none",
             help="Format the report with a Go template. It can use the JSON fields, and len, "
             "json, range and if.",
         ),
@@ -242,7 +226,6 @@ def connect(
     """Connect to more peers."""
     if not peers and not replace:
         raise ConfigError("connect: no peer; name at least one, as in: weft connect 192.0.2.11")
-    refuse_tokens(peers or ())
     form = [("peer", peer) for peer in peers or ()]
     client.call(http_addr, "POST", "/connect", [*form, ("replace", "true")] if replace else form)
 

@@ -33,13 +33,9 @@ PEER is a nickname, peer name or host address. CONTAINER is a DNS name, containe
 address, on any host.
 
 Examples:
-
   weft ping host2
-
   weft ping -c 20 -i 0.2 web
-
   weft ping --all
-
   weft ping host2 --json | jq .Path.Route
 """
 

@@ -41,15 +41,10 @@ listed. With --file no cluster is needed. Exits with 1 if the connection is deni
 and 3 if the result depends on which pod, address or family is meant.
 
 Examples:
-
   weft policy explain shop/web shop/db 5432
-
   weft policy explain shop/web 192.0.2.10 443/tcp
-
   weft policy explain shop/db
-
   weft policy explain --file policies.yaml shop/app=web shop/app=db 5432
-
   weft policy explain -f manifests/ -n shop --expect denied web db
 """
 
@@ -60,11 +55,8 @@ Rows are workloads; beyond 50 they are summarised by namespace. With NAMESPACE, 
 are one row. With --file no cluster is needed. Exits with 2 on an error.
 
 Examples:
-
   weft policy matrix shop
-
   weft policy matrix --file manifests/ --svg > matrix.svg
-
   weft policy matrix --change new-policy.yaml
 """
 

@@ -19,9 +19,7 @@ List the network policies. For each, shows the connections allowed and the packe
 host. A third column has the packets that audit mode has let pass, if there are any.
 
 Examples:
-
   weft policy list
-
   weft policy list --json | jq '.[] | select(.Problem != "")'
 """
 
@@ -32,11 +30,8 @@ Recent denials are shown first. What audit mode lets pass is shown as "would be 
 do not respond are named on standard error. Names may have the wildcards * and ?.
 
 Examples:
-
   weft policy watch
-
   weft policy watch --namespace shop --pod 'web-*'
-
   weft policy watch --json | jq .Reason
 """
 

@@ -25,9 +25,7 @@ Open the web UI in a browser, and print its URL. It shows peers, paths, addresse
 On a host without a desktop, forward the port from your own machine: ssh -L 6784:127.0.0.1:6784 HOST
 
 Examples:
-
   weft ui
-
   kubectl -n kube-system exec POD -- weft ui --denials
 """
 
