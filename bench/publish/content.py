@@ -17,19 +17,21 @@ from bench.system.load import LOADED_STREAMS, UDP_PAYLOAD_BYTES
 from bench.targets import GOALS
 
 #: The charts, relative to the page.
-CLEAR_CHART: Final = "benchmarks/clear.svg"
+PLAIN_CHART: Final = "benchmarks/unencrypted.svg"
 LOCAL_CHART: Final = "benchmarks/local.svg"
 ENCRYPTED_CHART: Final = "benchmarks/encrypted.svg"
+#: The start of a line that names the machine of a run.
+MACHINE: Final = "Machine: "
 
-_CLEAR: Final = {
+_PLAIN: Final = {
     "raw": "bridges, no overlay",
     "vxlan": "kernel VXLAN",
-    "weft": "Weftnet, default",
+    "weft": "Weftnet, fast path",
     "uncached": "Weftnet, no flow cache",
     "sleeve": "Weftnet, workers",
     "pipeline": "Weftnet, anyio pipeline",
 }
-_LOCAL: Final = {"bridge": "plain bridge"} | {name: _CLEAR[name] for name in paths.CACHE_VARIANTS}
+_LOCAL: Final = {"bridge": "plain bridge"} | {name: _PLAIN[name] for name in paths.CACHE_VARIANTS}
 _CIPHERS: Final = {
     "plain": "Weftnet, workers, unencrypted",
     "gcm": "Weftnet, AES-256-GCM",
@@ -42,10 +44,6 @@ _CRR: Final = "New connections/s"
 _REDIS: Final = "Redis, requests/s"
 _UDP_OF: Final = "UDP, {:,} bytes, packets/s"
 _UDP: Final = _UDP_OF.format(UDP_PAYLOAD_BYTES)
-_UDP_REASON: Final = (
-    "Weftnet's UDP figures come from its router, not from the kernel's fast path: the router packs"
-    " a flood of datagrams\ninto few large ones, while kernel VXLAN sends each one alone."
-)
 #: The parts with too many figures for one table: regions, and a pattern for the keys of each.
 #: The first match counts. All other figures stand in the region that has the part's name.
 _SUBJECTS: Final = {
@@ -93,7 +91,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     )
 
 
-def _clear_series(found: Selection) -> list[Series]:
+def _plain_series(found: Selection) -> list[Series]:
     system = found.system
     udp = (
         Series(_UDP_OF.format(size), {name: rates[size] for name, rates in system.udp_pps.items()})
@@ -160,7 +158,7 @@ def _cache(found: Selection) -> str:
         for series in measured
         if series.rounds
     )
-    return _table([_RR, "Default", "`--no-flow-cache`"], rows)
+    return _table([_RR, "Flow cache", "`--no-flow-cache`"], rows)
 
 
 def _loaded(found: Selection) -> str:
@@ -169,7 +167,7 @@ def _loaded(found: Selection) -> str:
     del encrypted["plain"]  # the same path as "sleeve"
     rows = []
     for labels, measured in (
-        (_CLEAR, found.system.under_load),
+        (_PLAIN, found.system.under_load),
         (encrypted, found.ciphers.under_load),
     ):
         for variant, label in labels.items():
@@ -203,7 +201,8 @@ def _wan_lines(figures: Figures) -> str:
 
 
 def _machine(record: Run) -> str:
-    return f"{record.cpu}, {record.cores} cores, Linux {record.kernel}"
+    kernel = record.kernel.partition("-")[0]
+    return f"{MACHINE}{record.cpu}, {record.cores} cores, Linux {kernel}, Python {record.python}."
 
 
 def _busy_warning(*records: Run) -> str:
@@ -231,10 +230,8 @@ def part_regions(
         regions["wan-lines"] = _wan_lines(figures)
     commit = record.commit.replace("+", " with uncommitted changes")
     regions[part] += (
-        f"\n\n`python -m bench {part}` on {record.began:%Y-%m-%d}: {_machine(record)},"
-        f" {record.busy_before_percent:.0f} % busy before.\n"
-        f"Weftnet {record.version} (commit {commit}), Python {record.python}."
-        f"{_busy_warning(record)}"
+        f"\n\n`python -m bench {part}` on {record.began:%Y-%m-%d},"
+        f" Weftnet {record.version} (commit {commit}).{_busy_warning(record)}\n{_machine(record)}"
     )
     return regions
 
@@ -262,7 +259,8 @@ def _settings(found: Selection) -> str:
 def page_regions(found: Selection) -> dict[str, str]:
     """Return the text of those regions of the performance page whose part has a result."""
     regions = {
-        "clear": _paths(CLEAR_CHART, _CLEAR, _clear_series(found)) + f"\n\n{_UDP_REASON}",
+        "machine": _machine(found.runs["system"]),
+        "unencrypted": _paths(PLAIN_CHART, _PLAIN, _plain_series(found)),
         "local": _paths(LOCAL_CHART, _LOCAL, _local_series(found)),
         "cache": _cache(found),
         "loaded": _loaded(found),
@@ -275,9 +273,9 @@ def page_regions(found: Selection) -> dict[str, str]:
 
 
 def _headlines(
-    head: Sequence[str], ours: str, theirs: str, measured: Sequence[Series], titles: Sequence[str]
-) -> str:
-    """Return a table of two variants: the series with these titles, and always the weakest."""
+    title: str, ours: str, theirs: str, measured: Sequence[Series], shown: Sequence[str]
+) -> list[list[str]]:
+    """Return a title row, and rows of two variants: the series ``shown``, and the weakest."""
     ratios = {series.title: series.median(ours) / series.median(theirs) for series in measured}
     weakest = min(ratios, key=ratios.__getitem__)
     rows = (
@@ -287,52 +285,37 @@ def _headlines(
             f"{ratios[series.title]:.2f}" + (", the weakest" if series.title == weakest else ""),
         ]
         for series in measured
-        if series.title in (*titles, weakest)
+        if series.title in (*shown, weakest)
     )
-    return _table([*head, "Ratio"], rows)
+    return [[f"**{title}**", "", "", ""], *rows]
 
 
-def readme_regions(found: Selection) -> dict[str, str]:
-    """Return the README's rows next to kernel VXLAN and wireguard-go, and its figure of IPv6."""
-    head = ["Between two containers, unencrypted", "Weftnet", "Kernel VXLAN"]
-    plain = _headlines(head, "weft", "vxlan", _clear_series(found), (_TCP1, _RR, _CRR, _UDP))
-    head = ["Encrypted", "Weftnet", _encrypted_labels(found)["wireguard_go"]]
-    encrypted = _headlines(head, "gcm", "wireguard_go", _encrypted_series(found), (_TCP1,))
+def readme_results(found: Selection) -> str:
+    """Return the README's table: next to wireguard-go, then next to kernel VXLAN."""
+    title = f"Encrypted (default), next to {_encrypted_labels(found)['wireguard_go']}"
+    rows = _headlines(title, "gcm", "wireguard_go", _encrypted_series(found), (_TCP1,))
+    loaded_us = found.ciphers.under_load.loaded_us
+    ours, theirs = (median(loaded_us[variant]) / 1000 for variant in ("gcm", "wireguard_go"))
+    label = f"Round trip beside {LOADED_STREAMS} TCP streams, ms"
+    rows.append([label, f"{ours:.1f}", f"{theirs:.1f}", f"{ours / theirs:.2f}"])
+    title = "Unencrypted, next to kernel VXLAN"
+    rows += _headlines(title, "weft", "vxlan", _plain_series(found), (_TCP1,))
     record = found.runs["system"]
-    run = (
-        f"Measured with IPv4 on {record.began:%Y-%m-%d}, between network namespaces of one machine:"
-        f" {_machine(record)}. More cores were not measured."
-        f"{_busy_warning(record, found.runs['ciphers'])}"
+    return (
+        f"{_table(['Between two containers', 'Weftnet', 'Reference', 'Ratio'], rows)}\n\n"
+        "Without the NIC's tunnel offload, the ratio of unencrypted TCP is"
+        f" {found.figures['system'].values['tcp1_over_vxlan_cut']:.2f}.\n"
+        f"Measured on {record.began:%Y-%m-%d} between network namespaces of one machine with"
+        f" {record.cores} cores.{_busy_warning(record, found.runs['ciphers'])}"
     )
-    without_offload = (
-        "Where the NIC has no tunnel offload, TCP is level with kernel VXLAN, not ahead:"
-        f" {found.figures['system'].values['tcp1_over_vxlan_cut']:.2f} of its throughput."
-    )
-    loaded = found.ciphers.under_load.loaded_us
-    under_load = (
-        f"Next to {LOADED_STREAMS} encrypted TCP streams, a round trip takes"
-        f" {median(loaded['gcm']) / 1000:.1f} ms;"
-        f" with wireguard-go {median(loaded['wireguard_go']) / 1000:.1f} ms."
-    )
-    paragraphs = (plain, f"{without_offload}\n{_UDP_REASON}", encrypted, under_load, run)
-    regions = {"results": "\n\n".join(paragraphs)}
-    if "families" in found.runs:
-        values = found.figures["families"].values
-        regions["ipv6"] = (
-            f"With IPv6, one unencrypted TCP stream has {values['all6_over_vxlan6']:.2f} times the"
-            " throughput of kernel VXLAN over IPv6"
-            " ([measured separately](docs/benchmarks.md#ipv6))."
-            f"{_busy_warning(found.runs['families'])}"
-        )
-    return regions
 
 
 def charts(found: Selection) -> dict[str, str]:
     """Return each chart's SVG by its path relative to the page."""
-    clear, encrypted = _clear_series(found)[:_PANELS], _encrypted_series(found)[:_PANELS]
+    plain, encrypted = _plain_series(found)[:_PANELS], _encrypted_series(found)[:_PANELS]
     labels = _encrypted_labels(found)
     return {
-        CLEAR_CHART: chart.bars("Unencrypted paths", _CLEAR, paths.MESHES, clear),
+        PLAIN_CHART: chart.bars("Unencrypted paths", _PLAIN, paths.MESHES, plain),
         LOCAL_CHART: chart.bars("On one host", _LOCAL, paths.MESHES, _local_series(found)),
         ENCRYPTED_CHART: chart.bars("Encrypted paths", labels, ciphers.VARIANTS, encrypted),
     }

@@ -27,7 +27,6 @@ from tests.bench.samples import cipher_result, system_result
 RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
 CLUSTER = ClusterResult(60.0, 0.5, 85.0, 1.5)
 MARKS = "<!-- results -->\nold rows\n<!-- /results -->\n"
-IPV6_MARKS = "<!-- ipv6 -->\n<!-- /ipv6 -->\n"
 SVG = "{http://www.w3.org/2000/svg}"
 
 
@@ -64,7 +63,7 @@ def tree(tmp_path: Path) -> Tree:
     (made.root / PAGE).parent.mkdir(parents=True)
     made.results.mkdir()
     shutil.copy(ROOT / PAGE, made.root / PAGE)
-    (made.root / README).write_text(f"before\n{MARKS}{IPV6_MARKS}after\n", encoding="utf-8")
+    (made.root / README).write_text(f"before\n{MARKS}after\n", encoding="utf-8")
     made.keep("system", system_result())
     made.keep("ciphers", cipher_result())
     return made
@@ -74,29 +73,26 @@ def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
     tree.publish()
     text = tree.files()[README]
     assert text.startswith("before\n<!-- results -->\n")
-    assert text.endswith(f"\n<!-- /results -->\n{IPV6_MARKS}after\n")
+    assert text.endswith("\n<!-- /results -->\nafter\n")
     assert "old rows" not in text
     assert [line for line in text.splitlines() if line.startswith("| ")][1:] == [
-        "| TCP, 1 stream, Gbit/s | 8.0 | 20.0 | 0.40 |",
-        "| Requests/s | 20,000 | 25,000 | 0.80 |",
-        "| New connections/s | 6,000 | 8,000 | 0.75 |",
-        "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30, the weakest |",
-        "| UDP, 64 bytes, packets/s | 260,000 | 100,000 | 2.60 |",
-        "| Encrypted | Weftnet | wireguard-go | Ratio |",
+        "| **Encrypted (default), next to wireguard-go** |  |  |  |",
         "| TCP, 1 stream, Gbit/s | 8.0 | 4.0 | 2.00 |",
         "| Requests/s | 800 | 500 | 1.60, the weakest |",
+        "| Round trip beside 16 TCP streams, ms | 1.5 | 30.0 | 0.05 |",
+        "| **Unencrypted, next to kernel VXLAN** |  |  |  |",
+        "| TCP, 1 stream, Gbit/s | 8.0 | 20.0 | 0.40 |",
+        "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30, the weakest |",
     ]
+    assert "Without the NIC's tunnel offload, the ratio of unencrypted TCP is " in text
 
 
-def test_the_readme_explains_udp_and_names_ipv6_if_it_was_measured(tree: Tree) -> None:
-    tree.publish()
-    assert all("packs a flood of datagrams" in tree.files()[each] for each in (README, PAGE))
-    assert "IPv6" not in tree.files()[README]
+def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
     others = ("clear", "gcm", "gcm-tcp6", "underlay6", "underlay6-tcp6")
     ours = {"clear-tcp6": [6.0]} | {name: [10.0] for name in others}
     tree.keep("families", FamilyResult(ours, {"vxlan6": [20.0], "vxlan6-tcp6": [8.0]}))
     tree.publish()
-    assert "has 1.25 times the throughput of kernel VXLAN over IPv6" in tree.files()[README]
+    assert "TCP by IPv6 over IPv6 ÷ kernel VXLAN over IPv6 | 1.25 |" in tree.region("families")
     assert "TCP by IPv4 over IPv6 ÷ kernel VXLAN over IPv6 | 0.50 |" in tree.region("families")
 
 
@@ -104,12 +100,10 @@ def test_latency_under_load_is_published_for_every_path_and_rival(tree: Tree) ->
     tree.publish()
     rows = tree.region("loaded").strip().splitlines()[2:]
     assert len(rows) == 10
-    assert "| Weftnet, default | 0.20 | 0.30 | 0.25 to 0.90 | 16.0 |" in rows
+    assert "| Weftnet, fast path | 0.20 | 0.30 | 0.25 to 0.90 | 16.0 |" in rows
     assert "| wireguard-go | 0.80 | 30.00 | 30.00 to 30.00 | 4.0 |" in rows
     assert "| 3.00 | 2.00 to 4.00 | `gcm_loaded_rtt_over_idle` |" in tree.region("loaded-ratios")
     assert "| 0.05 | 0.03 to 0.07 | `gcm_loaded_rtt_over_wireguard_go` |" in tree.files()[PAGE]
-    assert "takes 1.5 ms; with wireguard-go 30.0 ms" in tree.files()[README]
-    assert "no tunnel offload, TCP is level with kernel VXLAN" in tree.files()[README]
 
 
 def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
@@ -153,7 +147,7 @@ def test_the_charts_are_linked_and_their_bars_are_to_scale(tree: Tree) -> None:
     charts = [path for path in files if path.suffix == ".svg"]
     assert len(charts) == 3
     assert all(f"({path.relative_to(PAGE.parent)})" in files[PAGE] for path in charts)
-    svg = ET.fromstring(files[PAGE.parent / "benchmarks/clear.svg"])
+    svg = ET.fromstring(files[PAGE.parent / "benchmarks/unencrypted.svg"])
     widths = [float(bar.attrib["width"]) for bar in svg.iter(f"{SVG}rect")][:6]
     assert [21 * width / widths[0] for width in widths] == pytest.approx(
         [21, 20, 8, 6.4, 8, 4], abs=0.02
@@ -184,6 +178,20 @@ def test_a_part_of_other_code_or_another_machine_names_its_own_run(tree: Tree, o
     tree.publish()
     assert "elsewhere" in tree.region("cluster")
     assert "elsewhere" not in tree.region("system")
+
+
+def test_a_machine_is_named_once_and_a_section_that_stays_keeps_its_own(tree: Tree) -> None:
+    tree.keep("cluster", CLUSTER)
+    tree.publish()
+    assert tree.files()[PAGE].count("Z80") == 1
+    PARTS["cluster"].forget(tree.results)
+    newer = replace(RUN, cpu="6502", kernel="6.12.3-local")
+    tree.keep("system", system_result(), newer)
+    tree.keep("ciphers", cipher_result(), newer)
+    tree.publish()
+    assert tree.files()[PAGE].count("6502") == 1
+    assert "6502, 2 cores, Linux 6.12.3, Python 3.11." in tree.region("machine")
+    assert tree.region("cluster").count("Machine: Z80") == 1
 
 
 def test_a_part_without_a_result_keeps_what_was_published(tree: Tree) -> None:
@@ -231,6 +239,7 @@ def test_the_page_has_a_region_for_every_part(tree: Tree) -> None:
 
 
 def test_a_result_without_the_record_of_its_run_is_left_out(tree: Tree) -> None:
+    tree.publish()
     before = tree.region("cluster")
     (tree.results / "cluster.json").write_bytes(msgspec.json.encode(CLUSTER))
     assert tree.publish()[0] == "left out cluster: its run was not recorded"
