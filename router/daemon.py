@@ -20,6 +20,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 import anyio
 import anyio.to_thread
@@ -36,6 +37,7 @@ from weftnet.capture.tap import HandedTap, TapPort, check_access
 from weftnet.contract.ipc import (
     Drain,
     FloodUpdate,
+    Leaving,
     NeedSnapshot,
     OpenPath,
     OpenStream,
@@ -64,7 +66,6 @@ from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.direct_paths.paths import DirectPaths
-from weftnet.router.drain import Drainer
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath
@@ -77,6 +78,7 @@ from weftnet.router.handover import (
     take_over,
     wait_for_successor,
 )
+from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
 from weftnet.router.pipeline.udp import SleeveSocket, check_bindable, path_mtu
@@ -92,6 +94,38 @@ from weftnet.router.running import Running
 from weftnet.router.settings import parse
 
 log = logging.getLogger(__name__)
+#: Well below the time after which the supervisor kills a router.
+_DRAIN_MAX_S: Final = 2.5
+
+
+class Drainer:
+    """The router's end of the exchange of :class:`Leaving` and :class:`Drain`.
+
+    Ref: docs/protocol/sleeve.md#changes-of-routes.
+    """
+
+    def __init__(self, link: ControlLink) -> None:
+        #: Whether control knows these messages.
+        self.is_supported = False
+        self._link = link
+        self._responded = anyio.Event()
+        self._wait_s = 0.0
+
+    def handle(self, response: Drain) -> None:
+        """Take control's response."""
+        self._wait_s = response.wait_s
+        self._responded.set()
+
+    async def drain(self, state: RoutingState) -> None:
+        """Return when the router may stop; at once if it relays for nobody."""
+        relays = any(route.via for route in state.broadcast if route.src != state.name)
+        if not (relays and self.is_supported and self._link.connected):
+            return
+        self._link.emit(Leaving())
+        with anyio.move_on_after(_DRAIN_MAX_S):
+            await self._responded.wait()
+            log.debug("relaying until routes have moved", extra=kv(delay_s=self._wait_s))
+            await anyio.sleep(self._wait_s)
 
 
 class Router:

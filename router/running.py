@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import anyio
 import anyio.to_thread
@@ -23,6 +25,7 @@ from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
 from weftnet.contract.overlays import FAST_RETRY_S
 from weftnet.linux.cpus import usable_cpus
+from weftnet.native import lib
 from weftnet.native.datapath import Datapath
 from weftnet.native.streams import StreamTable
 from weftnet.options.node import NO_THREADS, WORKERS_MAX, RouterOptions
@@ -30,9 +33,8 @@ from weftnet.router.bridge_repair import BridgeRepair
 from weftnet.router.datapath_events import DatapathEvents
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
 from weftnet.router.flow_cache.cache import FlowCache
-from weftnet.router.moved_macs import announce_moves
 from weftnet.router.pipeline.packet_log import PacketLog
-from weftnet.router.pipeline.pipeline import build_egress, build_ingress
+from weftnet.router.pipeline.pipeline import Pipeline, build_egress, build_ingress
 from weftnet.router.pipeline.reader import Reader
 from weftnet.router.pipeline.socket_repair import SocketRepair
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, UpcallSource
@@ -43,6 +45,29 @@ from weftnet.router.pipeline.workers import Workers
 log = logging.getLogger(__name__)
 
 OpenFastPath = Callable[[BridgeLayout], Awaitable[FastPath | NoFastPath]]
+#: Time to wait for the overlay's copy of a frame, which would prove a loop.
+COPY_WAIT_S: Final = 0.2
+
+
+async def announce_moves(datapath: Datapath, egress: Pipeline) -> None:
+    """Send the first frames of moved containers, by which other routers learn of the move."""
+    kept = os.eventfd(0)
+    lib.wn_moves_watch(datapath.c, kept)
+    try:
+        while True:
+            await anyio.wait_readable(kept)
+            batch, taken_s = egress.pool.take(), int(time.monotonic())
+            if batch is None:  # the socket is full
+                await anyio.sleep(COPY_WAIT_S)
+                continue
+            os.eventfd_read(kept)
+            lib.wn_moves_take(datapath.c, batch.c)
+            await anyio.sleep(COPY_WAIT_S)
+            lib.wn_moves_confirm(datapath.c, batch.c, taken_s, int(time.monotonic()))
+            egress.entry.send(batch)
+    finally:
+        lib.wn_moves_watch(datapath.c, -1)
+        os.close(kept)
 
 
 def _worker_limit(settings: RouterOptions) -> int:

@@ -16,7 +16,7 @@ from weftnet.base.ip import join_host_port
 from weftnet.base.names import Mac, PeerName, parse_nickname
 from weftnet.control.membership.peers_file import identify, parse, parse_address, snapshot_of
 from weftnet.control.password import find_password
-from weftnet.kube_api.list_parser import ListParser
+from weftnet.kube_api.reflector import ListParser
 from weftnet.mesh.dialer import parse_peer_text
 from weftnet.mesh.endpoints import same_spelling, split_addr
 from weftnet.policy.files.manifests import read_manifests

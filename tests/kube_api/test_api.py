@@ -272,7 +272,7 @@ async def test_a_session_outlives_a_cancelled_request(server: ApiServer) -> None
 
 
 async def test_a_list_is_not_read_whole(server: ApiServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("weftnet.kube_api.list_parser.OBJECT_LEN_MAX", 40_000)
+    monkeypatch.setattr("weftnet.kube_api.reflector.OBJECT_LEN_MAX", 40_000)
     monkeypatch.setattr("weftnet.kube_api.api._PIECE_LEN", 4000)
     for number in range(600):
         server.add_node(f"n{number}")

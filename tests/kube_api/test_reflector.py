@@ -9,9 +9,8 @@ import msgspec
 import pytest
 
 from weftnet.kube_api.errors import ApiError
-from weftnet.kube_api.list_parser import ListParser
 from weftnet.kube_api.nodes import Candidates, ClusterNode, contacts_of, peers_of, read_node
-from weftnet.kube_api.reflector import PAGE_ITEMS, Reflector
+from weftnet.kube_api.reflector import PAGE_ITEMS, ListParser, Reflector
 from weftnet.kube_api.store import NODES, Source, Store, pods
 
 

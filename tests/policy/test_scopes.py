@@ -15,11 +15,11 @@ from tests.policy.world import World, cluster_policy, policy
 from tests.waiting import until
 from weftnet.kube_api.api import Api, Server
 from weftnet.policy import service
-from weftnet.policy.knowledge import api_cache, snapshot, watched_pods
+from weftnet.policy.knowledge import api_cache, snapshot
+from weftnet.policy.knowledge.api_cache import LINGER_S, MOVE_S, WatchedPods
 from weftnet.policy.knowledge.node_records import Coverage
 from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.knowledge.scopes import CLUSTER, Scope, Scopes, peers_of
-from weftnet.policy.knowledge.watched_pods import LINGER_S, MOVE_S, WatchedPods
 from weftnet.policy.rules.cluster_policy import read_cluster_policy
 from weftnet.policy.rules.labels import NAME_LABEL
 from weftnet.policy.rules.model import Pod, PodSelector
@@ -175,7 +175,7 @@ def test_a_pod_never_vanishes_between_two_watches() -> None:
 async def test_watches_follow_the_policies() -> None:
     peer = {"namespaceSelector": having(team="a")}
     with serving() as api, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(watched_pods, "LINGER_S", 0.1)
+        patch.setattr(api_cache, "LINGER_S", 0.1)
         async with running(api) as node:
             node.pod("b", OTHER)
             node.pod("a")

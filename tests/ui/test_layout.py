@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from weftnet.ui.labels import apart
 from weftnet.ui.layout import NAMED_MAX, WIDTH, arrange, grouped
+from weftnet.ui.mesh_map import apart
 
 
 @pytest.mark.parametrize("size", [0, 1, 2, 3, 12, 13, 40, 56, 57, 100, 299])

@@ -35,6 +35,7 @@ from weftnet.contract.warnings import NodeWarning
 from weftnet.host import bridge as bridges
 from weftnet.host.firewall.missing_parts import REMEDY
 from weftnet.kube_api.api import Api
+from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft_parts import describe
 from weftnet.policy import faults
 from weftnet.policy.conditions import Conditions
@@ -55,7 +56,6 @@ from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.knowledge.saver import Saver
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.knowledge.verification import LAG_S
-from weftnet.policy.other_controllers import OtherControllers
 from weftnet.policy.own_pods import OwnPods
 from weftnet.policy.queries.live import Knowledge
 from weftnet.policy.rounds import HostState, Rounds
@@ -79,6 +79,52 @@ _POLL_S: Final = 5.0
 _QUICK_POLL_S: Final = 0.5
 #: Minimum time between two readings of the counters.
 _COUNT_S: Final = 5.0
+_CONTROLLERS_POLL_S: Final = 300.0
+#: Prefix of a table's or chain's name → the program that creates it.
+_MARKS: Final = {
+    "kube-network-policies": "kube-network-policies",
+    "kindnet-network-policies": "kindnet",
+    "KUBE-ROUTER-": "kube-router",
+    "KUBE-NWPLCY-": "kube-router",
+    "cali-": "Calico",
+    "CILIUM_": "Cilium",
+}
+
+
+async def find_other_controllers() -> list[str]:
+    """Return the names of other controllers whose rules are installed on this host.
+
+    Raises:
+        NftError: the rules cannot be listed.
+    """
+    chains = [each["chain"] for each in await nft.list_chains() if "chain" in each]
+    names = {name for chain in chains for name in (chain["table"], chain["name"])}
+    found = (who for mark, who in _MARKS.items() if any(name.startswith(mark) for name in names))
+    return sorted(set(found))
+
+
+class OtherControllers:
+    """The ``names`` of the other controllers, as of the last check.
+
+    With two controllers both must allow a connection, so policies seem to deny what they allow.
+    Rules in legacy iptables are not checked.
+    """
+
+    def __init__(self) -> None:
+        self.names: list[str] = []
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        while True:
+            try:
+                found = await find_other_controllers()
+            except NftError as err:
+                log.debug("cannot check for other controllers", extra=kv(err=str(err)))
+            else:
+                if new := set(found) - set(self.names):
+                    log.warning("another policy controller", extra=kv(name=", ".join(sorted(new))))
+                self.names = found
+            await anyio.sleep(_CONTROLLERS_POLL_S)
 
 
 class NotEnforcedError(WeftError):

@@ -32,7 +32,7 @@ from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.conntrack import delete_address_flows
 from weftnet.policy.domains.interception import BYTES_BURST
 from weftnet.policy.domains.resolvers import NODE_LOCAL
-from weftnet.policy.domains.usage import read_usage
+from weftnet.policy.domains.service import read_usage
 
 pytestmark = netns()
 

@@ -20,8 +20,15 @@ from weftnet.base.ip import Family
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.linux.packet_filter.packet_queue import Verdict
 from weftnet.policy.domains import interception
-from weftnet.policy.domains.interception import NAME_LEN_MAX, Diversion, Diverted, Interception
-from weftnet.policy.domains.name_filter import KEYS_MAX, MASK, keys_of
+from weftnet.policy.domains.interception import (
+    KEYS_MAX,
+    MASK,
+    NAME_LEN_MAX,
+    Diversion,
+    Diverted,
+    Interception,
+    keys_of,
+)
 from weftnet.policy.domains.transport import decode_packet, encode_reset
 
 ENDS = list(zip(both(POD), both(RESOLVER), strict=True))

@@ -12,6 +12,8 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +21,7 @@ import anyio
 import anyio.to_thread
 import msgspec
 
+from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
 from weftnet.base.readiness import Readiness
 from weftnet.base.trigger import Trigger
@@ -26,7 +29,12 @@ from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
 from weftnet.kube_api.api import Api
+from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.watching import reflect
+from weftnet.linux.packet_filter.conntrack import flow_ends
 from weftnet.linux.packet_filter.nft_counters import read_counters
+from weftnet.linux.packet_filter.nft_elements import read_keys
+from weftnet.policy.domains import resolvers
 from weftnet.policy.domains.interception import (
     HEARTBEAT_S,
     QUEUE,
@@ -38,10 +46,11 @@ from weftnet.policy.domains.interception import (
 from weftnet.policy.domains.journal import Journal
 from weftnet.policy.domains.learned import LearnedAddresses
 from weftnet.policy.domains.reader import HOLD_S, ResponseReader
-from weftnet.policy.domains.resolver_cache import ResolverCache
-from weftnet.policy.domains.resolvers import NAMESPACE
+from weftnet.policy.domains.resolvers import NAMESPACE, Resolvers, find_resolvers
 from weftnet.policy.domains.sets import DomainSets
-from weftnet.policy.domains.usage import read_usage
+from weftnet.policy.kernel.layout import NAME, ROUTED
+from weftnet.policy.kernel.matches import USED_SET
+from weftnet.policy.kernel.tables import name_in
 from weftnet.policy.rules.model import Resolved
 from weftnet.policy.status import DomainCounts
 
@@ -53,6 +62,86 @@ _RETRY_S: Final = 5.0
 #: addresses has a longer timeout.
 SWEEP_S: Final = 30.0
 _DNS_PORT: Final = 53
+#: How long the first pod that needs the resolvers waits for their lists.
+_FIRST_LIST_S: Final = 2.0
+
+
+class ResolverCache:
+    """The resolvers, kept up to date once they are needed.
+
+    Those ``saved`` by the last run are used until the lists are complete. ``on_change`` is called
+    when :attr:`current` or :attr:`is_awaited` has changed.
+    """
+
+    def __init__(
+        self, api: Api, configured: Collection[str], saved: Resolvers, on_change: Callable[[], None]
+    ) -> None:
+        self._api = api
+        self._configured = configured
+        self._on_change = on_change
+        self._services = Store(Source(resolvers.SERVICES), resolvers.read_service)
+        self._slices = Store(Source(resolvers.SLICES), resolvers.read_slice)
+        self._needed = anyio.Event()
+        self._synced = anyio.Event()
+        fixed = find_resolvers((), (), configured)
+        self.current = Resolvers(
+            saved.backends, fixed.configured, saved.node_local | fixed.node_local
+        )
+        self._announced = self.current, self.is_awaited
+
+    async def run(self) -> None:
+        """Watch the API from the first :meth:`require` on, until cancelled."""
+        await self._needed.wait()
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(reflect, self._api, self._services, self._update)
+            tasks.start_soon(reflect, self._api, self._slices, self._update)
+
+    async def require(self) -> None:
+        """Begin to watch; the first call waits briefly if no resolvers were saved."""
+        if not self._needed.is_set():
+            self._needed.set()
+            with anyio.move_on_after(0 if self.current.backends else _FIRST_LIST_S):
+                await self._synced.wait()
+
+    @property
+    def is_awaited(self) -> bool:
+        """True while no resolvers of the cluster are known, and their lists may still arrive."""
+        return not (self.current.backends or self._synced.is_set() or self.is_forbidden)
+
+    @property
+    def is_forbidden(self) -> bool:
+        """True while the API server refuses this account the lists."""
+        return HTTPStatus.FORBIDDEN in (self._services.failure_status, self._slices.failure_status)
+
+    def problem(self) -> str:
+        """Return why the resolvers may be stale; "" if they are not."""
+        return self._services.problem or self._slices.problem
+
+    def _update(self) -> None:
+        if self._services.synced and self._slices.synced:
+            self._synced.set()
+            services, slices = self._services.items.values(), self._slices.items.values()
+            self.current = find_resolvers(services, slices, self._configured)
+        if (self.current, self.is_awaited) != self._announced:
+            self._announced = self.current, self.is_awaited
+            self._on_change()
+
+
+def read_usage(pods: Collection[str], learned: Collection[str]) -> set[tuple[str, str]]:
+    """Return at least the recent and the open connections from these pods to learned addresses.
+
+    The rules with domain names record each new connection in a set. Conntrack has the connections
+    that stay open, after which a client may reconnect without another query.
+
+    Raises:
+        OSError: the kernel refused.
+    """
+    pairs = flow_ends(set(map(pack, pods)), map(pack, learned))
+    for family in Family:
+        with suppress(FileNotFoundError):  # no rule for this family has domain names
+            keys, length = read_keys(ROUTED, NAME, name_in(family, USED_SET)), family.bits // 8
+            pairs.update((key[:length], key[length:]) for key in keys if isinstance(key, bytes))
+    return {(unpack(pod), unpack(address)) for pod, address in pairs}
 
 
 class Enforcement(msgspec.Struct, frozen=True):
