@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Final
 
 from weftnet.base.ip import Family
+from weftnet.base.text import list_some
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall import missing_parts
 from weftnet.host.firewall.bridge_netfilter import REMEDY
@@ -76,11 +77,10 @@ def of_missing(missing: Set[Part]) -> Iterator[NodeWarning]:
 def of_old_routers(names: Sequence[str]) -> Iterator[NodeWarning]:
     """Yield a warning if there are peers whose containers can spoof IPv6 addresses."""
     if names:
-        more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
         yield NodeWarning(
             WarningCode.POLICY_OLD_ROUTERS,
             "containers can evade network policy by a pod's IPv6 address on nodes with Weave Net "
-            f"or an older release: {', '.join(names[:_NAMED_MAX])}{more}",
+            f"or an older release: {list_some(names, _NAMED_MAX)}",
             "update those nodes",
         )
 

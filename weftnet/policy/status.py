@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from weftnet.base.text import list_some
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.policy.rules.model import Namespaces, Policy
 from weftnet.policy.rules.modes import Modes
@@ -63,9 +64,7 @@ def audit_warnings(modes: Modes, namespaces: Namespaces) -> Iterator[NodeWarning
         for name, labels in namespaces.items()
         if bool(modes.audited_tiers(labels)) != modes.audit
     )
-    named = f"namespace{'s' * (len(exceptions) > 1)} {', '.join(exceptions[:_NAMED_MAX])}"
-    if len(exceptions) > _NAMED_MAX:
-        named += f" and {len(exceptions) - _NAMED_MAX} more"
+    named = f"namespace{'s' * (len(exceptions) > 1)} {list_some(exceptions, _NAMED_MAX)}"
     if modes.audit:
         scope = f"the cluster, except the {named}" if exceptions else "the cluster"
     elif exceptions:

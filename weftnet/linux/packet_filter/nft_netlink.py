@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from weftnet.base.ip import Family
@@ -23,6 +23,13 @@ Message = tuple[int, int, bytes]
 HOOK_PREROUTING, HOOK_INPUT, HOOK_FORWARD, HOOK_OUTPUT = range(4)
 NETWORK_HEADER, TRANSPORT_HEADER = 1, 2
 EQUAL, NOT_EQUAL = 0, 1
+DROP, ACCEPT, GOTO = 0, 1, -4
+META_PROTOCOL, META_MARK, META_OIF, META_L4PROTO = 1, 3, 5, 16
+NEW_SET, NEW_ELEMENTS, DELETE_ELEMENTS = 9, 12, 14
+#: The type of an address as a set's key, by which nft lists it, and its length.
+ADDRESS_KEY: Final = {Family.IPV4: (7, 4), Family.IPV6: (8, 16)}
+#: The elements in one message; an attribute holds 64 KiB.
+_ELEMENTS_MAX: Final = 1024
 _SUBSYSTEM: Final = 10
 _BATCH_BEGIN, _BATCH_END = 16, 17
 #: nfgenmsg: family, version, resource.
@@ -81,6 +88,34 @@ def rule(chain_name: str, *expressions: bytes) -> Message:
     """Return the message that appends a rule to a chain."""
     append = 0x800
     return NEW_RULE, CREATE | append, attribute(2, chain_name) + nested(4, *expressions)
+
+
+def add_elements(set_name: str, keys: Sequence[bytes]) -> Iterator[Message]:
+    """Yield the messages that add keys to a set."""
+    for at in range(0, len(keys), _ELEMENTS_MAX):
+        elements = element_list(keys[at : at + _ELEMENTS_MAX])
+        yield NEW_ELEMENTS, CREATE, attribute(2, set_name) + elements
+
+
+def element_list(keys: Iterable[bytes]) -> bytes:
+    """Return the attribute with these keys of a set."""
+    return nested(3, *(nested(1, data(1, key)) for key in keys))
+
+
+def meta(key: int) -> bytes:
+    """Return the expression that loads a property of the packet into register 1."""
+    return expression("meta", number(1, 1), number(2, key))
+
+
+def lookup(set_name: str, *, inverted: bool = False) -> bytes:
+    """Return the expression that looks register 1 up in a set."""
+    return expression("lookup", attribute(1, set_name), number(2, 1), number(5, int(inverted)))
+
+
+def verdict(code: int, chain_name: str = "") -> bytes:
+    """Return the expression that drops or accepts a packet, or goes to a chain."""
+    target = attribute(2, chain_name) if chain_name else b""
+    return expression("immediate", number(1, 0), nested(2, nested(2, number(1, code), target)))
 
 
 def load(header: int, offset: int, length: int, register: int = 1) -> bytes:

@@ -15,25 +15,34 @@ from weftnet.linux.netlink import CREATE, NETFILTER, NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
 from weftnet.linux.packet_filter.nft_events import DELETE_TABLE, NEW_TABLE
 from weftnet.linux.packet_filter.nft_netlink import (
+    ACCEPT,
+    ADDRESS_KEY,
+    DROP,
     EQUAL,
     HOOK_INPUT,
     HOOK_OUTPUT,
     HOOK_PREROUTING,
+    META_L4PROTO,
+    META_MARK,
     NETWORK_HEADER,
+    NEW_SET,
     NOT_EQUAL,
     TRANSPORT_HEADER,
     Message,
+    add_elements,
     base_chain,
     change_table,
     compare,
     data,
     expression,
     load,
+    lookup,
     match,
-    nested,
+    meta,
     number,
     owned_table,
     rule,
+    verdict,
 )
 
 #: :func:`redirect_output` leaves the packets of sockets with this mark alone.
@@ -42,13 +51,9 @@ EXEMPT_MARK: Final = 0x77650035
 _BEFORE_DNAT: Final = -102
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
 _DNAT: Final = 1
-_META_MARK, _META_L4PROTO = 3, 16
-_NEW_SET, _NEW_ELEMENTS = 9, 12
-_ELEMENTS_MAX: Final = 1000
-#: Offsets of source and destination, and nft's type of an address.
+#: Offsets of source and destination.
 _SOURCE: Final = {Family.IPV4: 12, Family.IPV6: 8}
 _DESTINATION: Final = {Family.IPV4: 16, Family.IPV6: 24}
-_KEY_TYPE: Final = {Family.IPV4: 7, Family.IPV6: 8}
 _SOURCE_PORT, _DESTINATION_PORT = 0, 2
 #: The protocols, each with the offset of its checksum.
 _CHECKSUM: Final[dict[int, int]] = {socket.IPPROTO_UDP: 6, socket.IPPROTO_TCP: 16}
@@ -75,7 +80,7 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
             "output",
             _port_is(protocol, _DESTINATION_PORT, wanted.port),
             match(NETWORK_HEADER, _DESTINATION[family], EQUAL, pack(address)),
-            _meta(_META_MARK) + compare(NOT_EQUAL, EXEMPT_MARK.to_bytes(4, sys.byteorder)),
+            meta(META_MARK) + compare(NOT_EQUAL, EXEMPT_MARK.to_bytes(4, sys.byteorder)),
             _constant(2, pack(wanted.target)),
             _dnat(family, port, number(3, 2)),
         )
@@ -139,14 +144,13 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
     for index, each in enumerate(redirects):
         name = f"served{index}"
         yield from _address_set(name, index, family, each.addresses)
-        lookup = expression("lookup", attribute(1, name), number(2, 1))
         to_served, from_served = (
-            load(NETWORK_HEADER, offsets[family], family.bits // 8) + lookup
+            load(NETWORK_HEADER, offsets[family], family.bits // 8) + lookup(name)
             for offsets in (_DESTINATION, _SOURCE)
         )
         for protocol, port in zip(_CHECKSUM, each.ports, strict=True):
             if each.target not in each.addresses:  # the server would be open on the uplink too
-                yield rule("input", _port_is(protocol, _DESTINATION_PORT, port), _verdict(0))
+                yield rule("input", _port_is(protocol, _DESTINATION_PORT, port), verdict(DROP))
             query = _port_is(protocol, _DESTINATION_PORT, each.port) + to_served
             response = _port_is(protocol, _SOURCE_PORT, port) + from_served
             yield rule("keep_in", query, _dnat(family, each.port))
@@ -163,32 +167,22 @@ def _accept_others(chain: str, offset: int, ports: set[int]) -> Message:
     others = (
         match(TRANSPORT_HEADER, offset, NOT_EQUAL, each.to_bytes(2)) for each in sorted(ports)
     )
-    return rule(chain, *others, _verdict(1))
+    return rule(chain, *others, verdict(ACCEPT))
 
 
 def _address_set(name: str, ident: int, family: Family, hosts: Sequence[str]) -> Iterator[Message]:
-    key = number(4, _KEY_TYPE[family]) + number(5, family.bits // 8)
-    yield _NEW_SET, CREATE, attribute(2, name) + key + number(10, ident)
-    for at in range(0, len(hosts), _ELEMENTS_MAX):
-        elements = (nested(1, data(1, pack(each))) for each in hosts[at : at + _ELEMENTS_MAX])
-        yield _NEW_ELEMENTS, CREATE, attribute(2, name) + nested(3, *elements)
-
-
-def _meta(key: int) -> bytes:
-    return expression("meta", number(1, 1), number(2, key))
+    kind, length = ADDRESS_KEY[family]
+    key = number(4, kind) + number(5, length)
+    yield NEW_SET, CREATE, attribute(2, name) + key + number(10, ident)
+    yield from add_elements(name, [pack(each) for each in hosts])
 
 
 def _constant(register: int, value: bytes) -> bytes:
     return expression("immediate", number(1, register), data(2, value))
 
 
-def _verdict(code: int) -> bytes:
-    """Return the expression that drops (0) or accepts (1) a packet."""
-    return expression("immediate", number(1, 0), nested(2, nested(2, number(1, code))))
-
-
 def _port_is(protocol: int, offset: int, port: int) -> bytes:
-    is_protocol = _meta(_META_L4PROTO) + compare(EQUAL, bytes([protocol]))
+    is_protocol = meta(META_L4PROTO) + compare(EQUAL, bytes([protocol]))
     return is_protocol + match(TRANSPORT_HEADER, offset, EQUAL, port.to_bytes(2))
 
 
@@ -201,4 +195,4 @@ def _set_port(offset: int, port: int, checksum: int) -> bytes:
     """Return the expressions that write a port, update the checksum at an offset, and accept."""
     field = number(5, 1) + number(2, TRANSPORT_HEADER) + number(3, offset) + number(4, 2)
     update = number(6, 1) + number(7, checksum) if checksum else b""
-    return _constant(1, port.to_bytes(2)) + expression("payload", field, update) + _verdict(1)
+    return _constant(1, port.to_bytes(2)) + expression("payload", field, update) + verdict(ACCEPT)

@@ -42,24 +42,39 @@ from weftnet.linux.netlink import CREATE, NETFILTER, NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_chains import read_handles
 from weftnet.linux.packet_filter.nft_events import DELETE_RULE, DELETE_TABLE, NEW_TABLE
 from weftnet.linux.packet_filter.nft_netlink import (
+    ACCEPT,
+    ADDRESS_KEY,
+    DELETE_ELEMENTS,
+    DROP,
     EQUAL,
+    GOTO,
     HOOK_FORWARD,
     HOOK_OUTPUT,
+    META_L4PROTO,
+    META_OIF,
+    META_PROTOCOL,
     NETWORK_HEADER,
+    NEW_ELEMENTS,
+    NEW_SET,
     NOT_EQUAL,
     TRANSPORT_HEADER,
     Message,
+    add_elements,
     base_chain,
     chain,
     change_table,
     compare,
     data,
+    element_list,
     expression,
     load,
+    lookup,
     match,
+    meta,
     nested,
     number,
     rule,
+    verdict,
 )
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, queue_statement, queue_target
 from weftnet.policy.rules.addresses import of_family
@@ -84,15 +99,12 @@ _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
 _PRIORITY: Final = 52
 #: The chains that show a flush or a reload; "names" is too long to be read with each heartbeat.
 _CHECKED: Final = ("forward", "output", "responses", "hold")
-_DROP, _ACCEPT, _GOTO = 0, 1, -4
 _PROTOCOL: Final = {Family.IPV4: b"\x08\0", Family.IPV6: b"\x86\xdd"}
 _CT_DADDR: Final = {Family.IPV4: 20, Family.IPV6: 22}
 _PODS_MAX: Final = 4096
-_NEW_SET, _NEW_ELEMENTS, _DELETE_ELEMENTS, _NEW_OBJECT = 9, 12, 14, 18
+_NEW_OBJECT: Final = 18
 #: The types of keys as nft lists them, with their lengths.
-_ADDRESS: Final = {Family.IPV4: (7, 4), Family.IPV6: (8, 16)}
 _PORT, _ETHER_TYPE = (13, 2), (10, 2)
-_META_OIF, _META_PROTOCOL, _META_L4PROTO = 5, 1, 16
 _FIRST_REGISTER: Final = 8
 _LOOPBACK: Final = {Family.IPV4: "127.0.0.1", Family.IPV6: "::1"}
 #: Applied to each byte, this ignores the case of letters.
@@ -261,7 +273,7 @@ def _change(family: Family, messages: Iterable[Message]) -> None:
 def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[Message]:
     """Yield the messages that replace a table."""
     yield from ((NEW_TABLE, CREATE, b""), (DELETE_TABLE, 0, b""), (NEW_TABLE, CREATE, b""))
-    address = kind, length = _ADDRESS[family]
+    address = kind, length = ADDRESS_KEY[family]
     # the two addresses end the header
     saddr, daddr = (load(NETWORK_HEADER, family.header_len - at * length, length) for at in (2, 1))
     yield _set("pods", address)
@@ -276,32 +288,32 @@ def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[M
     yield base_chain("output", "filter", HOOK_OUTPUT, _PRIORITY)
     yield from map(chain, ("responses", "names", "hold"))
 
-    to_pod = daddr + _lookup("pods")
+    to_pod = daddr + lookup("pods")
     is_reply = expression("ct", number(1, 1), number(2, 1)) + compare(EQUAL, b"\1")
     asked = expression("ct", number(1, 1), number(2, _CT_DADDR[family]), number(3, 0, 1))
     with_port = load(TRANSPORT_HEADER, 0, 2, register=_FIRST_REGISTER + length // 4)
-    resolver, service = (each + with_port + _lookup("resolvers") for each in (saddr, asked))
-    anybody = load(TRANSPORT_HEADER, 0, 2) + _lookup("ports")
-    udp, tcp = (_meta(_META_L4PROTO) + compare(EQUAL, bytes([each])) for each in (17, 6))
+    resolver, service = (each + with_port + lookup("resolvers") for each in (saddr, asked))
+    anybody = load(TRANSPORT_HEADER, 0, 2) + lookup("ports")
+    udp, tcp = (meta(META_L4PROTO) + compare(EQUAL, bytes([each])) for each in (17, 6))
     for source in (resolver, service, anybody):
-        yield rule("forward", to_pod, is_reply, source, _goto("responses"))
+        yield rule("forward", to_pod, is_reply, source, verdict(GOTO, "responses"))
     for source in (resolver, anybody):
-        yield rule("output", to_pod, source, _goto("responses"))
-    loopback = _meta(_META_OIF) + compare(EQUAL, (1).to_bytes(4, sys.byteorder))
+        yield rule("output", to_pod, source, verdict(GOTO, "responses"))
+    loopback = meta(META_OIF) + compare(EQUAL, (1).to_bytes(4, sys.byteorder))
     heartbeat = udp + match(TRANSPORT_HEADER, 2, EQUAL, heartbeat_port.to_bytes(2, "big"))
-    yield rule("output", loopback, heartbeat, _meta(_META_PROTOCOL), _update("alive"))
+    yield rule("output", loopback, heartbeat, meta(META_PROTOCOL), _update("alive"))
 
-    is_abandoned = _meta(_META_PROTOCOL) + _lookup("alive", inverted=True)
-    yield rule("responses", is_abandoned, _verdict(_ACCEPT))
+    is_abandoned = meta(META_PROTOCOL) + lookup("alive", inverted=True)
+    yield rule("responses", is_abandoned, verdict(ACCEPT))
     # most responses have no answer: those for the search path, and for a missing family
     has_answers = match(TRANSPORT_HEADER, 8 + 6, NOT_EQUAL, bytes(2))
-    yield rule("responses", udp, has_answers, _goto("names"))
-    yield rule("responses", tcp, _goto("hold"))
+    yield rule("responses", udp, has_answers, verdict(GOTO, "names"))
+    yield rule("responses", tcp, verdict(GOTO, "hold"))
 
     packets = _update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
     volume = _update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
     yield rule("hold", daddr, packets, daddr, volume, to_queue)
-    yield rule("hold", expression("objref", number(1, 1), attribute(2, UNREAD)), _verdict(_DROP))
+    yield rule("hold", expression("objref", number(1, 1), attribute(2, UNREAD)), verdict(DROP))
 
 
 def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
@@ -319,7 +331,7 @@ def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
 def _names(patterns: Collection[str]) -> Iterator[Message]:
     """Yield the messages that replace the rules of the chain "names"."""
     yield DELETE_RULE, 0, attribute(2, "names")
-    groups = [(keys, _element_list(keys), _fold_case(len(keys[0]))) for keys in keys_of(patterns)]
+    groups = [(keys, element_list(keys), _fold_case(len(keys[0]))) for keys in keys_of(patterns)]
     set_ids, anonymous = count(1), "__set%d"
     for at in range(_QUESTION_AT, _QUESTION_AT + NAME_LEN_MAX):
         for keys, elements, folded in groups:
@@ -329,13 +341,15 @@ def _names(patterns: Collection[str]) -> Iterator[Message]:
                 # anonymous and constant, with integers as keys
                 kind = number(3, 3) + number(4, 4) + number(5, length)
                 size = nested(9, number(1, len(keys)))
-                yield _NEW_SET, CREATE, name + kind + size + number(10, set_id)
-                yield _NEW_ELEMENTS, CREATE, name + elements + number(4, set_id)
+                yield NEW_SET, CREATE, name + kind + size + number(10, set_id)
+                yield NEW_ELEMENTS, CREATE, name + elements + number(4, set_id)
                 which = attribute(1, anonymous) + number(4, set_id)
                 is_key = expression("lookup", which, number(2, 1))
-            yield rule("names", load(TRANSPORT_HEADER, at, length), folded, is_key, _goto("hold"))
-        yield rule("names", match(TRANSPORT_HEADER, at, EQUAL, b"\0"), _verdict(_ACCEPT))
-    yield rule("names", _goto("hold"))
+            yield rule(
+                "names", load(TRANSPORT_HEADER, at, length), folded, is_key, verdict(GOTO, "hold")
+            )
+        yield rule("names", match(TRANSPORT_HEADER, at, EQUAL, b"\0"), verdict(ACCEPT))
+    yield rule("names", verdict(GOTO, "hold"))
 
 
 def _fold_case(length: int) -> bytes:
@@ -349,26 +363,12 @@ def _set(name: str, key: tuple[int, int], timeout_s: int = 0) -> Message:
     if timeout_s:
         is_dynamic = number(3, 0x10 | 0x20)
         body += is_dynamic + number(11, timeout_s * 1000, 8) + nested(9, number(1, _PODS_MAX))
-    return _NEW_SET, CREATE, body
+    return NEW_SET, CREATE, body
 
 
 def _fill(name: str, keys: Iterable[bytes]) -> Iterator[Message]:
-    yield _DELETE_ELEMENTS, 0, attribute(2, name)
-    listed = list(keys)
-    for at in range(0, len(listed), 1024):  # an attribute holds 64 KiB
-        yield _NEW_ELEMENTS, CREATE, attribute(2, name) + _element_list(listed[at : at + 1024])
-
-
-def _element_list(keys: Iterable[bytes]) -> bytes:
-    return nested(3, *(nested(1, data(1, key)) for key in keys))
-
-
-def _meta(key: int) -> bytes:
-    return expression("meta", number(1, 1), number(2, key))
-
-
-def _lookup(name: str, *, inverted: bool = False) -> bytes:
-    return expression("lookup", attribute(1, name), number(2, 1), number(5, int(inverted)))
+    yield DELETE_ELEMENTS, 0, attribute(2, name)
+    yield from add_elements(name, list(keys))
 
 
 def _update(name: str, state: bytes = b"") -> bytes:
@@ -378,12 +378,3 @@ def _update(name: str, state: bytes = b"") -> bytes:
 def _limit(per_s: int, burst: int, *, of_bytes: bool) -> bytes:
     rate = number(1, per_s, 8) + number(2, 1, 8)
     return expression("limit", rate, number(3, burst), number(4, int(of_bytes)), kind=7)
-
-
-def _goto(name: str) -> bytes:
-    return _verdict(_GOTO, attribute(2, name))
-
-
-def _verdict(code: int, target: bytes = b"") -> bytes:
-    verdict = nested(2, number(1, code), target)
-    return expression("immediate", number(1, 0), nested(2, verdict))

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
+from weftnet.base.text import list_some
 from weftnet.policy.files.records import Service
 from weftnet.policy.queries.cluster import Cluster, Member
 from weftnet.policy.rules.addresses import canonical_address, families_of, is_within, number_of
@@ -104,9 +105,7 @@ def check_namespace(name: str) -> str:
 
 def some(names: Iterable[str]) -> str:
     """Return the first few of these names, and the number of the others."""
-    found = sorted(set(names))
-    more = f" and {len(found) - _NAMED_MAX} more" if len(found) > _NAMED_MAX else ""
-    return f"{', '.join(found[:_NAMED_MAX])}{more}"
+    return list_some(sorted(set(names)), _NAMED_MAX)
 
 
 def _named(cluster: Cluster, text: str, namespace: str, name: str) -> Party:

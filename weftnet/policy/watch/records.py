@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from enum import StrEnum
 from fnmatch import fnmatchcase
 from typing import Annotated, Final
 
 import msgspec
+
+from weftnet.base.text import list_some
 
 _NAMED_MAX: Final = 10
 
@@ -124,18 +126,13 @@ class ClusterDenials(msgspec.Struct, rename="pascal", frozen=True):
         """Return sentences about the nodes that are newly missing, or no longer."""
         found = _gaps(dict(self.missing.items() - before.missing.items()))
         if back := before.missing.keys() - self.missing.keys():
-            found.append(f"no longer missing: {_some(back)}")
+            found.append(f"no longer missing: {list_some(sorted(back), _NAMED_MAX)}")
         return found
 
 
 def _gaps(missing: Mapping[str, Absence]) -> list[str]:
     return [
-        f"no denials from {_some(names)}: {why}"
+        f"no denials from {list_some(sorted(names), _NAMED_MAX)}: {why}"
         for absence, why in _ABSENCES.items()
         if (names := [name for name, each in missing.items() if each is absence])
     ]
-
-
-def _some(names: Collection[str]) -> str:
-    more = f" and {len(names) - _NAMED_MAX} more" if len(names) > _NAMED_MAX else ""
-    return ", ".join(sorted(names)[:_NAMED_MAX]) + more
