@@ -111,7 +111,7 @@ def _subject(message: ToControl) -> Hashable:
 class ControlLink:
     """Client of control's Unix socket. ``handle`` is called with each message, on this loop.
 
-    Control knows this router by its ``instance``. After a handover that is the old router's.
+    Control knows this router by its ``instance``. After a handover that is the predecessor's.
     """
 
     def __init__(

@@ -8,7 +8,7 @@ changed.
 3. Set up bridge and port, then forward frames.
 
 From then on the process needs control only for changes. After a handover the sockets, the port and
-the first snapshot are those of the old router.
+the first snapshot are those of the predecessor.
 """
 
 from __future__ import annotations
@@ -343,7 +343,7 @@ class Router:
         """Cancel the scope as soon as another router asks to take this one's place."""
         converged = partial(self._state.wait_until_converged, self._link)
         successor = await wait_for_successor(self._settings, converged)
-        # Relayed frames need not wait for the handover. But old routers hold no routes to us.
+        # Relayed frames need not wait for the handover. But earlier releases hold no routes to us.
         if all(each.overlaps for each in self._table.applied.connections.values()):
             await self.drain()
         self._successor = successor

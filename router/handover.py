@@ -1,19 +1,19 @@
 """The handover from one router process to the next on the same host, without a lost frame.
 
-The old router listens on a Unix socket next to control's. The new router connects there and sends
-its address, port, bridge and kind of capture. The old router waits until its table has converged,
+The predecessor listens on a Unix socket next to control's. The successor connects there and sends
+its address, port, bridge and kind of capture. The predecessor waits until its table has converged,
 stops forwarding and hands over:
 
 - its open descriptors: UDP sockets and TAPs, in which frames wait meanwhile;
 - its peers, connections, direct paths, MAC addresses and multicast listeners;
 - each key with its sequence numbers, and the state of its renewal.
 
-The new router continues as the same router, and neither control nor neighbours notice the change.
-The old process ends only when the new one forwards, since frames on the fast path need its programs
-until then.
+The successor continues as the same router, and neither control nor neighbours notice the change.
+The old process ends only when the successor forwards, since frames on the fast path need its
+programs until then.
 
-A router with another format, address, port, bridge or capture gets no state: the old router ends,
-and the new one starts as usual.
+A router with another format, address, port, bridge or capture gets no state: the predecessor ends,
+and the successor starts as usual.
 
 Releases without IPv6 take part too. Such a router gets neither the IPv6 sockets nor the connections
 that use them, and its successor opens these sockets itself.
@@ -56,7 +56,7 @@ SOCKET_NAME: Final = "handover.sock"
 VERSION: Final = 1
 #: Most MAC addresses handed over; further ones are learned again from their next frame.
 MACS_MAX: Final = 20_000
-#: The old router ends after this long in any case; the new one needs less than a second.
+#: The predecessor ends after this long in any case; the successor needs less than a second.
 _TIMEOUT_S: Final = 10.0
 _REQUEST_LEN_MAX: Final = 4096
 _DESCRIPTORS_MAX: Final = 6
@@ -66,7 +66,7 @@ log = logging.getLogger(__name__)
 
 
 class HandoverRequest(msgspec.Struct, frozen=True):
-    """The settings of the new router, compared with the old router's before a handover."""
+    """The settings of the successor, compared with the predecessor's before a handover."""
 
     host: str
     port: int
@@ -116,7 +116,7 @@ def handover_data(
 ) -> HandoverData:
     """Return the state to hand over. This router must not send any more, since its keys go on.
 
-    A key that this router refused is left out of ``used``, so that the new router refuses it too.
+    A key that this router refused is left out of ``used``, so that the successor refuses it too.
     """
     known, used, keys = table.applied, {}, {}
     for name, neighbour in table.neighbours.items():
@@ -168,7 +168,7 @@ def _with_current_state(connection: Connection, sleeve: SleeveConnection | None)
 
 
 class Handover(msgspec.Struct):
-    """Handed-over state and descriptors, in the new router. Call :meth:`done` once it forwards."""
+    """Handed-over state and descriptors, in the successor. Call :meth:`done` once it forwards."""
 
     data: HandoverData
     sockets: dict[Family, SocketPair]
@@ -178,12 +178,12 @@ class Handover(msgspec.Struct):
     stream: UNIXSocketStream
 
     def fill_fdb(self, datapath: Datapath, table: PeerTable) -> None:
-        """Learn the old router's MAC addresses, after its state was applied."""
+        """Learn the predecessor's MAC addresses, after its state was applied."""
         macs = ((mac, table.index_of(peer)) for mac, peer in self.data.macs if peer in table.peers)
         datapath.fill_fdb(macs, int(time.monotonic()))
 
     async def done(self) -> None:
-        """Let the old router end, since the new one forwards, and drop this copy of the keys."""
+        """Let the predecessor end, since the successor forwards, and drop this copy of the keys."""
         state = msgspec.structs.replace(self.data.state, connections=())
         self.data = msgspec.structs.replace(self.data, state=state, paths=(), keys={})
         await self.stream.aclose()
@@ -192,7 +192,7 @@ class Handover(msgspec.Struct):
 async def take_over(settings: RouterOptions) -> Handover | None:
     """Take over from the router that runs on this host; return None if none runs or can hand over.
 
-    Waits until the old router is ready, or has ended.
+    Waits until the predecessor is ready, or has ended.
     """
     try:
         stream = await anyio.connect_unix(_path(settings))
@@ -205,7 +205,7 @@ async def take_over(settings: RouterOptions) -> Handover | None:
         data = msgspec.msgpack.decode(await _receive(stream, length), type=HandoverData)
     except (anyio.EndOfStream, anyio.BrokenResourceError):
         await stream.aclose()
-        log.info("old router has ended without a handover")
+        log.info("predecessor has ended without a handover")
         return None
     sockets = [fd for fd in descriptors if stat.S_ISSOCK(os.fstat(fd).st_mode)]
     tap, *more = descriptors[len(sockets) :]
@@ -237,7 +237,7 @@ class Successor:
     async def hand_over(
         self, data: HandoverData, sockets: Mapping[Family, SocketPair], taps: Sequence[int]
     ) -> None:
-        """Hand over state and descriptors, and wait until the new router forwards."""
+        """Hand over state and descriptors, and wait until the successor forwards."""
         if not self._ipv6:
             sockets = {Family.IPV4: sockets[Family.IPV4]}
             data = msgspec.structs.replace(data, state=_without_ipv6(data.state))
@@ -251,7 +251,7 @@ class Successor:
                 await self._stream.receive(1)
 
     async def close(self) -> None:
-        """Close the connection; without a handover the new router then starts as usual."""
+        """Close the connection; without a handover the successor then starts as usual."""
         await self._stream.aclose()
 
 

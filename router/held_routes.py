@@ -10,7 +10,7 @@ Routers never change their routes at the same instant, so each one holds on to i
   while its control restarts, as in the graceful restart of RFC 3623.
 
 A held route needs a neighbour that follows these rules too (``Connection.overlaps``), or a retained
-connection. An old router gets a flood by a held route only if no current tree leads there.
+connection. Any other neighbour gets a flood by a held route only if no current tree leads there.
 
 Ref: docs/protocol/sleeve.md#changes-of-routes.
 """

@@ -250,7 +250,7 @@ class PeerTable:
     def swap(self, state: RoutingState, used: Mapping[int, Progress] | None = None) -> set[bytes]:
         """Install a planned state's keys and tables; return the neighbours that are new or changed.
 
-        In a handover, ``used`` has the old router's sequence numbers for each key, by connection
+        In a handover, ``used`` has the predecessor's sequence numbers for each key, by connection
         number. A key without an entry is then refused.
         """
         before = self._applied

@@ -71,7 +71,8 @@ _ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
 _UNREACHED_S: Final = 600.0
 #: With no more neighbours than this, all are probed always as soon as any of them is a relay.
 _FEW_NEIGHBOURS: Final = 16
-#: An old router takes an echo request for an MTU test, and acknowledges it with this message.
+#: A peer without echoes takes an echo request for an MTU test, and acknowledges it with this
+#: message.
 _ECHO_MISTAKEN: Final = MTU_ACK, (lib.WN_ECHO_LEN - lib.WN_ETH_LEN).to_bytes(2, "big")
 
 log = logging.getLogger(__name__)
@@ -189,7 +190,8 @@ class SleeveConnections:
                 self._repeat_state(name, sleeve, neighbour.connection)
             sleeve.forwarder.set_standby(now, on=neighbour.connection.standby)
             renewal = None if sleeve.keys is None else sleeve.keys.renewal
-            # not only at the beginning: an older router hands a connection over without this field
+            # not only at the beginning: an earlier release hands a connection over without this
+            # field
             if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
                 renewal.agreed, renewal.initiates = True, neighbour.connection.outbound
                 self._run_actions(name, sleeve, now)

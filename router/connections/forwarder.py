@@ -17,7 +17,7 @@ round-trip time. This probe and the repeated test of fragments wait until long f
 RFC 8899 allows.
 
 The connection stays while heartbeats or echo responses arrive. Whether frames take it is decided
-much sooner by echoes (:mod:`weftnet.router.liveness`), unless the neighbour is an old router.
+much sooner by echoes (:mod:`weftnet.router.liveness`), unless the neighbour has no echoes.
 
 While a TCP stream takes the place of UDP (:mod:`weftnet.router.connections.streams`), no address
 is needed, and nothing is tested.

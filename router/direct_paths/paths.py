@@ -218,7 +218,7 @@ class DirectPaths:
             return
         keys = None
         if terms.key:
-            # Requests go to older routers too, which ignore them: a path outlives an upgrade.
+            # Requests go to earlier releases too, which ignore them: a path outlives an upgrade.
             renewal = Renewal.begin(
                 terms.key, now, initiates=terms.outbound, agreed=terms.renews_keys
             )

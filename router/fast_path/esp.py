@@ -33,7 +33,7 @@ from weftnet.crypto.renewal import Key, Renewal
 from weftnet.linux.routes import route
 from weftnet.linux.xfrm import ANY_SPI, Association, Direction, Ipsec
 
-#: The time after a handover by which Weftnet neighbours have left the old router's associations.
+#: The time after a handover by which Weftnet neighbours have left the predecessor's associations.
 INHERITED_S: Final = scaled(120.0)
 
 
@@ -222,7 +222,7 @@ class EspManager:
     def take_over(self, connections: Iterable[Connection]) -> None:
         """Let the router encrypt on all connections taken over from another router.
 
-        New associations would get the same keys that the old router's may have used.
+        New associations would get the same keys that the predecessor's may have used.
         """
         for each in connections:
             if each.key:

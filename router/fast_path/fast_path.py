@@ -176,7 +176,7 @@ class FastPath:
         kernel = self.kernel
         kernel.maps.start_fdb_sync(self._datapath)
         for neighbour in self._table.neighbours.values():
-            # after a handover, neighbours go on with the old router's associations for a moment
+            # after a handover, neighbours go on with the predecessor's associations for a moment
             addr = neighbour.connection.addr
             if neighbour.connection.key and addr and kernel.esp_manager.admits_only_esp(addr):
                 self._datapath.set_vxlan(neighbour.forwarder, addr)

@@ -17,8 +17,9 @@ ones of its own. Weave Net does not reply to these, and may miss three (MAX_PROB
 While both ends have no frames, a link that is up needs no heartbeats, and its time-out stands
 still.
 
-These timers notice an old router's silence, and the loss of long packets. Any other fault is found
-much sooner by echoes (:mod:`weftnet.router.liveness`), which watch a link once it has been up.
+These timers notice the silence of a peer without echoes, and the loss of long packets. Any other
+fault is found much sooner by echoes (:mod:`weftnet.router.liveness`), which watch a link once it
+has been up.
 
 Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
 """

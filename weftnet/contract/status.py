@@ -111,7 +111,7 @@ class ConnectionRecord(_Record, frozen=True):
     error: str | None = None
     retry_at: str | None = None
     loss: float | None = None
-    #: In place of ``rtt_ms`` with an old router: the time until it acknowledges a probe.
+    #: In place of ``rtt_ms`` with a peer without echoes: the time until it acknowledges a probe.
     ack_ms: float | None = None
     #: Messages are encrypted and datagrams are not, since both ends trust the other's subnet.
     trusted: bool | None = None

@@ -44,7 +44,7 @@ void wn_ping_captured(const wn_tables *tables, wn_frame *frame)
         frame->relay = 1;
 }
 
-/* Both ends of a hop record it, since either may be an old router. The receiver's entry replaces the sender's. */
+/* Both ends of a hop record it, since either may be an older peer. The receiver's entry replaces the sender's. */
 static void record_hop(wn_frame *frame, const uint8_t *from, const uint8_t *to, int flags)
 {
     struct wn_ping *ping = header_of(frame);
@@ -113,7 +113,7 @@ void wn_ping_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
     frame->here = 1; /* for wn_oversize, which reports the bridge's MTU to the sender of a longer ping */
     if (frame->len > QUOTED_KIND_AT && frame->data[PROTOCOL_AT] == IPPROTO_ICMP) {
         take_error(dp, frame, now_s);
-    } else if (!ping || memcmp(ping->to, own_name(dp), WN_NAME_LEN) != 0) { /* an old router floods pings for itself */
+    } else if (!ping || memcmp(ping->to, own_name(dp), WN_NAME_LEN) != 0) { /* an older peer floods pings for itself */
         frame->deliver = 0;
         wn_count(dp, WN_C_DROP_PING, 1);
     } else if (ping->kind == WN_PING_REQUEST && (!mtu || frame->len <= mtu + WN_ETH_LEN)) {

@@ -64,7 +64,7 @@ void wn_notify_sender(wn_datapath *dp, wn_batch *batch, const wn_frame *frame, u
     uint8_t *out = batch->arena + WN_ICMP_AT + batch->icmp_used;
     batch->icmp_used += RARP_ROOM;
     memset(out, 0, RARP_LEN);
-    /* an old router floods on whatever is not for a MAC address of its own */
+    /* an older peer floods on whatever is not for a MAC address of its own */
     memcpy(out, wn_takes_directed(dp, frame->src_peer) ? wn_directed_mac : frame->data + WN_MAC_LEN, WN_MAC_LEN);
     memcpy(out + WN_MAC_LEN, frame->data, WN_MAC_LEN);
     memcpy(out + 2 * WN_MAC_LEN, rarp_request, sizeof rarp_request);

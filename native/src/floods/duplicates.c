@@ -131,7 +131,7 @@ void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms)
     if (copies) {
         wn_copy_count *from = find_count(copies, frame->from, (uint16_t)now_ms, window_ms);
         frame->deliver = from && is_new(copies, key, from, (uint32_t)now_ms);
-        /* An old router may pass two copies on, which would count as a repetition and could go round for ever. */
+        /* An older peer may pass two copies on, which would count as a repetition and could go round for ever. */
         const bool may_flood = frame->flood || (overlaps && !frame->here && source->n_hops > 0);
         frame->flood = may_flood && copies->unforwarded > 0;
         copies->unforwarded = (uint16_t)(copies->unforwarded - frame->flood);

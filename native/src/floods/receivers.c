@@ -94,7 +94,7 @@ void wn_receivers_check(wn_datapath *dp)
     for (uint16_t peer = 0; tables && peer < tables->n_peers; peer++) {
         if (listed[peer] || !tables->peers[peer].known || peer == tables->ourself)
             continue;
-        /* snooping ends when control finds that the peer has come back as an old router */
+        /* snooping ends when control finds that the peer has come back as an older peer */
         if (floods->took_directed[peer] && floods->settings.snoops && floods->n_unlisted < WN_RECEIVERS_MAX)
             floods->unlisted[floods->n_unlisted++] = peer;
         else
