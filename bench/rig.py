@@ -20,6 +20,7 @@ from typing import Self
 
 from pytest_benchmark.fixture import BenchmarkFixture
 
+from tests.native.batch_content import messages_of, put_captured, put_datagram
 from weftnet.base.ip import Family
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.native import lib
@@ -129,14 +130,14 @@ class Rig:
         """Fill the batch as if these frames had been read from a TAP."""
         self.batch.reset()
         for frame in frames:
-            if self.batch.put_captured(frame) < 0:
+            if put_captured(self.batch, frame) < 0:
                 raise ValueError("a batch does not hold that many frames")
 
     def fill_received(self, datagrams: list[tuple[bytes, str]]) -> None:
         """Fill the batch as if these datagrams had been received."""
         self.batch.reset()
         for data, address in datagrams:
-            if self.batch.put_datagram(data, address) < 0:
+            if put_datagram(self.batch, data, address) < 0:
                 raise ValueError("a batch does not hold that many datagrams")
 
     def received_frames(self) -> int:
@@ -146,7 +147,7 @@ class Rig:
 
     def encapsulated_frames(self) -> int:
         """Return the number of frames in the messages of the batch, sent or not."""
-        return sum(message.frames for message in self.batch.messages())
+        return sum(message.frames for message in messages_of(self.batch))
 
     def drops(self) -> dict[str, int]:
         """Return every drop counter that is not zero, by name."""

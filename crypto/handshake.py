@@ -5,7 +5,7 @@
 
 Each connection has a new key pair. An end knows that the other has the same password once the first
 sealed message opens, and not before. One session key serves both TCP messages and sleeve datagrams:
-their nonces are never equal (:mod:`weftnet.crypto.tcp`, :mod:`weftnet.crypto.session`).
+their nonces are never equal (:mod:`weftnet.crypto.tcp`, ``native/src/crypto/seal.c``).
 
 Ref: docs/protocol/mesh.md#session-key; Weave Net 2.8.1 mesh/crypto.go, formSessionKey.
 """
@@ -36,13 +36,6 @@ class KeyPair:
         """Make a key pair from the system's random numbers."""
         public, private = nacl.bindings.crypto_box_keypair()
         return cls(private=private, public=public)
-
-    @classmethod
-    def from_private(cls, private: bytes) -> Self:
-        """Return the pair of a known private key (32 bytes), for test vectors and recordings."""
-        if len(private) != KEY_LEN:
-            raise ValueError(f"a private key has {KEY_LEN} bytes, not {len(private)}")
-        return cls(private=private, public=nacl.bindings.crypto_scalarmult_base(private))
 
 
 def session_key(private: bytes, their_public: bytes, password: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """Handles of the C data path: batches, tables, the datapath itself.
 
 Each wrapper owns its C memory and frees it. ``.c`` is the raw handle: the stages pass it to C in
-one call per batch. The methods here are for configuration, reports and tests.
+one call per batch. The methods here are for configuration and reports.
 Ref: native/include/weft_datapath.h.
 """
 
@@ -18,7 +18,6 @@ from weftnet.base.ip import unpack
 from weftnet.native import ffi, lib
 
 VNET_LEN: Final = 10
-_COPY_MAX: Final = 128 * 1024
 _MAPPED: Final = bytes(10) + b"\xff\xff"
 
 
@@ -38,15 +37,6 @@ class Event(msgspec.Struct, frozen=True):
     body: int = 0
     renewal: bytes = b""
     by_stream: bool = False
-
-
-class Message(msgspec.Struct, frozen=True):
-    """A message that is ready to send, split into its datagrams; for fakes and tests."""
-
-    forwarder: int
-    df: bool
-    frames: int
-    datagrams: tuple[bytes, ...]
 
 
 class ForwarderStats(msgspec.Struct, frozen=True):
@@ -92,19 +82,6 @@ class Batch:
         """The errno of the last failed system call for this batch."""
         return int(lib.wn_batch_errno(self.c))
 
-    def put_captured(self, frame: bytes, vnet: bytes = b"") -> int:
-        """Add a frame as if it were captured; ``vnet`` is its 10-byte virtio-net header, or b""."""
-        header = vnet or ffi.NULL
-        return int(lib.wn_batch_put_captured(self.c, header, frame, len(frame)))
-
-    def put_datagram(
-        self, data: bytes, addr: str = "127.0.0.1", port: int = 6783, gso_size: int = 0
-    ) -> int:
-        """Add a datagram, or a GRO batch, as if it were received."""
-        return int(
-            lib.wn_batch_put_datagram(self.c, data, len(data), gso_size, addr_to_c(addr), port)
-        )
-
     def redirect(self, addr: str, port: int, ttl: int = 0) -> None:
         """Send the messages to this address instead of their forwarder's; ``ttl`` 0: as usual."""
         lib.wn_batch_redirect(self.c, addr_to_c(addr), port, ttl)
@@ -132,30 +109,6 @@ class Batch:
                     renewal=bytes(event.renewal) if event.renewal[0] else b"",
                 )
             )
-        return out
-
-    def messages(self) -> list[Message]:
-        """Return copies of all messages that are ready to send, split into their datagrams."""
-        out = []
-        info = ffi.new("wn_msg_info *")
-        buffer = ffi.new("uint8_t[]", _COPY_MAX)
-        for index in range(lib.wn_batch_msgs(self.c)):
-            lib.wn_batch_msg_info(self.c, index, info)
-            length = lib.wn_batch_msg_copy(self.c, index, buffer, _COPY_MAX)
-            data = bytes(ffi.buffer(buffer, length))
-            step = info.gso_size or max(len(data), 1)
-            datagrams = tuple(data[at : at + step] for at in range(0, len(data), step))
-            out.append(Message(info.forwarder, bool(info.df), info.frames, datagrams))
-        return out
-
-    def injects(self) -> list[tuple[bytes, bytes]]:
-        """Return copies of all frames for the bridge, each after its virtio-net header."""
-        out = []
-        vnet = ffi.new("uint8_t[]", VNET_LEN)
-        buffer = ffi.new("uint8_t[]", _COPY_MAX)
-        for index in range(lib.wn_batch_injects(self.c)):
-            length = lib.wn_batch_inject_copy(self.c, index, vnet, buffer, _COPY_MAX)
-            out.append((bytes(ffi.buffer(vnet, VNET_LEN)), bytes(ffi.buffer(buffer, length))))
         return out
 
 

@@ -9,7 +9,7 @@ stops forwarding and hands over:
 - each key with its sequence numbers, and the state of its renewal.
 
 The successor continues as the same router, and neither control nor neighbours notice the change.
-The old process ends only when the successor forwards, since frames on the fast path need its
+The predecessor ends only when the successor forwards, since frames on the fast path need its
 programs until then.
 
 A router with another format, address, port, bridge or capture gets no state: the predecessor ends,

@@ -125,8 +125,7 @@ class Retention:
                     retained.was_direct = False  # the detour works, the new connection not yet
                 retained.replaced_at = now
             if connection.overlaps and not retained.connection.overlaps:
-                # in an upgrade, the neighbour's new control drives the predecessor of its router
-                # for a while
+                # in an upgrade, the neighbour's new control drives the predecessor for a while
                 connections[name] = msgspec.structs.replace(connection, overlaps=False)
         return msgspec.structs.replace(desired, known=known, connections=connections)
 

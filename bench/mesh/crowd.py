@@ -37,10 +37,10 @@ import msgspec
 from anyio.abc import SocketStream, UDPSocket
 
 from bench.mesh.prepared import PORT, PreparedMesh
+from tests.crypto.session import SleeveSession
 from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
 from weftnet.contract.features import Feature
-from weftnet.crypto.session import SleeveSession
 from weftnet.ipam.options import CHANNEL as RING
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import frame

@@ -14,6 +14,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.micro.timing import Stage, run
 from bench.rig import BATCH_SIZES, FRAME_SIZES, OUR_MAC, OUR_NAME, Rig, mac_of, peer_name, udp_frame
+from tests.native.batch_content import put_datagram
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import set_key
 from weftnet.native import ffi, lib
@@ -83,7 +84,7 @@ def fill_gso_batches(rig: Rig, datagrams: list[bytes]) -> None:
     for at in range(0, len(datagrams), most):
         gso_batch = datagrams[at : at + most]
         if (
-            rig.batch.put_datagram(b"".join(gso_batch), gso_size=step if len(gso_batch) > 1 else 0)
+            put_datagram(rig.batch, b"".join(gso_batch), gso_size=step if len(gso_batch) > 1 else 0)
             < 0
         ):
             raise ValueError("a batch does not hold that many datagrams")

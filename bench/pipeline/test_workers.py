@@ -18,6 +18,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench.rig import OUR_MAC, OUR_NAME, mac_of, peer_name, record_rates
+from tests.native.batch_content import put_captured
 from weftnet.capture.tap import TapPort, open_tap
 from weftnet.contract.counters import COUNTER_NAMES, DROP_REASONS, Counter
 from weftnet.lab.namespaces import Namespaces
@@ -93,7 +94,7 @@ class Host:
         now_s = int(time.monotonic())
         for frame in frames:
             batch.reset()
-            batch.put_captured(frame[10:], frame[:10])
+            put_captured(batch, frame[10:], frame[:10])
             lib.wn_lookup(peer.c, batch.c, now_s)
             lib.wn_encap(peer.c, batch.c, now_s)
             lib.wn_seal(peer.c, batch.c)

@@ -190,8 +190,7 @@ class SleeveConnections:
                 self._repeat_state(name, sleeve, neighbour.connection)
             sleeve.forwarder.set_standby(now, on=neighbour.connection.standby)
             renewal = None if sleeve.keys is None else sleeve.keys.renewal
-            # not only at the beginning: an earlier release hands a connection over without this
-            # field
+            # also later: a predecessor of an earlier release hands over without this field
             if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
                 renewal.agreed, renewal.initiates = True, neighbour.connection.outbound
                 self._run_actions(name, sleeve, now)

@@ -16,6 +16,10 @@ SCALARS = load("gob_basics")["scalars"]
 COMPOSITES = {entry["what"]: entry for entry in load("gob_basics")["composites"]}
 
 
+def int_value(value: int) -> bytes:
+    return gob.message(gob.INT, b"\0" + gob.encode_int(value))
+
+
 def _scalar(vector: dict[str, Any]) -> Any:
     if vector["go_kind"] == "bytes":
         return bytes.fromhex(vector["value_hex"])
@@ -166,9 +170,9 @@ def test_wrong_kinds_are_refused() -> None:
     with pytest.raises(gob.GobError):
         gob.Decoder(gob.uint_value(1)).next_string()
     with pytest.raises(gob.GobError):
-        gob.Decoder(gob.bool_value(True)).next_uint()
+        gob.Decoder(gob.message(gob.BOOL, b"\0\1")).next_uint()
     with pytest.raises(gob.GobError):
-        gob.Decoder(gob.int_value(-1)).next_uint()
+        gob.Decoder(int_value(-1)).next_uint()
     with pytest.raises(gob.GobError):
         gob.string_map(gob.Decoder(gob.string_value("x")).next())
 
@@ -195,7 +199,7 @@ def test_damaged_real_streams_decode_or_raise_the_remote_error(data: st.DataObje
 
 @given(st.integers(-(1 << 63), (1 << 63) - 1))
 def test_signed_numbers_survive(value: int) -> None:
-    assert gob.Decoder(gob.int_value(value)).next() == value
+    assert gob.Decoder(int_value(value)).next() == value
 
 
 def test_no_peer_no_bytes() -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 
+from tests.native.batch_content import injects_of, put_captured
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 
@@ -38,7 +39,7 @@ class FakePort:
         count = 0
         while self._waiting and (burst or count == 0):
             vnet, frame = self._waiting[0]
-            if batch.put_captured(frame, vnet) < 0:
+            if put_captured(batch, frame, vnet) < 0:
                 break
             self._waiting.popleft()
             count += 1
@@ -46,7 +47,7 @@ class FakePort:
 
     def write(self, datapath: Datapath, batch: Batch) -> int:
         """Append copies of the batch's frames for the bridge to ``delivered``."""
-        injects = batch.injects()
+        injects = injects_of(batch)
         self.delivered += injects
         return len(injects)
 

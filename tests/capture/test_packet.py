@@ -10,6 +10,7 @@ from contextlib import contextmanager
 import pytest
 from pyroute2 import IPRoute
 
+from tests.native.batch_content import messages_of
 from tests.native.flows import Segment
 from tests.native.io.batches import delivering
 from tests.native.namespace import KernelSide, in_new_netns, no_ip6, set_up
@@ -49,7 +50,7 @@ def captured(world: World, port: PacketPort, count: int) -> list[bytes]:
         count -= got
         world.lookup(batch)
         lib.wn_encap(world.datapath.c, batch.c, world.now_s)
-        for message in batch.messages():
+        for message in messages_of(batch):
             for data in message.datagrams:
                 frames += [frame for _, _, frame in split_datagram(data)[1]]
     assert port.read(world.datapath, batch) == 0

@@ -15,6 +15,7 @@ import pytest
 import pytun
 from pyroute2 import IPRoute
 
+from tests.native.batch_content import messages_of
 from tests.native.flows import Segment
 from tests.native.io.batches import delivering
 from tests.native.namespace import KernelSide, in_new_netns, no_ip6, set_mtu, set_up
@@ -64,7 +65,7 @@ def leaving(world: World, port: TapPort, count: int) -> list[bytes]:
         count -= got
         world.lookup(batch)
         lib.wn_encap(world.datapath.c, batch.c, world.now_s)
-        for message in batch.messages():
+        for message in messages_of(batch):
             for data in message.datagrams:
                 frames += [frame for _, _, frame in split_datagram(data)[1]]
     return frames

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.crypto.key_pairs import pair_of
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.crypto.handshake import KeyPair, session_key
 
@@ -34,7 +35,7 @@ def test_both_ends_reach_the_recorded_key(name: str) -> None:
     password = bytes.fromhex(case["password_hex"])
     pairs = {}
     for side in "ab":
-        pairs[side] = KeyPair.from_private(bytes.fromhex(case[f"private_{side}"]))
+        pairs[side] = pair_of(bytes.fromhex(case[f"private_{side}"]))
         assert pairs[side].public.hex() == case[f"public_{side}"]
     for ours, theirs in ("ab", "ba"):
         key = session_key(pairs[ours].private, pairs[theirs].public, password)
@@ -49,8 +50,8 @@ def test_an_empty_password_is_no_password() -> None:
 
 
 def test_worked_example_of_the_specification() -> None:
-    dialer = KeyPair.from_private(bytes(range(1, 33)))
-    acceptor = KeyPair.from_private(bytes(range(33, 65)))
+    dialer = pair_of(bytes(range(1, 33)))
+    acceptor = pair_of(bytes(range(33, 65)))
     assert dialer.public.hex().startswith("07a37cbc142093c8b755dc1b10e86cb4")
     assert acceptor.public.hex().startswith("5869aff450549732cbaaed5e5df9b30a")
     assert (
@@ -77,8 +78,6 @@ def test_points_of_low_order_are_refused(point: str) -> None:
 def test_keys_of_another_length_are_refused(length: int) -> None:
     with pytest.raises(RemoteProtocolError, match=f"{length} bytes"):
         session_key(bytes(range(1, 33)), bytes(length), b"weave")
-    with pytest.raises(ValueError, match="32 bytes"):
-        KeyPair.from_private(bytes(length))
 
 
 def test_pairs_differ_and_hide_their_private_half() -> None:

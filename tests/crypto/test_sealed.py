@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from tests.native.batch_content import injects_of, messages_of, put_captured
 from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, Node, some_frames
 from weftnet.base.errors import CryptoError
 from weftnet.crypto.ciphers import Cipher
@@ -27,17 +28,17 @@ def test_takes_the_place_of_the_plain_box(cipher: Cipher) -> None:
     frames = some_frames(3, 500)
     batch, received = Batch(), Batch()
     for frame in frames:
-        batch.put_captured(frame)
+        put_captured(batch, frame)
     lib.wn_lookup(ours.datapath.c, batch.c, NOW_S)
     lib.wn_encap(ours.datapath.c, batch.c, NOW_S)
     sealer.seal(batch)
-    wire = b"".join(datagram for message in batch.messages() for datagram in message.datagrams)
+    wire = b"".join(datagram for message in messages_of(batch) for datagram in message.datagrams)
     assert (frames[0] in wire) == (cipher is Cipher.NONE)
     assert lib.wn_batch_transfer(batch.c, received.c, addr_to_c("127.0.0.1"), 6783) > 0
     opener.open(received)
     lib.wn_decap(theirs.datapath.c, received.c, NOW_S)
     lib.wn_coalesce(theirs.datapath.c, received.c, 0)
-    assert [frame for _, frame in received.injects()] == frames
+    assert [frame for _, frame in injects_of(received)] == frames
 
 
 @pytest.mark.parametrize("cipher", list(Cipher))
@@ -51,7 +52,7 @@ def test_a_heartbeat_of_our_own(cipher: Cipher) -> None:
     batch = Batch()
     put_records(ours.datapath, batch, FORWARDER, records, df=True)
     SealedBox(ours.datapath).seal(batch)
-    (message,) = batch.messages()
+    (message,) = messages_of(batch)
     assert message.df
     assert theirs.ingress([(message.datagrams[0], 0)]) == []
     (event,) = theirs.batch.events()

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weftnet.base.errors import DecryptError, NonceExhaustedError, ReplayError
+from tests.crypto.session import SEQUENCE_END, ReplayError, ReplayWindow, SleeveSession
+from weftnet.base.errors import DecryptError, NonceExhaustedError
 from weftnet.crypto.ciphers import Cipher
-from weftnet.crypto.session import SEQUENCE_END, ReplayWindow, SleeveSession
 
 NAME = b"\xce\x01\x00\x00\x00\x01"
 KEY = bytes(range(32))

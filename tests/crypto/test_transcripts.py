@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from tests.crypto.key_pairs import pair_of
+from tests.crypto.session import SleeveSession
 from weftnet.base.errors import DecryptError
-from weftnet.crypto.handshake import KeyPair, session_key
-from weftnet.crypto.session import SleeveSession
+from weftnet.crypto.handshake import session_key
 from weftnet.crypto.tcp import TcpOpener, TcpSealer
 
 SESSIONS: list[dict[str, Any]] = [
@@ -40,7 +41,7 @@ def test_keys(session: dict[str, Any]) -> None:
     password = session["password"].encode()
     for connection in connections_of(session):
         for own, other in (("outbound", "inbound"), ("inbound", "outbound")):
-            pair = KeyPair.from_private(bytes.fromhex(connection[f"{own}_private_key"]))
+            pair = pair_of(bytes.fromhex(connection[f"{own}_private_key"]))
             assert pair.public.hex() == connection[f"{own}_public_key"]
             public = bytes.fromhex(connection[f"{other}_public_key"])
             assert session_key(pair.private, public, password).hex() == connection["session_key"]

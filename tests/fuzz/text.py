@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from tests.policy.manifests import read_manifests
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.names import Mac, PeerName, parse_nickname
@@ -19,7 +20,6 @@ from weftnet.control.password import find_password
 from weftnet.kube_api.reflector import ListParser
 from weftnet.mesh.dialer import parse_peer_text
 from weftnet.mesh.endpoints import same_spelling, split_addr
-from weftnet.policy.files.manifests import read_manifests
 from weftnet.policy.queries.cluster import Cluster
 from weftnet.policy.queries.explain import explain
 from weftnet.policy.queries.grid import picture

@@ -13,6 +13,8 @@ from typing import Any
 import msgspec
 
 from tests.api import views
+from tests.crypto.key_pairs import pair_of
+from tests.crypto.session import SleeveSession
 from tests.fuzz.source import Source, either_way, error_text
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
@@ -30,9 +32,8 @@ from weftnet.control.floods import (
 from weftnet.control.ping import frames as ping_frames
 from weftnet.control.ping.network import Network
 from weftnet.crypto.ciphers import Cipher, choose
-from weftnet.crypto.handshake import KeyPair, session_key
+from weftnet.crypto.handshake import session_key
 from weftnet.crypto.renewal import LIFETIME_S, Renewal
-from weftnet.crypto.session import SleeveSession
 from weftnet.crypto.tcp import TcpOpener, TcpSealer
 from weftnet.ipam import wire as ipam_wire
 from weftnet.ipam.address import Cidr
@@ -69,8 +70,8 @@ from weftnet.policy.watch.wire import decode as decode_denials
 KEY = bytes(range(32))
 PASSWORD = b"fuzzing, not guessing"
 #: Fixed, so that both readings of a stream meet the same peer.
-OURS = KeyPair.from_private(bytes(range(1, 33)))
-THEIRS = KeyPair.from_private(bytes(range(2, 34)))
+OURS = pair_of(bytes(range(1, 33)))
+THEIRS = pair_of(bytes(range(2, 34)))
 US = PeerName.from_int(0xCE0100000001)
 FEATURES = Features(US, "host1", 1, 2, 3, False, ("sleeve",))
 

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.crypto.key_pairs import pair_of
 from tests.golden import load
 from weftnet.base.errors import CryptoError, PasswordMismatchError, RemoteProtocolError
 from weftnet.base.go import gob
 from weftnet.contract.features import Feature
-from weftnet.crypto.handshake import KeyPair
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.intro import (
     FEATURES_LEN_MAX,
@@ -39,7 +39,7 @@ def _intro(session: dict[str, Any], side: str) -> Intro:
         Features.from_map(mine["features_sent"]),
         outbound=side == "outbound",
         password=mine["password"].encode() if mine["password"] else None,
-        keys=KeyPair.from_private(bytes.fromhex(private)) if private else None,
+        keys=pair_of(bytes.fromhex(private)) if private else None,
         versions=(mine["min_version"], mine["max_version"]),
     )
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from tests.crypto.key_pairs import pair_of
 from tests.golden import load
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
@@ -61,7 +62,7 @@ def _features(connection: dict[str, Any], side: str) -> Features:
 
 def _keys(connection: dict[str, Any], side: str) -> KeyPair | None:
     private = connection.get(f"{side}_private_key")
-    return KeyPair.from_private(bytes.fromhex(private)) if private else None
+    return pair_of(bytes.fromhex(private)) if private else None
 
 
 @pytest.mark.parametrize(("session", "connection", "side"), RECORDED)

@@ -110,7 +110,14 @@ def test_an_unknown_format_is_refused(version: bytes | None) -> None:
 
 @pytest.mark.parametrize("key", ["ring", "peername", "directPeers", "ownedAddresses"])
 @pytest.mark.parametrize(
-    "value", [b"", b"\xff", gob.bytes_value(b"x"), gob.int_value(-3), gob.uint_value(1 << 60)]
+    "value",
+    [
+        b"",
+        b"\xff",
+        gob.bytes_value(b"x"),
+        gob.message(gob.INT, b"\0" + gob.encode_int(-3)),
+        gob.uint_value(1 << 60),
+    ],
 )
 def test_values_of_the_wrong_type_are_refused(key: str, value: bytes) -> None:
     with pytest.raises(gob.GobError):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.native.batch_content import injects_of, messages_of, put_captured, put_datagram
 from tests.native.world import (
     World,
     captured_batch,
@@ -26,14 +27,14 @@ SLOTS = 64
 def test_a_fresh_batch_is_empty() -> None:
     batch = Batch()
     assert lib.wn_batch_frames(batch.c) == 0
-    assert (batch.messages(), batch.injects(), batch.events(), batch.errno) == ([], [], [], 0)
+    assert (messages_of(batch), injects_of(batch), batch.events(), batch.errno) == ([], [], [], 0)
 
 
 def test_captured_frames_end_with_the_frame_table() -> None:
     batch = Batch()
     for _ in range(FRAME_TABLE):
-        assert batch.put_captured(frame_of(1, 2)) == lib.WN_OK
-    assert batch.put_captured(frame_of(1, 2)) == lib.WN_ERR_FULL
+        assert put_captured(batch, frame_of(1, 2)) == lib.WN_OK
+    assert put_captured(batch, frame_of(1, 2)) == lib.WN_ERR_FULL
     assert lib.wn_batch_frames(batch.c) == FRAME_TABLE
 
 
@@ -41,24 +42,24 @@ def test_captured_bytes_end_with_the_arena() -> None:
     batch = Batch()
     frame = bytes(65_000)
     count = 0
-    while batch.put_captured(frame) == lib.WN_OK:
+    while put_captured(batch, frame) == lib.WN_OK:
         count += 1
     assert 60 <= count <= 64
-    assert batch.put_captured(b"x" * 60) in (lib.WN_OK, lib.WN_ERR_FULL)
+    assert put_captured(batch, b"x" * 60) in (lib.WN_OK, lib.WN_ERR_FULL)
 
 
 def test_a_frame_longer_than_any_is_refused() -> None:
     batch = Batch()
-    assert batch.put_captured(bytes(65_535 + 64)) == lib.WN_OK
-    assert batch.put_captured(bytes(65_535 + 65)) == lib.WN_ERR_RANGE
+    assert put_captured(batch, bytes(65_535 + 64)) == lib.WN_OK
+    assert put_captured(batch, bytes(65_535 + 65)) == lib.WN_ERR_RANGE
 
 
 def test_datagrams_end_with_the_receive_slots() -> None:
     batch = Batch()
-    assert batch.put_datagram(bytes(65_536)) == lib.WN_ERR_RANGE
+    assert put_datagram(batch, bytes(65_536)) == lib.WN_ERR_RANGE
     for _ in range(SLOTS):
-        assert batch.put_datagram(bytes(65_535)) == lib.WN_OK
-    assert batch.put_datagram(b"") == lib.WN_ERR_FULL
+        assert put_datagram(batch, bytes(65_535)) == lib.WN_OK
+    assert put_datagram(batch, b"") == lib.WN_ERR_FULL
 
 
 def test_indices_outside_are_refused() -> None:
@@ -95,7 +96,7 @@ def test_reset_forgets_everything() -> None:
     lib.wn_encap(world.datapath.c, batch.c, world.now_s)
     batch.more_frames = batch.more_relay = True
     batch.reset()
-    assert (lib.wn_batch_frames(batch.c), batch.messages()) == (0, [])
+    assert (lib.wn_batch_frames(batch.c), messages_of(batch)) == (0, [])
     assert not batch.more_frames
     assert not batch.more_relay
     assert world.lookup(batch) == 0
@@ -126,11 +127,11 @@ def test_transfer_moves_messages_once_and_in_order() -> None:
     source = captured_batch(*(frame_of(1, 2, bytes([n]) * 600) for n in range(8)))
     world.lookup(source)
     lib.wn_encap(world.datapath.c, source.c, world.now_s)
-    messages = [message for message in source.messages() if message.forwarder == 101]
+    messages = [message for message in messages_of(source) if message.forwarder == 101]
     assert sum(len(message.datagrams) for message in messages) > 1
     sink = Batch()
     count = lib.wn_batch_transfer(source.c, sink.c, addr_to_c("127.0.0.1"), 1234)
-    assert count == len(source.messages())
+    assert count == len(messages_of(source))
     assert lib.wn_batch_transfer(source.c, sink.c, addr_to_c("127.0.0.1"), 1234) == 0
     outcome = there.ingress(sink, join=False)
     # both neighbours' copies went the same way; only those for peer 1 are for the node there
@@ -143,9 +144,9 @@ def test_transfer_stops_when_the_receiver_is_full() -> None:
     world.lookup(source)
     more = lib.wn_encap(world.datapath.c, source.c, world.now_s)
     assert more & lib.WN_MORE
-    sent = len(source.messages())
+    sent = len(messages_of(source))
     sink = Batch()
-    assert sink.put_datagram(b"") == lib.WN_OK
+    assert put_datagram(sink, b"") == lib.WN_OK
     assert lib.wn_batch_transfer(source.c, sink.c, addr_to_c(""), 0) == min(sent, SLOTS - 1)
     assert lib.wn_batch_transfer(source.c, Batch().c, addr_to_c(""), 0) == sent - min(
         sent, SLOTS - 1

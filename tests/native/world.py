@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from tests.native.batch_content import Message, injects_of, messages_of, put_captured, put_datagram
 from weftnet.base.ip import Family
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.native import ffi, lib
-from weftnet.native.datapath import Batch, Datapath, Event, Message, Tables
+from weftnet.native.datapath import Batch, Datapath, Event, Tables
 from weftnet.native.sockets import SocketPair, sockets_to_c
 
 FORWARDER_BASE = 100
@@ -239,7 +240,7 @@ class World:
         named = {self.name(peer): peer for peer in self.neighbours}
         for data in datagrams:
             addr = address_of(named.get(data[:6], 1) if sender is None else sender)
-            assert batch.put_datagram(data, addr, PORT, gso_size) == lib.WN_OK
+            assert put_datagram(batch, data, addr, PORT, gso_size) == lib.WN_OK
         return self.ingress(batch, join=join)
 
     def ingress(self, batch: Batch, *, join: bool = True) -> Outcome:
@@ -250,7 +251,7 @@ class World:
             outcome.events += batch.events()
             outcome.rounds += 1
             lib.wn_coalesce(self.datapath.c, batch.c, lib.WN_JOIN_ALL if join else 0)
-            outcome.injects += batch.injects()
+            outcome.injects += injects_of(batch)
             rounds = outcome.rounds
             self._encap(batch, outcome)
             outcome.rounds = max(rounds, outcome.rounds - rounds)
@@ -261,10 +262,10 @@ class World:
         while True:
             got = lib.wn_encap(self.datapath.c, batch.c, self.now_s)
             outcome.rounds += 1
-            messages = batch.messages()
+            messages = messages_of(batch)
             assert got & ~lib.WN_MORE == len(messages)
             outcome.messages += messages
-            outcome.injects += batch.injects()
+            outcome.injects += injects_of(batch)
             if not got & lib.WN_MORE:
                 return outcome
             assert messages, "work left behind, but nothing done"
@@ -280,7 +281,7 @@ def captured_batch(*frames: Captured) -> Batch:
     batch = Batch()
     for item in frames:
         header, frame = item if isinstance(item, tuple) else (b"", item)
-        assert batch.put_captured(frame, header) == lib.WN_OK
+        assert put_captured(batch, frame, header) == lib.WN_OK
     return batch
 
 

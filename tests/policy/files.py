@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
+from tests.policy.manifests import read_manifests
 from tests.policy.world import policy
 from weftnet.base.errors import ConfigError
-from weftnet.policy.files.manifests import read_manifests
 from weftnet.policy.files.records import Manifests
 
 GOOD = policy("podSelector: {}", "good")

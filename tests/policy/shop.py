@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from weftnet.policy.files.manifests import read_manifests
+from tests.policy.manifests import read_manifests
 from weftnet.policy.queries.cluster import Cluster
 from weftnet.policy.rules.modes import Modes
 

@@ -12,10 +12,11 @@ import pytest
 import yaml
 
 from tests.policy.files import GOOD, as_json, read, refusal
+from tests.policy.manifests import all_namespaces, network_pods, read_manifests
 from tests.policy.world import policy
 from weftnet.base.errors import ConfigError
 from weftnet.policy.files.json_reader import read_documents
-from weftnet.policy.files.manifests import ManifestReader, read_manifests
+from weftnet.policy.files.manifests import ManifestReader
 from weftnet.policy.files.records import Service, ServicePort
 
 POD = "kind: Pod\nmetadata:\n  name: a\n"
@@ -61,7 +62,7 @@ def test_a_list_as_kubectl_exports_it() -> None:
     ]
     found = read_manifests({"f.json": json.dumps({"kind": "List", "items": items}).encode()})
     assert [str(each) for each in found.policies] == ["NetworkPolicy x/a"]
-    assert found.network_pods["x/a"].addresses == ("10.32.0.1",)
+    assert network_pods(found)["x/a"].addresses == ("10.32.0.1",)
     assert found.namespaces["x"]["team"] == "one"
 
 
@@ -73,11 +74,11 @@ def test_workloads_stand_for_their_pods() -> None:
     job += f"spec: {{jobTemplate: {{spec: {{template: {template}}}}}}}\n"
     found = read_manifests({"f.yaml": (GOOD + deployment + job).encode()})
     assert (
-        found.network_pods["default/db"].labels
-        == found.network_pods["x/job"].labels
+        network_pods(found)["default/db"].labels
+        == network_pods(found)["x/job"].labels
         == {"app": "db"}
     )
-    assert found.network_pods["default/db"].ports[0].number == 5432
+    assert network_pods(found)["default/db"].ports[0].number == 5432
 
 
 @pytest.mark.parametrize(
@@ -296,7 +297,7 @@ def test_the_namespace_is_for_objects_without_one() -> None:
         "NetworkPolicy shop/b",
     ]
     assert found.policies[1].subject.namespace == "shop"
-    assert (found.defaulted, found.namespaces, [*found.all_namespaces]) == (2, {}, ["shop", "x"])
+    assert (found.defaulted, found.namespaces, [*all_namespaces(found)]) == (2, {}, ["shop", "x"])
     with pytest.raises(ConfigError, match='--namespace: "Shop" is not a valid name'):
         read(GOOD, namespace="Shop")
 

@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from tests.policy.chance import ALIASES, OWN, PORTS, Chance
+from tests.policy.manifests import read_manifests
 from tests.policy.shop import CLOSED, admin, cluster_of, namespace, netpol, pod, workload
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
-from weftnet.policy.files.manifests import read_manifests
 from weftnet.policy.queries import matrix
 from weftnet.policy.queries.cluster import Cluster, Member, decode_cluster, encode_cluster
 from weftnet.policy.queries.grid import picture, table

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import textwrap
 
-from weftnet.policy.files.manifests import read_manifests
+from tests.policy.manifests import all_namespaces, network_pods, read_manifests
 from weftnet.policy.files.records import Manifests
 from weftnet.policy.rules.evaluator import Connection, Decision, End, Rules, decide
 from weftnet.policy.rules.labels import NAME_LABEL
@@ -29,8 +29,8 @@ class World:
         text = re.sub(r"(?<=[ \[])y(?=[,}\]\n])", '"y"', textwrap.dedent(text))
         self.read: Manifests = read_manifests({"policies.yaml": text.encode()})
         self.pods = {f"{space}/{one}": pod(f"{space}/{one}") for space in "xyz" for one in "abc"}
-        self.pods |= self.read.network_pods
-        self.namespaces = self.read.all_namespaces
+        self.pods |= network_pods(self.read)
+        self.namespaces = all_namespaces(self.read)
         for name in "xyz":
             self.namespaces[name] = {NAME_LABEL: name, "ns": name, **self.namespaces.get(name, {})}
         self.nodes = list(self.read.nodes.values())

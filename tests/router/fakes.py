@@ -9,9 +9,10 @@ from dataclasses import dataclass
 import anyio
 import anyio.lowlevel
 
+from tests.native.batch_content import Message, messages_of, put_datagram
 from weftnet.contract.ipc import Delta, Snapshot
 from weftnet.native import lib
-from weftnet.native.datapath import Batch, Datapath, Message
+from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.peer_table import PeerTable
 
 
@@ -43,7 +44,7 @@ class FakeSocket:
         count = 0
         while self.inbox:
             arrival = self.inbox[0]
-            code = batch.put_datagram(arrival.data, arrival.addr, arrival.port, arrival.gso_size)
+            code = put_datagram(batch, arrival.data, arrival.addr, arrival.port, arrival.gso_size)
             if code == lib.WN_ERR_FULL:
                 break
             assert code == lib.WN_OK
@@ -55,7 +56,7 @@ class FakeSocket:
         """All messages, or none if full."""
         if self.full:
             return False
-        for message in batch.messages():
+        for message in messages_of(batch):
             self._on_message(message)
         return True
 

@@ -6,6 +6,7 @@ import copy
 
 import msgspec
 
+from tests.native.batch_content import messages_of, put_datagram
 from tests.native.world import BROADCAST, captured_batch, datagram, frame_of, record, split_datagram
 from tests.router.fakes import apply
 from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
@@ -65,7 +66,7 @@ class Router:
         lib.wn_encap(self.datapath.c, batch.c, NOW_S)
         return [
             (self.table.neighbour_of_forwarder(message.forwarder), to)
-            for message in batch.messages()
+            for message in messages_of(batch)
             for data in message.datagrams
             for _, to, _ in split_datagram(data)[1]
         ]
@@ -75,7 +76,7 @@ class Router:
         batch = Batch()
         neighbour = self.table.neighbour(sender)
         addr = "" if neighbour is None else self.datapath.forwarder_stats(neighbour.forwarder).addr
-        batch.put_datagram(datagram(sender, record(src, self.table.name, frame_of(mac, 1))), addr)
+        put_datagram(batch, datagram(sender, record(src, self.table.name, frame_of(mac, 1))), addr)
         return bool(lib.wn_decap(self.datapath.c, batch.c, NOW_S))
 
     def fdb(self) -> dict[bytes, bytes]:

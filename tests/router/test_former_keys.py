@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.native.batch_content import messages_of, put_datagram
 from tests.native.world import BROADCAST, captured_batch, frame_of, record
 from tests.router.tables import NOW_S, P1, P2, Router, connection, peer
 from weftnet.contract.ipc import BroadcastRoute, Snapshot, UnicastRoute
@@ -43,12 +44,12 @@ class End(Router):
 
     def opens(self, datagram: bytes) -> bool:
         batch = Batch()
-        batch.put_datagram(datagram, "10.0.0.9")
+        put_datagram(batch, datagram, "10.0.0.9")
         return bool(lib.wn_open(self.datapath.c, batch.c))
 
     def _sealed(self, batch: Batch) -> bytes:
         SealedBox(self.datapath).seal(batch)
-        return batch.messages()[0].datagrams[0]
+        return messages_of(batch)[0].datagrams[0]
 
 
 @pytest.fixture

@@ -13,6 +13,7 @@ from functools import partial
 import anyio
 import pytest
 
+from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
 from tests.native.world import World, datagram, frame_of, record
 from tests.router.fakes import FakeSocket, apply
 from tests.router.tables import P1, US
@@ -20,7 +21,7 @@ from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
 from weftnet.contract.overlays import LinkState
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
-from weftnet.native.datapath import Batch, Datapath, Message
+from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.liveness import Liveness
 from weftnet.router.peer_table import PeerTable
 
@@ -68,21 +69,21 @@ class End:
 
     def receive(self, data: bytes) -> None:
         self.batch.reset()
-        self.batch.put_datagram(data)
+        put_datagram(self.batch, data)
         lib.wn_decap(self.datapath.c, self.batch.c, 0)
         assert not self.batch.events(), "an echo must not need Python"
         self._transmit()
 
     def send_frames(self, per_s: float) -> None:
         self.batch.reset()
-        self.batch.put_captured(b"\xff" * 6 + b"\2" + self.name[1:] + b"\x88\xb5" + bytes(50))
+        put_captured(self.batch, b"\xff" * 6 + b"\2" + self.name[1:] + b"\x88\xb5" + bytes(50))
         lib.wn_lookup(self.datapath.c, self.batch.c, 0)
         self._transmit()
         self.wire.later(1 / per_s, self, partial(self.send_frames, per_s))
 
     def _transmit(self) -> None:
         lib.wn_encap(self.datapath.c, self.batch.c, 0)
-        for message in self.batch.messages():
+        for message in messages_of(self.batch):
             self.send(message)
 
     def until(self, state: LinkState) -> float:

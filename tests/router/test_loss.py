@@ -11,12 +11,13 @@ from functools import partial
 
 import pytest
 
+from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
 from tests.router.fakes import FakeSocket, apply
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
 from weftnet.contract.overlays import LinkState
 from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
-from weftnet.native.datapath import Batch, Datapath, Message
+from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.liveness import LinkStatus, Liveness
 from weftnet.router.peer_table import PeerTable
 
@@ -67,7 +68,7 @@ class Host:
 
     def send_frame(self, length: int = 64) -> None:
         self.batch.reset()
-        self.batch.put_captured(b"\xff" * 6 + b"\2" * 6 + b"\x88\xb5" + bytes(length - 14))
+        put_captured(self.batch, b"\xff" * 6 + b"\2" * 6 + b"\x88\xb5" + bytes(length - 14))
         lib.wn_lookup(self.datapath.c, self.batch.c, 0)
         self._transmit()
 
@@ -92,13 +93,13 @@ class Host:
 
     def _receive(self, data: bytes) -> None:
         self.batch.reset()
-        self.batch.put_datagram(data)
+        put_datagram(self.batch, data)
         lib.wn_decap(self.datapath.c, self.batch.c, 0)
         self._transmit()
 
     def _transmit(self) -> None:
         lib.wn_encap(self.datapath.c, self.batch.c, 0)
-        for message in self.batch.messages():
+        for message in messages_of(self.batch):
             self._send(message)
 
 

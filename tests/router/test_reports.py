@@ -8,6 +8,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
+from tests.native.batch_content import put_captured, put_datagram
 from tests.router.fakes import FakeSocket, apply
 from tests.router.tables import P1, P2, US
 from weftnet.contract.ipc import (
@@ -72,7 +73,7 @@ class Node:
 
     def receive(self, frame: bytes, addr: str = HOME) -> None:
         self._batch.reset()
-        self._batch.put_datagram(P1 + P1 + US + len(frame).to_bytes(2, "big") + frame, addr, 6783)
+        put_datagram(self._batch, P1 + P1 + US + len(frame).to_bytes(2, "big") + frame, addr, 6783)
         lib.wn_decap(self.datapath.c, self._batch.c, int(self.now))
 
     def run(self, seconds: float) -> None:
@@ -80,7 +81,7 @@ class Node:
             self.now += 0.1
             lib.wn_echoes_set_clock(self.datapath.c, round(self.now * 1e6))
             self._batch.reset()
-            self._batch.put_captured(FRAME)
+            put_captured(self._batch, FRAME)
             lib.wn_lookup(self.datapath.c, self._batch.c, 0)
             lib.wn_encap(self.datapath.c, self._batch.c, 0)
             self.connections.liveness.tick()

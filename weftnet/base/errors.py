@@ -86,10 +86,6 @@ class DecryptError(CryptoError):
     """A sealed message that does not open: altered in transit, or sealed with another key."""
 
 
-class ReplayError(CryptoError):
-    """An authentic message whose sequence number was used before, or lies before the window."""
-
-
 class NonceExhaustedError(CryptoError):
     """The end of a key's nonces: the connection needs a new key."""
 

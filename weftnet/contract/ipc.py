@@ -518,7 +518,7 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     silences: int = 0
     flaps: int = 0
     #: The share of recent echoes without a response, from 0 to 1, on the overlay that ``overlay``
-    #: names. It is that of round trips, like ping's. None: too few echoes, or none.
+    #: names. It is that of round trips, like ping's. None: too few echoes.
     loss: float | None = None
     #: The link has lost a large share for ten seconds, and frames take another route if there is a
     #: better one. ``degraded`` then says so. Lossy VXLAN beside a sleeve is in ``not_fast`` alone.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from bench.rig import udp_frame
+from tests.native.batch_content import injects_of, messages_of, put_captured, put_datagram
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath, Tables
@@ -42,14 +43,14 @@ class Node:
         """Return the sealed messages for captured frames: (DF channel, datagrams) of each."""
         self.batch.reset()
         for frame in frames:
-            assert self.batch.put_captured(frame) == lib.WN_OK
+            assert put_captured(self.batch, frame) == lib.WN_OK
         lib.wn_lookup(self.datapath.c, self.batch.c, NOW_S)
         out = []
         more = lib.WN_MORE
         while more:
             more = lib.wn_encap(self.datapath.c, self.batch.c, NOW_S) & lib.WN_MORE
             left = lib.wn_seal(self.datapath.c, self.batch.c)
-            messages = self.batch.messages()
+            messages = messages_of(self.batch)
             assert len(messages) == left
             out += [(message.df, message.datagrams) for message in messages]
         return out
@@ -58,7 +59,7 @@ class Node:
         """Return the frames for the bridge from received (GRO batch, datagram size or 0)."""
         self.batch.reset()
         for data, gso_size in gso_batches:
-            assert self.batch.put_datagram(data, gso_size=gso_size) == lib.WN_OK
+            assert put_datagram(self.batch, data, gso_size=gso_size) == lib.WN_OK
         if opening:
             lib.wn_open(self.datapath.c, self.batch.c)
         out = []
@@ -66,7 +67,7 @@ class Node:
         while more:
             more = lib.wn_decap(self.datapath.c, self.batch.c, NOW_S) & lib.WN_MORE
             lib.wn_coalesce(self.datapath.c, self.batch.c, 0)
-            out += [frame for _, frame in self.batch.injects()]
+            out += [frame for _, frame in injects_of(self.batch)]
         return out
 
     def count(self, counter: Counter) -> int:

@@ -19,6 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bench.rig import udp_frame
+from tests.native.batch_content import messages_of, put_captured
 from tests.native.crypto.nodes import (
     CIPHERS,
     FORWARDER,
@@ -311,7 +312,7 @@ def test_no_message_survives_a_change_of_keys(cipher: int) -> None:
 
     def packed() -> None:
         batch.reset()
-        batch.put_captured(some_frames(1, 300)[0])
+        put_captured(batch, some_frames(1, 300)[0])
         lib.wn_lookup(handle, batch.c, NOW_S)
         assert lib.wn_encap(handle, batch.c, NOW_S) == 1
 
@@ -324,7 +325,7 @@ def test_no_message_survives_a_change_of_keys(cipher: int) -> None:
     packed()
     node.set_key(None, lib.WN_CIPHER_NONE, outbound=True)
     assert lib.wn_seal(handle, batch.c) == 0
-    assert batch.messages() == []
+    assert messages_of(batch) == []
     assert node.count(Counter.DROP_KEY_CHANGED) == 3
     packed()
     assert lib.wn_seal(handle, batch.c) == 1
@@ -359,8 +360,8 @@ def test_sealing_twice_is_sealing_once() -> None:
     dialler, acceptor = pair(lib.WN_CIPHER_SECRETBOX)
     frames = some_frames(3, 400)
     dialler.egress(frames)
-    assert lib.wn_seal(dialler.datapath.c, dialler.batch.c) == len(dialler.batch.messages())
-    again = [(message.df, message.datagrams) for message in dialler.batch.messages()]
+    assert lib.wn_seal(dialler.datapath.c, dialler.batch.c) == len(messages_of(dialler.batch))
+    again = [(message.df, message.datagrams) for message in messages_of(dialler.batch)]
     assert acceptor.ingress(as_gso_batches(again)) == frames
 
 
@@ -377,7 +378,7 @@ def test_special_frames_of_our_own(cipher: int) -> None:
         )
         assert put == lib.WN_OK
         assert lib.wn_seal(dialler.datapath.c, dialler.batch.c) == 1
-        ((message,),) = [dialler.batch.messages()]
+        ((message,),) = [messages_of(dialler.batch)]
         assert len(message.datagrams[0]) == 44 + frame_len
         acceptor.ingress([(message.datagrams[0], 0)])
         (event,) = acceptor.batch.events()
@@ -399,11 +400,11 @@ def test_two_threads_never_share_a_number(cipher: int) -> None:
         for _ in range(50):
             batch.reset()
             for frame in frames:
-                batch.put_captured(frame)
+                put_captured(batch, frame)
             lib.wn_lookup(node.datapath.c, batch.c, NOW_S)
             lib.wn_encap(node.datapath.c, batch.c, NOW_S)
             lib.wn_seal(node.datapath.c, batch.c)
-            for message in batch.messages():
+            for message in messages_of(batch):
                 sent[which] += len(message.datagrams)
                 fields[which] |= {datagram[6:14] for datagram in message.datagrams}
 

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.native.batch_content import put_datagram
 from tests.native.packets.records import vector_frame
 from tests.native.world import (
     BROADCAST,
@@ -180,7 +181,7 @@ def test_only_neighbours_may_speak(sender: bytes) -> None:
 def test_without_tables_nobody_may_speak() -> None:
     datapath, batch = Datapath(), Batch()
     data = datagram(1, record(1, 0, frame_of(1, 2)))
-    batch.put_datagram(data)
+    put_datagram(batch, data)
     assert lib.wn_decap(datapath.c, batch.c, 1000) == 0
     counted = {
         name: count for name, count in zip(COUNTER_NAMES, datapath.counters(), strict=True) if count

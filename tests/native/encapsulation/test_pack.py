@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.native import wire
+from tests.native.batch_content import messages_of
 from tests.native.encapsulation.frames import THEIRS, ip4_frame, world_of
 from tests.native.packets.records import vector_frame
 from tests.native.world import (
@@ -300,4 +301,4 @@ def test_the_messages_of_a_batch_are_gone_when_it_is_encapsulated_again() -> Non
     world.lookup(batch)
     assert lib.wn_encap(world.datapath.c, batch.c, world.now_s) == 1
     assert lib.wn_encap(world.datapath.c, batch.c, world.now_s) == 0
-    assert batch.messages() == []
+    assert messages_of(batch) == []

@@ -6,6 +6,7 @@ import socket
 from dataclasses import dataclass
 from typing import Any
 
+from tests.native.batch_content import put_datagram
 from tests.native.world import World, captured_batch, datagram, forwarder_of, name_of, record
 from weftnet.base.ip import Family
 from weftnet.native import lib
@@ -16,7 +17,7 @@ from weftnet.native.sockets import SocketPair, sockets_to_c
 def delivering(world: World, *frames: bytes) -> Batch:
     """Return a batch whose frames are ready to be written to the port."""
     batch = Batch()
-    assert batch.put_datagram(datagram(1, *(record(1, 0, frame) for frame in frames))) == lib.WN_OK
+    assert put_datagram(batch, datagram(1, *(record(1, 0, frame) for frame in frames))) == lib.WN_OK
     lib.wn_decap(world.datapath.c, batch.c, world.now_s)
     lib.wn_coalesce(world.datapath.c, batch.c, lib.WN_JOIN_ALL)
     world.counted()

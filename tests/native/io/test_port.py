@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import pytest
 
+from tests.native.batch_content import injects_of, messages_of
 from tests.native.flows import Segment
 from tests.native.io.batches import delivering
 from tests.native.world import (
@@ -68,7 +69,7 @@ def test_frames_come_with_their_virtio_headers(ends: Ends) -> None:
     world = World(2, mtu=60_000)
     world.lookup(batch)
     lib.wn_encap(world.datapath.c, batch.c, world.now_s)
-    assert sum(message.frames for message in batch.messages()) == 1 + 3
+    assert sum(message.frames for message in messages_of(batch)) == 1 + 3
 
 
 def test_nothing_there(ends: Ends) -> None:
@@ -224,7 +225,7 @@ def test_frames_of_a_refused_super_frame_are_written_one_by_one(
     frames = [piece.frame() for piece in segment.changed(vlans=vlans).cut(900)]
     world = World(2)
     batch = delivering(world, *frames)
-    assert len(batch.injects()) == 1
+    assert len(injects_of(batch)) == 1
     assert write(world, batch, port) == 1
     port.shutdown(socket.SHUT_WR)
     reader.join()
@@ -233,9 +234,9 @@ def test_frames_of_a_refused_super_frame_are_written_one_by_one(
     assert counted.pop("delivered_bytes") == sum(map(len, frames))
     assert counted == {"delivered_frames": len(frames), "refused_joins": 1}
     # from now on they are not joined
-    assert len(delivering(world, *frames).injects()) == len(frames)
+    assert len(injects_of(delivering(world, *frames))) == len(frames)
     others = Segment(tcp=not tcp, version=version, payload=bytes(3000), dst=mac_of(OURS)).cut(900)
-    assert len(delivering(world, *[piece.frame() for piece in others]).injects()) == 1
+    assert len(injects_of(delivering(world, *[piece.frame() for piece in others]))) == 1
 
 
 def test_joining_is_tried_again(narrow: tuple[socket.socket, Reader]) -> None:

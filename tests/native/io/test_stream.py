@@ -10,6 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.native.batch_content import messages_of
 from tests.native.io.streams import framed, read_datagram, tcp_pair
 from tests.native.world import (
     Outcome,
@@ -77,7 +78,7 @@ def test_each_datagram_of_a_message_gets_its_length(node: Node) -> None:
     batch = node.pack(
         *(frame_of(9, 1, bytes([n]) * size) for n, size in enumerate((5000, 5000, 4000, 70)))
     )
-    (message,) = batch.messages()
+    (message,) = messages_of(batch)
     node.send(batch)
     assert tuple(read_datagram(node.far[1]) for _ in range(3)) == message.datagrams
     assert node.counted()["sent_frames"] == 4
@@ -129,7 +130,7 @@ def test_a_stalled_stream_keeps_a_burst_and_probes_and_delays_no_other_peer(node
 def test_nothing_passes_while_the_key_changes(node: Node) -> None:
     node.datapath.set_forwarder(forwarder_of(1), 1, name_of(1), "", 0)
     node.far[1].sendall(from_peer(1, frame_of(1, 9)))
-    assert (node.poll().frames, node.pack(frame_of(9, 1)).messages()) == ([], [])
+    assert (node.poll().frames, messages_of(node.pack(frame_of(9, 1)))) == ([], [])
     node.streams.use(forwarder_of(1), sends=True)
     node.send(node.pack(frame_of(9, 1)))
     assert read_datagram(node.far[1]), "a stream needs no UDP address"

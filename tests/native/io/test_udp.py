@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from pyroute2 import IPRoute
 
+from tests.native.batch_content import messages_of
 from tests.native.encapsulation.frames import ip4_frame
 from tests.native.io.batches import BUFFER, LOOPBACK, THEIRS, Pair, free_port, prepared, towards
 from tests.native.namespace import in_new_netns, set_mtu
@@ -191,7 +192,7 @@ def test_gso_batchs_of_both_channels_arrive_whole() -> None:
         with_df = [ip4_frame(1400 - n // 30, df=True, tos=n % 256) for n in range(90)]
         without = [frame_of(1, THEIRS, bytes([n]) * 1400) for n in range(50)]
         batch = prepared(world, *with_df, *without)
-        messages = batch.messages()
+        messages = messages_of(batch)
         assert max(len(message.datagrams) for message in messages) >= 40
         assert send(world, batch, here) == lib.WN_OK
         frames = receive_all(there, other)
@@ -256,7 +257,7 @@ def test_df_datagrams_above_the_path_mtu_are_refused_and_reported() -> None:
         big, small = ip4_frame(4000, df=True), ip4_frame(1452, df=True, tos=9)
         assert small != big
         batch = prepared(world, big, big)
-        assert len(batch.messages()) == 1  # 8034 bytes fit what we believe of the path
+        assert len(messages_of(batch)) == 1  # 8034 bytes fit what we believe of the path
         assert send(world, batch, here) == lib.WN_OK
         (event,) = batch.events()
         assert (event.kind, event.forwarder) == (lib.WN_EVENT_PATH_MTU, forwarder_of(1))
@@ -275,7 +276,7 @@ def test_a_df_gso_batch_above_the_path_mtu_is_refused_as_a_whole() -> None:
     with sleeve() as here, sleeve() as there:
         world, other = towards(there, mtu=2938), World(2, us=1)
         batch = prepared(world, *[ip4_frame(2000, df=True)] * 5)
-        assert [len(message.datagrams) for message in batch.messages()] == [5]
+        assert [len(message.datagrams) for message in messages_of(batch)] == [5]
         assert send(world, batch, here) == lib.WN_OK
         (event,) = batch.events()
         assert event.kind == lib.WN_EVENT_PATH_MTU
@@ -343,8 +344,8 @@ def test_datagrams_of_a_refused_gso_batch_go_one_by_one(cipher: Cipher) -> None:
         with_df = [ip4_frame(1400 - n // 30, df=True, tos=n % 256) for n in range(90)]
         without = [frame_of(1, THEIRS, bytes([n]) * 1300) for n in range(50)]
         batch = prepared(world, *with_df, *without)
-        gso_batches = sum(len(message.datagrams) > 1 for message in batch.messages())
-        datagrams = sum(len(message.datagrams) for message in batch.messages())
+        gso_batches = sum(len(message.datagrams) > 1 for message in messages_of(batch))
+        datagrams = sum(len(message.datagrams) for message in messages_of(batch))
         assert gso_batches >= 2
         lib.wn_seal(world.datapath.c, batch.c)
         assert send(world, batch, here) == lib.WN_OK
@@ -387,7 +388,7 @@ def test_a_gso_batch_for_a_narrower_path_is_no_refusal() -> None:
         world, other = towards(there), World(2, us=1)
         frames = [ip4_frame(size, df=True) for size in (1438, 1438, 1438, 500)]
         batch = prepared(world, *frames)
-        assert [len(message.datagrams) for message in batch.messages()] == [4]
+        assert [len(message.datagrams) for message in messages_of(batch)] == [4]
         assert send(world, batch, here) == lib.WN_OK
         assert receive_all(there, other) == frames[-1:]
         assert [event.kind for event in batch.events()] == [lib.WN_EVENT_PATH_MTU]

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from tests.native import wire
+from tests.native.batch_content import put_captured
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
@@ -53,7 +54,7 @@ class Queues:
     def add(self, *frames: bytes, suspect: bool = False) -> None:
         self._batch.reset()
         for frame in frames:
-            assert self._batch.put_captured(frame) == lib.WN_OK
+            assert put_captured(self._batch, frame) == lib.WN_OK
         runs = lib.wn_runs_copy(self.c, self._batch.c)
         if suspect:
             lib.wn_runs_suspect(runs)

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from tests.native.batch_content import messages_of, put_captured
 from tests.native.crypto.nodes import FORWARDER, NAMES, NOW_S, Node, as_gso_batches, some_frames
 from weftnet.contract.counters import Counter
 from weftnet.crypto.ciphers import Cipher
@@ -59,7 +60,7 @@ def deliver(ends: list[End], to: int, frame: bytes, now: float = INTERVAL_S) -> 
     record = NAMES[1 - to] + NAMES[to] + len(frame).to_bytes(2, "big") + frame
     put_records(sender.datapath, batch, FORWARDER, record, df=True)
     lib.wn_seal(sender.datapath.c, batch.c)
-    assert receiver.ingress([(batch.messages()[0].datagrams[0], 0)]) == []
+    assert receiver.ingress([(messages_of(batch)[0].datagrams[0], 0)]) == []
     (event,) = receiver.batch.events()
     return receiver.keys.receive(event, now)
 
@@ -105,13 +106,13 @@ def test_the_old_key_opens_nothing_after_the_grace_period(ends: list[End]) -> No
 
 def test_a_batch_that_waits_in_the_pipeline_gets_the_new_key(ends: list[End]) -> None:
     batch, datapath = Batch(), ends[0].datapath
-    batch.put_captured(FRAMES[0][0])
+    put_captured(batch, FRAMES[0][0])
     lib.wn_lookup(datapath.c, batch.c, NOW_S)
     lib.wn_encap(datapath.c, batch.c, NOW_S)
     renew(ends)
     retire(ends)
     assert lib.wn_seal(datapath.c, batch.c) == 1
-    assert ends[1].ingress([(batch.messages()[0].datagrams[0], 0)]) == FRAMES[0][:1]
+    assert ends[1].ingress([(messages_of(batch)[0].datagrams[0], 0)]) == FRAMES[0][:1]
 
 
 def test_a_message_of_another_connection_is_ignored(ends: list[End]) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from tests.capture.fake_port import FakePort
+from tests.native.batch_content import Message
 from tests.native.world import split_datagram
 from tests.router.fakes import Arrival, FakeSocket, apply
 from weftnet.base.names import PeerName
@@ -26,7 +27,7 @@ from weftnet.mesh.topology.routes import (
     unicast_routes,
 )
 from weftnet.native import lib
-from weftnet.native.datapath import Batch, Datapath, Event, Message
+from weftnet.native.datapath import Batch, Datapath, Event
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.pipeline import build_egress, build_ingress
 from weftnet.router.pipeline.sources import CaptureSource, DatagramSource, Poll

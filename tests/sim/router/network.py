@@ -15,6 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from tests.native.batch_content import injects_of, messages_of, put_captured, put_datagram
 from tests.native.world import BROADCAST, frame_of
 from tests.router.fakes import apply
 from tests.sim.mesh.net import PORT, Net, ip_of
@@ -152,7 +153,7 @@ class Network:
         router.expire()
         batch.reset()
         for frame in frames:
-            batch.put_captured(frame)
+            put_captured(batch, frame)
         lib.wn_lookup(router.datapath.c, batch.c, _NOW_S)
         self._forward(number)
 
@@ -162,17 +163,17 @@ class Network:
         router.expire()
         batch = self._batch
         batch.reset()
-        batch.put_datagram(data, ip_of(sender))
+        put_datagram(batch, data, ip_of(sender))
         lib.wn_decap(router.datapath.c, batch.c, _NOW_S)
         lib.wn_coalesce(router.datapath.c, batch.c, 0)
-        self._delivered.update((number, frame) for _, frame in batch.injects())
+        self._delivered.update((number, frame) for _, frame in injects_of(batch))
         self._forward(number)
 
     def _forward(self, number: int) -> None:
         router = self.routers[number]
         if not lib.wn_encap(router.datapath.c, self._batch.c, _NOW_S):
             return
-        for message in self._batch.messages():
+        for message in messages_of(self._batch):
             name = router.table.neighbour_of_forwarder(message.forwarder)
             assert name is not None
             for data in message.datagrams:

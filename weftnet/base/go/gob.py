@@ -103,16 +103,6 @@ def uint_value(value: int) -> bytes:
     return message(UINT, b"\0" + encode_uint(value))
 
 
-def int_value(value: int) -> bytes:
-    """Encode a top-level signed number as a whole message."""
-    return message(INT, b"\0" + encode_int(value))
-
-
-def bool_value(value: bool) -> bytes:
-    """Encode a top-level boolean as a whole message."""
-    return message(BOOL, b"\0" + encode_uint(value))
-
-
 def string_value(text: str) -> bytes:
     """Encode a top-level string as a whole message."""
     return message(STRING, b"\0" + encode_string(text))

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -23,7 +23,6 @@ from weftnet.policy.files.json_reader import read_documents
 from weftnet.policy.files.metadata import Object, read_object
 from weftnet.policy.files.network_policies import read_network_policy
 from weftnet.policy.files.records import Key, Manifests, Record, Service
-from weftnet.policy.files.stream import CHUNK_LEN
 from weftnet.policy.rules import cluster_policy, network_policy
 
 #: Maximum number of objects that are kept. The largest clusters have 150,000 pods.
@@ -40,21 +39,6 @@ _READERS: Final[dict[str, Callable[[Object], Record]]] = {
     "Pod": workloads.read_pod,
     "Service": workloads.read_service,
 }
-
-
-def read_manifests(
-    files: Mapping[str, bytes], *, namespace: str = "", base: Manifests | None = None
-) -> Manifests:
-    """Read files that are in memory, given by their names; see :class:`ManifestReader`.
-
-    Raises:
-        ConfigError: an object cannot be read; the message names file, line and field.
-    """
-    reader = ManifestReader(namespace, base)
-    for file, content in files.items():
-        starts = range(0, len(content), CHUNK_LEN)
-        reader.read(file, (content[at : at + CHUNK_LEN] for at in starts))
-    return reader.result()
 
 
 class ManifestReader:

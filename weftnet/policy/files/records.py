@@ -6,8 +6,8 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from weftnet.policy.rules.labels import NAME_LABEL, Labels
-from weftnet.policy.rules.model import Node, Pod, Policy
+from weftnet.policy.rules.labels import Labels
+from weftnet.policy.rules.model import Node, Policy
 from weftnet.policy.rules.objects import KnownPod
 
 _T = TypeVar("_T")
@@ -97,11 +97,6 @@ class Manifests(msgspec.Struct):
         return list(self._all(ManifestPod).values())
 
     @property
-    def network_pods(self) -> dict[str, Pod]:
-        """The pods that policies apply to, by ``namespace/name``."""
-        return {each.pod.key: each.pod for each in self.pods if each.has_network}
-
-    @property
     def services(self) -> list[Service]:
         """The Services."""
         return list(self._all(Service).values())
@@ -115,13 +110,6 @@ class Manifests(msgspec.Struct):
     def namespaces(self) -> dict[str, Labels]:
         """The labels of the namespaces that have an object."""
         return {key.name: each.labels for key, each in self._all(Namespace).items()}
-
-    @property
-    def all_namespaces(self) -> dict[str, Labels]:
-        """Also the namespaces that objects lie in, with the label that the API server adds."""
-        names = (key.namespace for key in self.objects if key.namespace)
-        implied: dict[str, Labels] = {name: {NAME_LABEL: name} for name in names}
-        return implied | self.namespaces
 
     def _all(self, kind: type[_T]) -> dict[Key, _T]:
         return {key: each for key, each in self.objects.items() if isinstance(each, kind)}

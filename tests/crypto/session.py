@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from weftnet.base.errors import DecryptError, NonceExhaustedError, ReplayError
+from weftnet.base.errors import CryptoError, DecryptError, NonceExhaustedError
 from weftnet.crypto.ciphers import Cipher
 from weftnet.native import ffi, lib
 
@@ -30,6 +30,10 @@ NAME_LEN: Final[int] = lib.WN_NAME_LEN
 SEALED_MIN: Final[int] = lib.WN_SEALED_MIN
 SEQUENCE_END: Final[int] = 1 << lib.WN_SEQUENCE_BITS
 _DF_BIT: Final = 1 << 63
+
+
+class ReplayError(CryptoError):
+    """An authentic message whose sequence number was used before, or lies before the window."""
 
 
 class ReplayWindow:
