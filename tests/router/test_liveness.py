@@ -16,7 +16,7 @@ import pytest
 from tests.native.batch_content import Message, messages_of, put_captured, put_datagram
 from tests.native.world import World, datagram, frame_of, record
 from tests.router.fakes import FakeSocket, apply
-from tests.router.tables import P1, US
+from tests.router.tables import P1, P2, US
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, Snapshot
 from weftnet.contract.overlays import LinkState
 from weftnet.crypto.sealed import SealedBox
@@ -30,7 +30,7 @@ SEEDS = range(3)
 
 
 class End:
-    """A router with one neighbour. ``loss`` and ``delay_s`` apply to what it sends."""
+    """A router whose first neighbour is the other end. ``loss`` and ``delay_s`` apply to that."""
 
     other: End
 
@@ -42,11 +42,14 @@ class End:
         self.datapath, self.batch = Datapath(), Batch()
         connection = Connection(peer, "127.0.0.1", 6783, uid=UID, conn=1)
         floods = (BroadcastRoute(name, (peer,)),)
-        state = Snapshot(1, name, "", (Peer(peer, ""),), (connection,), (), floods)
-        apply(PeerTable(self.datapath), state, 0.0)
+        peers, table = (Peer(peer, ""), Peer(P2, "")), PeerTable(self.datapath)
+        connections = (connection, Connection(P2, "127.0.0.2", 6783, uid=UID, conn=2))
+        for count in (1, 2):  # else the hash seed orders the forwarders
+            apply(table, Snapshot(count, name, "", peers, connections[:count], (), floods), 0.0)
         self.liveness = Liveness(self.datapath, FakeSocket(self.send), SealedBox(self.datapath))
-        self.liveness.watch(0, UID)
         self._offset_s = wire.rng.uniform(1000, 9000)
+        self.set_clock()
+        self.liveness.watch(0, UID)
         wire.later(0, self, self.tick)
 
     @property
@@ -57,12 +60,15 @@ class End:
     def silences(self) -> int:
         return self.liveness.status(0).silences
 
+    def set_clock(self) -> None:
+        lib.wn_echoes_set_clock(self.datapath.c, round(self.clock_s * 1e6))
+
     def tick(self) -> None:
         interval_s = self.liveness.tick()
         self.wire.later(interval_s - self.clock_s % interval_s + 0.003, self, self.tick)
 
     def send(self, message: Message) -> None:
-        for data in message.datagrams:
+        for data in message.datagrams if message.forwarder == 0 else ():
             self.sent += 1
             if self.wire.rng.random() >= self.loss:
                 self.wire.later(self.delay_s, self.other, partial(self.other.receive, data))
@@ -81,6 +87,14 @@ class End:
         self._transmit()
         self.wire.later(1 / per_s, self, partial(self.send_frames, per_s))
 
+    def stay_in_use(self) -> None:
+        """Get a frame from the second neighbour now and then, so that the router is not idle."""
+        self.liveness.watch(1, UID)
+        self.batch.reset()
+        put_datagram(self.batch, datagram(P2, record(P2, self.name, frame_of(50, 7))), "127.0.0.2")
+        lib.wn_decap(self.datapath.c, self.batch.c, 0)
+        self.wire.later(30, self, self.stay_in_use)
+
     def _transmit(self) -> None:
         lib.wn_encap(self.datapath.c, self.batch.c, 0)
         for message in messages_of(self.batch):
@@ -97,7 +111,9 @@ class End:
 class Wire:
     """Both ends and the time. What arrives at a paused end waits for it."""
 
-    def __init__(self, seed: int = 0, *, transit: bool = True, delay_s: float = 0.001) -> None:
+    def __init__(
+        self, seed: int = 0, *, transit: bool = True, in_use: bool = True, delay_s: float = 0.001
+    ) -> None:
         self.now, self.rng = 0.0, random.Random(seed)
         self._queue: list[tuple[float, int, End, Callable[[], None]]] = []
         self._count = itertools.count()
@@ -106,6 +122,8 @@ class Wire:
         for end in (self.one, self.two):
             end.delay_s = delay_s
             end.liveness.set_transit({0} if transit else set())
+            if in_use:
+                end.stay_in_use()
         self.run(5 + self.rng.random())
         assert self.one.liveness.state(0) is self.two.liveness.state(0) is LinkState.ALIVE
 
@@ -119,7 +137,7 @@ class Wire:
             if self.now < end.paused_until:
                 heapq.heappush(self._queue, (end.paused_until, number, end, action))
                 continue
-            lib.wn_echoes_set_clock(end.datapath.c, round(end.clock_s * 1e6))
+            end.set_clock()
             action()
         self.now = until
 
@@ -146,6 +164,19 @@ def test_an_idle_link_is_probed_when_frames_are_sent() -> None:
     wire.one.loss = 1
     wire.one.send_frames(0.01)
     assert wire.one.until(LinkState.SILENT) < 1.4
+
+
+@pytest.mark.parametrize(("in_use", "interval_s"), [(True, 0.5), (False, 5)])
+def test_a_router_without_any_frames_probes_its_relay_seldom(
+    in_use: bool, interval_s: float
+) -> None:
+    wire = Wire(in_use=in_use)
+    wire.run(60)
+    wire.one.sent = 0
+    wire.run(100)
+    assert wire.one.sent == 2 * 100 / interval_s  # requests and responses
+    wire.one.loss = 1
+    assert wire.one.until(LinkState.SILENT) < interval_s + 1.2
 
 
 def test_the_round_trip_of_an_idle_link_follows_a_change() -> None:

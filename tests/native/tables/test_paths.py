@@ -84,6 +84,7 @@ def test_relayed_frames_keep_a_path_open_that_is_given_up(world, table):
     open_path(world)
     table.set(2, up=True)
     liveness = Liveness(world.datapath, FakeSocket(), SealedBox(world.datapath))
+    lib.wn_echoes_set_clock(world.datapath.c, 1)
     liveness.watch(paths.forwarder_of(2), 99)
     for tick in range(1, 30):
         lib.wn_echoes_set_clock(world.datapath.c, tick * 100_000)
