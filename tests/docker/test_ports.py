@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from weftnet.base.errors import ConfigError
 from weftnet.containers.runtimes.description import HostPort, read_description
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
-from weftnet.docker.layouts import described
+from weftnet.docker.layouts import described_setups
 from weftnet.docker.messages import EndpointRequest, PortBinding, options_of
 from weftnet.docker.ports import Forward, container_ports, ipv6_forwards
 from weftnet.host.firewall.ports import Published
@@ -99,5 +99,5 @@ def test_a_withheld_gateway_ranks_as_docker_would_rank_it(name, priority, expect
         name: {"EndpointID": "a" * 64, "GwPriority": priority},
     }
     container = read_description({"NetworkSettings": {"Networks": networks}})
-    ((_, setup),) = described(container, [endpoint])
+    ((_, setup),) = described_setups(container, [endpoint])
     assert setup.leads is expected

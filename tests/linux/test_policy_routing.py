@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_interface
 
 import pytest
 
-from weftnet.docker.routes import Layout, UpLink, Veth, entries
+from weftnet.docker.layouts import Layout, UpLink, Veth, entries
 from weftnet.lab.lab import Lab
 from weftnet.linux.policy_routing import change, list_entries
 from weftnet.linux.rtnetlink import RouteSocket
@@ -29,8 +29,10 @@ _LIST = "for v in -4 -6; do ip $v rule; ip $v route show table all proto 119; do
 async def test_a_layout_comes_and_goes() -> None:
     hops = (ip_address("10.40.1.1"), ip_address("fd00::1"))
     addresses = (ip_interface("10.40.1.3/24"), ip_interface("fd00::3/64"))
-    outsiders = frozenset({ip_address("10.40.1.9")})
-    narrow = Veth("narrow", addresses, outsiders=outsiders, fallback=hops[1], hops=hops, leads=True)
+    foreign = frozenset({ip_address("10.40.1.9")})
+    narrow = Veth(
+        "narrow", addresses, foreign_addresses=foreign, fallback=hops[1], hops=hops, leads=True
+    )
     wide = Veth("wide", (ip_interface("10.32.0.1/12"),), placed=True)
     layout = Layout((narrow, wide), ((6, 80, 81), (17, 65000, 65535)))
     async with Lab(1, containers=0) as lab:

@@ -19,13 +19,13 @@ from weftnet.containers.address_release import AttachmentReleases, CheckAlive
 from weftnet.containers.allocations import OtherIpams
 from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.derived_macs import DerivedMacs
+from weftnet.containers.foreign_routes import ForeignRoutes
 from weftnet.containers.interfaces import Attacher, logged
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sockets_of
 from weftnet.containers.local_networks import NetworkHolds
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.mtus import MtuKeeper
-from weftnet.containers.outsiders import OutsiderRoutes
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
@@ -175,7 +175,7 @@ class ContainerService:
             await self.bridge_ready.wait()
             if self.networks is not None:
                 tasks.start_soon(self.networks.run)
-                routes = OutsiderRoutes(self.networks.service, self.attachments, self.bridge)
+                routes = ForeignRoutes(self.networks.service, self.attachments, self.bridge)
                 tasks.start_soon(routes.run)
             await self.persistent.run()
 

@@ -37,6 +37,7 @@ from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import NamedNetwork, is_replica
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
+from weftnet.docker.layouts import overlap
 from weftnet.docker.messages import (
     WAIT_S,
     EndpointInterface,
@@ -47,7 +48,6 @@ from weftnet.docker.messages import (
 )
 from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
-from weftnet.docker.routes import overlap
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.settings import Network, check_endpoint_options
 from weftnet.linux import link_requests as req
@@ -336,7 +336,7 @@ class Endpoints:
         """Let go of the container's namespace."""
         endpoint = self._table.add(port_of(request.endpoint))
         endpoint.has_left = True
-        await self._sandboxes.release(endpoint)
+        await self._sandboxes.retire(endpoint)
         return {}
 
     async def delete(self, request: EndpointRequest) -> Reply:

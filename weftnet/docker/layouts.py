@@ -1,23 +1,123 @@
-"""The layout that a container needs for its endpoints, and their rank as its gateway.
+"""A container's layout: the interfaces, routes and ports that the node adds to Docker's. Sans-IO.
+
+    Docker's description ─ described_setups ─▶ the Setup of each endpoint
+    all setups of a container ─ desired_layout ─▶ Layout ─ entries ─▶ routes and rules
+
+:mod:`weftnet.docker.placement` applies the result. The node steps in where Docker cannot:
+
+- Docker refuses two interfaces with overlapping subnets. The second one is *placed*: the node moves
+  and configures it. It is *early* while Docker has yet to set up the first one.
+- The node gives an endpoint default routes of its own, by its *next hops*. The endpoint *leads* if
+  Docker would choose it as gateway; Docker's default route is then *displaced* to another table.
+- A *foreign address* lies in an isolated subnet, but is on another network, and needs a host route.
 
 Source of truth: docs/protocol/docker.md#routes, #published-ports.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Address
+from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.ip import Address, Family
+from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description
 from weftnet.docker.endpoint_table import Endpoint, Setup, port_of
-from weftnet.docker.ports import container_ports, ipv6_forwards
-from weftnet.docker.routes import Layout, Veth
+from weftnet.docker.ports import PortRange, container_ports, ipv6_forwards
+from weftnet.linux.link_requests import host_network
+from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, Entry, Rule, TableRoute
 from weftnet.networks.service import NetworkService
+
+#: The table for the subnets that Docker must not see yet.
+_EARLY: Final = 6783
+#: The first of the rules before that of the main table, and the rule after it.
+_PRIORITY, _LAST = 32700, 32767
+#: Worse than Docker's, which fails to add a default route beside one of the same metric.
+_METRIC: Final = 2048
+#: The kernel refuses a rule with the last port.
+_PORT_MAX: Final = 0xFFFE
+
+
+class Veth(msgspec.Struct, frozen=True):
+    """One of the container's interfaces on the overlay, by the name ``port`` of its host end.
+
+    - ``placed``: the node configures it instead of Docker.
+    - ``foreign_addresses``: those in its subnets that are on other networks.
+    - ``hops``: the next hops of its default routes.
+    - ``leads``: these replace Docker's; None if Docker has not ranked the networks yet.
+    - ``fallback``: the host, as next hop for IPv6 where Docker has none.
+    """
+
+    port: str
+    addresses: tuple[Interface, ...]
+    placed: bool = False
+    foreign_addresses: frozenset[Address] = frozenset()
+    hops: tuple[Address, ...] = ()
+    leads: bool | None = False
+    fallback: Address | None = None
+
+
+class Layout(msgspec.Struct, frozen=True):
+    """A container's interfaces, its published ports, and the addresses that these may lead to."""
+
+    veths: tuple[Veth, ...] = ()
+    ports: tuple[PortRange, ...] = ()
+    targets: tuple[Address, ...] = ()
+
+    def is_early(self, veth: Veth, up: Mapping[str, object]) -> bool:
+        """Return whether Docker has yet to set up an interface that overlaps with this one."""
+        waiting = (each for each in self.veths if not each.placed and each.port not in up)
+        return veth.placed and any(overlap(veth.addresses, each.addresses) for each in waiting)
+
+
+class UpLink(msgspec.Struct, frozen=True):
+    """An interface that is up: its index, and the IP versions of its addresses."""
+
+    index: int
+    versions: frozenset[int]
+
+
+class DockersRoute(msgspec.Struct, frozen=True):
+    """A default route of Docker, in the main table or displaced, and its interface's addresses.
+
+    ``is_spare``: it is that of ``docker_gwbridge``, so no other network has a gateway.
+    """
+
+    route: TableRoute
+    sources: tuple[Address, ...]
+    is_spare: bool
+
+
+def overlap(ours: Iterable[Interface], others: tuple[Interface, ...]) -> bool:
+    """Return whether Docker would refuse two interfaces with these addresses in one container."""
+    return any(one.network.overlaps(other.network) for one in ours for other in others)
+
+
+# --- from endpoints to the layout ----------------------------------------------------------------
+
+
+def described_setups(
+    container: Description, endpoints: Collection[Endpoint]
+) -> Iterator[tuple[Endpoint, Setup]]:
+    """Yield the setups with what Docker passes to no driver: chosen ports, and priorities."""
+    ours = {each.port: each for each in endpoints if each.setup.has_hop}
+    ranked = sorted(container.networks.items(), key=lambda one: (-one[1].priority, one[0]))
+    members = {port_of(one.endpoint): one for _, one in ranked if one.endpoint}
+
+    def offers_gateway(port: str) -> bool:
+        setup, one = ours[port].setup if port in ours else Setup(), members[port]
+        return bool(one.gateway or setup.hop or (setup.link_hop and one.priority > 0))
+
+    leader = next(filter(offers_gateway, members), "")
+    for port in ours.keys() & members.keys():
+        setup, reserved = ours[port].setup, container.network_settings.ports
+        forwards = ipv6_forwards(setup.bindings, reserved) if setup.ipv6 else ()
+        yield ours[port], replace(setup, leads=port == leader, forwards=forwards)
 
 
 def desired_layout(
@@ -26,30 +126,31 @@ def desired_layout(
     """Return the layout of a container with these endpoints; the empty one if it needs none."""
     if not any(each.has_setup for each in joined):
         return Layout()
-    routed = (each for each in joined if each.setup.has_hop)
-    first = min(
-        routed, key=lambda one: (not one.setup.leads, not one.setup.hop, one.network), default=None
-    )
+    routing = min((each for each in joined if each.setup.has_hop), key=_rank, default=None)
+    veths = []
+    for endpoint, record in joined.items():
+        network = networks.network_of(record.addresses[0])
+        foreign = _both_families(plan, () if network is None else network.outsiders)
+        veth = Veth(record.host_ifname, record.addresses, endpoint.setup.placed, frozenset(foreign))
+        veths.append(_with_hops(veth, endpoint.setup, plan) if endpoint is routing else veth)
     publishing = sorted(joined, key=lambda one: not one.setup.bindings)
     return Layout(
-        tuple(
-            _veth(each.setup, record, plan, networks, is_first=each is first)
-            for each, record in joined.items()
-        ),
+        tuple(veths),
         container_ports(publishing[0].setup.bindings),
         tuple(one.ip for each in publishing for one in joined[each].addresses if one.version == 4),
     )
 
 
-def _veth(
-    setup: Setup, record: Attachment, plan: AddressPlan, networks: NetworkService, *, is_first: bool
-) -> Veth:
-    network = networks.network_of(record.addresses[0])
-    outsiders = _both_families(plan, () if network is None else network.outsiders)
-    veth = Veth(record.host_ifname, record.addresses, setup.placed, frozenset(outsiders))
-    if is_first and (hop := setup.link_hop) is not None:
+def _rank(endpoint: Endpoint) -> tuple[bool, bool, str]:
+    """Rank for the default routes: the leader, then hops on the overlay, then by network name."""
+    return not endpoint.setup.leads, not endpoint.setup.hop, endpoint.network
+
+
+def _with_hops(veth: Veth, setup: Setup, plan: AddressPlan) -> Veth:
+    """Give the next hops to the one interface that has the node's default routes."""
+    if (hop := setup.link_hop) is not None:
         return replace(veth, hops=(hop,), leads=bool(setup.leads), fallback=hop)
-    if not is_first or setup.hop is None:
+    if setup.hop is None:
         return veth
     fallback = plan.mapped(setup.host or setup.hop) if Family.IPV6 in plan.families else None
     hops = _both_families(plan, [setup.hop])
@@ -60,20 +161,81 @@ def _both_families(plan: AddressPlan, numbers: Collection[IPv4Address]) -> tuple
     return (*numbers, *(plan.mapped(each) for each in numbers if Family.IPV6 in plan.families))
 
 
-def described(
-    container: Description, endpoints: Collection[Endpoint]
-) -> Iterator[tuple[Endpoint, Setup]]:
-    """Yield the setups with what Docker passes to no driver: chosen ports, and priorities."""
-    ours = {each.port: each for each in endpoints if each.setup.has_hop}
-    ranked = sorted(container.networks.items(), key=lambda one: (-one[1].priority, one[0]))
-    members = {port_of(one.endpoint): one for _, one in ranked if one.endpoint}
+# --- from the layout to routes and rules ---------------------------------------------------------
 
-    def competes(port: str) -> bool:
-        setup, one = ours[port].setup if port in ours else Setup(), members[port]
-        return bool(one.gateway or setup.hop or (setup.link_hop and one.priority > 0))
 
-    first = next(filter(competes, members), "")
-    for port in ours.keys() & members.keys():
-        setup, reserved = ours[port].setup, container.network_settings.ports
-        forwards = ipv6_forwards(setup.bindings, reserved) if setup.ipv6 else ()
-        yield ours[port], replace(setup, leads=port == first, forwards=forwards)
+def entries(
+    layout: Layout, up: Mapping[str, UpLink], dockers: Sequence[DockersRoute] = ()
+) -> Iterator[Entry]:
+    """Yield the routes and rules for the interfaces that are up, each after those that it needs.
+
+    Docker's default routes are among them, in the table where they belong.
+    """
+    staying = {Family.of(each.route.destination): each for each in dockers}
+    is_unrivalled = all(each.is_spare for each in dockers)
+    for veth in layout.veths:
+        if (link := up.get(veth.port)) is None:
+            continue
+        leads = is_unrivalled if veth.leads is None else veth.leads
+        for address in (each for each in veth.addresses if each.version in link.versions):
+            if layout.is_early(veth, up):
+                if address.version == 4:
+                    yield from _early(layout, address.network, link.index)
+                continue
+            yield from _on_link(layout, veth, address, link.index, up)
+            family = Family.of(address)
+            hop = next((each for each in veth.hops if leads and Family.of(each) is family), None)
+            fallback = veth.fallback if family is Family.IPV6 else None
+            if hop is not None:
+                others = [_default(link.index, fallback)] if fallback and fallback != hop else []
+                yield from _displaced(layout, family, staying.pop(family, None), others)
+            if hop := hop or fallback:
+                yield _default(link.index, hop)
+    yield from (replace(each.route, table=MAIN) for each in staying.values())
+
+
+def _default(index: int, hop: Address) -> TableRoute:
+    return TableRoute(Family.of(hop).everywhere, index, hop, metric=_METRIC)
+
+
+def _early(layout: Layout, subnet: Network, index: int) -> Iterator[Entry]:
+    """Yield the route to an early interface's subnet, in a table that Docker does not read."""
+    for veth in layout.veths:
+        for other in (each.network for each in veth.addresses if not veth.placed):
+            if other.overlaps(subnet) and other.prefixlen > subnet.prefixlen:
+                yield TableRoute(other, 0, table=_EARLY)
+    yield TableRoute(subnet, index, table=_EARLY)
+    yield Rule(Family.IPV4, _PRIORITY, _EARLY)
+
+
+def _on_link(
+    layout: Layout, veth: Veth, address: Interface, index: int, up: Mapping[str, UpLink]
+) -> Iterator[Entry]:
+    """Yield a placed interface's subnet route, and host routes to foreign addresses in it."""
+    if veth.placed and address.version == 4:
+        yield TableRoute(address.network, index)
+    for other in layout.veths:
+        if other is not veth and other.port in up:
+            for each in (one for one in other.foreign_addresses if one in address.network):
+                yield TableRoute(host_network(each), index, metric=_METRIC)
+
+
+def _displaced(
+    layout: Layout, family: Family, dockers: DockersRoute | None, others: list[TableRoute]
+) -> Iterator[Entry]:
+    """Yield the default routes that leave the main table, and the rules for what still takes them.
+
+    That is the replies of published ports, and connections of Docker's address.
+    """
+    if not (routes := others if dockers is None else [dockers.route, *others]):
+        return
+    yield from (replace(each, table=DEFAULT_TABLE) for each in routes)
+    yield Rule(family, _PRIORITY + 1, MAIN, skips_default=True)
+    for protocol, first, last in layout.ports:
+        if 0 < first <= _PORT_MAX:
+            ports = (protocol, first, min(last, _PORT_MAX))
+            yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, ports=ports)
+    for source in () if dockers is None else dockers.sources:
+        yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, source)
+    if family is Family.IPV6:  # IPv4 has this rule anyway
+        yield Rule(family, _LAST, DEFAULT_TABLE)

@@ -19,8 +19,8 @@ from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Address, Family
 from weftnet.containers.interfaces import has_ipv6
 from weftnet.containers.inventory import container_end, read_addresses
+from weftnet.docker.layouts import DockersRoute, Layout, UpLink, Veth, entries
 from weftnet.docker.messages import EndpointOptions
-from weftnet.docker.routes import DockersRoute, Layout, UpLink, Veth, entries
 from weftnet.linux import link_requests as req
 from weftnet.linux import policy_routing
 from weftnet.linux.addresses import list_addresses

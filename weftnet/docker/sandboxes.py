@@ -34,11 +34,10 @@ from weftnet.containers.runtimes.events import Connected, Event, Notice
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup
 from weftnet.docker.engine import Engine
 from weftnet.docker.host_routes import HostRoutes
-from weftnet.docker.layouts import described, desired_layout
+from weftnet.docker.layouts import Layout, described_setups, desired_layout
 from weftnet.docker.messages import EndpointRequest, PortBinding
 from weftnet.docker.placement import apply_layout, has_gateway, is_up, retire, set_altnames
 from weftnet.docker.ports import fixed_ports, ipv6_forwards, is_fixed, redirect_table
-from weftnet.docker.routes import Layout
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter import nft
@@ -153,7 +152,7 @@ class Sandboxes:
             if endpoint.setup.is_forwarded:
                 await self.host_routes.apply_rules()
 
-    async def release(self, endpoint: Endpoint) -> None:
+    async def retire(self, endpoint: Endpoint) -> None:
         """Handle Docker's Leave: stop serving an endpoint, and retire its interface."""
         sandbox, is_placed = self._by_path.get(endpoint.sandbox), endpoint.setup.placed
         self.leave(endpoint)
@@ -184,7 +183,7 @@ class Sandboxes:
         """Follow Docker's description: a network of any driver may take over gateway and ports."""
         if (sandbox := self._by_path.get(container.network_settings.sandbox_key)) is None:
             return
-        for endpoint, setup in described(container, sandbox.joined):
+        for endpoint, setup in described_setups(container, sandbox.joined):
             self._table.configure(endpoint, setup)
         if any(each.setup.has_hop for each in sandbox.joined):
             self._soon(self._reconcile, sandbox)

@@ -1,7 +1,8 @@
-"""Host routes to outsiders, in containers that are on an open and on an isolated network.
+"""Host routes to foreign addresses, in containers that are on an open and on an isolated network.
 
-An outsider is on an open network, but its address lies in an isolated subnet. In such a container
-the longer prefix would lead its packets to the isolated network, which drops them.
+A foreign address (one of ``NamedNetwork.outsiders``) is on an open network, but lies in an isolated
+subnet. In such a container the longer prefix would lead its packets to the isolated network, which
+drops them.
 
 Source of truth: docs/protocol/attachments.md#named-networks.
 """
@@ -33,11 +34,11 @@ _RETRY_S: Final = 5.0
 
 
 class _Route(NamedTuple):
-    outsider: Address
+    destination: Address
     source: Address
 
 
-class OutsiderRoutes:
+class ForeignRoutes:
     """The reconciler of these routes, but for Docker's endpoints, whose driver has all routes."""
 
     def __init__(self, service: NetworkService, attachments: Attachments, bridge: str) -> None:
@@ -56,8 +57,8 @@ class OutsiderRoutes:
         is_settled = await self._reconcile()  # an earlier run may have left routes
         while True:
             await changed.wait(None if is_settled else _RETRY_S, debounce_s=_PAUSE_S)
-            has_outsiders = any(one.outsiders for one in self._service.own())
-            if has_outsiders or not is_settled or any(self._applied.values()):
+            has_foreign = any(one.outsiders for one in self._service.own())
+            if has_foreign or not is_settled or any(self._applied.values()):
                 is_settled = await self._reconcile()
 
     async def _reconcile(self) -> bool:
@@ -88,17 +89,17 @@ class OutsiderRoutes:
         }
         if not any(networks.values()) or all(map(is_of_docker_driver, records)):
             return
-        outsiders: set[Address] = {
+        foreign: set[Address] = {
             number if address.version == 4 else self._plan.mapped(number)
             for address, network in networks.items()
             if network is not None
             for number in network.outsiders
         }
-        outsiders -= {each.ip for each in networks}
+        foreign -= {each.ip for each in networks}
         for record in records:
             if sources := [each for each in record.addresses if networks[each] is None]:
-                found = {one: own.ip for own in sources for one in outsiders if one in own.network}
-                outsiders -= found.keys()
+                found = {one: own.ip for own in sources for one in foreign if one in own.network}
+                foreign -= found.keys()
                 yield record, set(map(_Route._make, found.items()))
 
     def _apply(self, record: Attachment, desired: set[_Route]) -> None:
