@@ -31,7 +31,6 @@ validation:
 nav:
   - Overview:
       - README.md
-      - comparison.md
       - limits.md
   - Get started:
       - start/demo.md
@@ -42,29 +41,21 @@ nav:
       - migrate/differences.md
       - migrate/hosts.md
       - migrate/kubernetes.md
-      - migrate/rollback.md
-      - migrate/other-networks.md
   - Guides:
-      - guides/peers.md
-      - guides/scale.md
-      - guides/encryption.md
       - guides/members.md
+      - guides/peers.md
+      - guides/encryption.md
       - guides/addresses.md
+      - guides/ipv6.md
       - guides/networks.md
       - guides/docker.md
-      - guides/reverse-proxy.md
-      - guides/node-container.md
-      - guides/system-containers.md
-      - guides/containers.md
       - guides/podman.md
+      - guides/containers.md
       - guides/cni.md
       - guides/host-access.md
       - guides/dns.md
       - guides/policy.md
       - guides/firewalls.md
-      - guides/lans.md
-      - guides/ipv6.md
-      - guides/peers-file.md
   - Operate:
       - operate/requirements.md
       - operate/service.md
@@ -72,74 +63,49 @@ nav:
       - operate/helm.md
       - operate/upgrade.md
       - operate/remove-node.md
-      - operate/uninstall.md
       - operate/monitoring.md
-      - operate/web-ui.md
       - operate/mtu.md
       - operate/security.md
   - Troubleshoot:
       - troubleshoot/README.md
       - troubleshoot/connections.md
-      - troubleshoot/containers.md
       - troubleshoot/packets.md
-      - troubleshoot/kubernetes.md
+      - troubleshoot/containers.md
       - troubleshoot/warnings.md
-      - troubleshoot/bugs.md
   - Performance:
       - Results: benchmarks.md
       - benchmarks/method.md
   - Reference:
       - reference/commands.md
-      - reference/scripting.md
-      - reference/status.md
-      - reference/ping.md
       - reference/variables.md
+      - reference/scripting.md
       - reference/http-api.md
       - reference/metrics.md
-      - reference/counters.md
+      - reference/runtimes.md
       - reference/cni.md
       - reference/policy.md
-      - reference/policy-queries.md
       - reference/host.md
-      - reference/files.md
-      - reference/protocol-limits.md
       - reference/compatibility.md
       - reference/glossary.md
   - Internals:
       - internals/architecture.md
       - Design:
           - design/datapath.md
-          - design/workers.md
           - design/flow-cache.md
-          - design/floods.md
-          - design/cipher.md
-          - design/mesh.md
-          - design/ipam.md
-          - design/liveness.md
           - design/cluster.md
-          - design/watches.md
-          - design/address-leases.md
-          - design/lab.md
       - Protocols:
           - protocol/mesh.md
           - protocol/members.md
           - protocol/sleeve.md
-          - protocol/floods.md
-          - protocol/ping.md
           - protocol/paths.md
           - protocol/echoes.md
-          - protocol/key-renewal.md
-          - protocol/streams.md
+          - protocol/floods.md
           - protocol/addresses.md
           - protocol/networks.md
           - protocol/dns.md
+          - protocol/attachments.md
           - protocol/cni.md
           - protocol/docker.md
-          - protocol/node.md
-          - protocol/bridge.md
           - protocol/packet-filter.md
-          - protocol/attachments.md
-      - internals/setup.md
       - internals/testing.md
-      - internals/smoke-tests.md
       - internals/releasing.md

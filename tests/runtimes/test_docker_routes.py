@@ -32,7 +32,7 @@ pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 PREFIX = "fd00:32::/56"
 HOST6, LAN6 = "fd00:1::1", "fd00:1::2"
 OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
-#: The remedy of docs/guides/docker.md for a Docker without its userland proxy.
+#: The remedy of docs/reference/runtimes.md for a Docker without its userland proxy.
 HAIRPIN = (
     "iptables -I DOCKER-USER -i docker_gwbridge -o docker_gwbridge "
     "-m conntrack --ctstate DNAT -j ACCEPT"
