@@ -7,6 +7,7 @@ import random
 import msgspec
 
 from tests.fuzz.source import Source
+from tests.ipam.shapes import owned_ranges
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.allocator import Allocator
@@ -33,7 +34,7 @@ def ipam_delta(data: bytes) -> None:
         if core.take_change() is not None:
             core.committed()
         state.ring.check()
-        assert state.ring.owned_joined(int(name)) == state.space.owned_ranges()
+        assert state.ring.owned_joined(int(name)) == owned_ranges(state.space)
         assert core.held("held")
 
 

@@ -16,6 +16,7 @@ from tests.api import views
 from tests.crypto.key_pairs import pair_of
 from tests.crypto.session import SleeveSession
 from tests.fuzz.source import Source, either_way, error_text
+from tests.ipam.shapes import owned_ranges
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
 from weftnet.base.go import gob
@@ -324,7 +325,7 @@ def ipam_peer(data: bytes) -> None:
         core.take_events()
         state = core._context.state
         state.ring.check()
-        assert state.ring.owned_joined(int(name)) == state.space.owned_ranges()
+        assert state.ring.owned_joined(int(name)) == owned_ranges(state.space)
         assert dict(core.owned()).keys() == {"held"}
         core.status()
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from weftnet.base.names import PeerName
-from weftnet.ipam.address import Range, parse_address
+from weftnet.ipam.address import Range, merge_adjacent, parse_address
+from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.ring.paxos import Claims, NodeId, ProposalId
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Entry
@@ -56,3 +57,18 @@ def claims_map(items: list[dict[str, Any]]) -> dict[NodeId, Claims]:
 
 def sorted_values(known: dict[NodeId, Claims]) -> dict[NodeId, Claims]:
     return {node: one._replace(value=tuple(sorted(one.value))) for node, one in known.items()}
+
+
+def ours_boundaries(space: Space) -> list[int]:
+    """Return the boundaries of the allocated addresses."""
+    return space._ours.boundaries
+
+
+def free_boundaries(space: Space) -> list[int]:
+    """Return the boundaries of the free addresses."""
+    return space._free.boundaries
+
+
+def owned_ranges(space: Space) -> list[Range]:
+    """List the ranges of all owned addresses, adjacent ones joined."""
+    return merge_adjacent(sorted([*space._ours, *space._free]))

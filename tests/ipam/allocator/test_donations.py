@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from tests.golden import load
 from tests.ipam.cluster import Cluster, alone, gossip, name_of, text_of
+from tests.ipam.shapes import owned_ranges
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam import wire
@@ -277,7 +278,7 @@ def test_any_bytes(seed: int) -> None:
             assert (list(state.ring.entries), state.ring.seeds, list(state.allocations)) == before
         host.cluster.settle()
         state.ring.check()
-        assert state.ring.owned_joined(state.peer) == state.space.owned_ranges()
+        assert state.ring.owned_joined(state.peer) == owned_ranges(state.space)
         assert [ident for ident, _ in host.core.owned()] == ["a"]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.ipam.cluster import Cluster, alone, name_of, text_of
+from tests.ipam.shapes import free_boundaries
 from weftnet.base.errors import LocalProtocolError, NotStoredError
 from weftnet.ipam.address import Cidr, Range, parse_address
 from weftnet.ipam.events import RequestResult
@@ -34,7 +35,7 @@ def test_full_disk_rolls_back_and_the_allocator_continues() -> None:
     host = alone()
     host.allocate("z")
     state = host.core._context.state
-    before = (list(state.ring.entries), state.space.free_boundaries, list(state.allocations))
+    before = (list(state.ring.entries), free_boundaries(state.space), list(state.allocations))
     host.core.allocate(1000, "a", None, 1.0)
     host.core.lookup(1001, "z", None, 1.0)
     host.core.allocate(1002, "z", None, 1.0)
@@ -53,7 +54,7 @@ def test_full_disk_rolls_back_and_the_allocator_continues() -> None:
     assert isinstance(results[1004].error, NotStoredError)
     assert (
         list(state.ring.entries),
-        state.space.free_boundaries,
+        free_boundaries(state.space),
         list(state.allocations),
     ) == before
     assert host.core.take_change() is None

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.golden import load
-from tests.ipam.shapes import range_of
+from tests.ipam.shapes import free_boundaries, ours_boundaries, owned_ranges, range_of
 from weftnet.base.errors import LocalProtocolError
 from weftnet.ipam.address import Range, biggest_aligned, cidrs, parse_address
 from weftnet.ipam.allocator.journal import Journal
@@ -38,9 +38,9 @@ def space_of(state: dict[str, Any]) -> Space:
 
 
 def has_state(space: Space, state: dict[str, Any]) -> bool:
-    return space.free_boundaries == bounds(
-        state["free_boundaries"]
-    ) and space.ours_boundaries == bounds(state["owned_boundaries"])
+    return free_boundaries(space) == bounds(state["free_boundaries"]) and ours_boundaries(
+        space
+    ) == bounds(state["owned_boundaries"])
 
 
 def donate(space: Space, where: Range) -> Range | None:
@@ -194,11 +194,11 @@ def test_biggest_of_what_was_freed() -> None:
     assert freed(31) == (31, 1)
     assert freed(29, 30) == (30, 2)
     assert freed(21, 22, 24) == (30, 2)
-    assert space.owned_ranges() == [whole]
+    assert owned_ranges(space) == [whole]
 
 
 def _free(space: Space) -> list[Range]:
-    edges = space.free_boundaries
+    edges = free_boundaries(space)
     return [Range(a, b) for a, b in zip(edges[::2], edges[1::2], strict=True)]
 
 
@@ -280,7 +280,7 @@ def test_space_properties(seed: int) -> None:
         where = Range(*sorted(rng.sample(range(110), 2)))
         before = space.free_in(where)
         journal.seal()
-        snapshot = space.free_boundaries, space.ours_boundaries, space.ours_total
+        snapshot = free_boundaries(space), ours_boundaries(space), space.ours_total
         match rng.randrange(3):
             case 0:
                 addr = space.allocate(where, now)
@@ -305,4 +305,4 @@ def test_space_properties(seed: int) -> None:
         if rng.random() < 0.3:
             journal.commit()
             journal.rollback()
-            assert (space.free_boundaries, space.ours_boundaries, space.ours_total) == snapshot
+            assert (free_boundaries(space), ours_boundaries(space), space.ours_total) == snapshot

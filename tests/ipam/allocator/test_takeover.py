@@ -6,6 +6,7 @@ import pytest
 
 from tests.ipam.cluster import CANCELLED, Cluster, alone, name_of, text_of
 from tests.ipam.memory_store import MemoryStore
+from tests.ipam.shapes import owned_ranges
 from tests.sim.ipam.net import Net
 from tests.sim.ipam.node import Faults
 from tests.sim.ipam.node import name_of as node_name
@@ -225,7 +226,7 @@ def test_a_reset_of_all_in_turn_loses_no_space() -> None:
         cluster.gossip()
         assert host.allocate("b") != ""
         states = [one.core._context.state for one in cluster.hosts]
-        owned = sum(run.size for state in states for run in state.space.owned_ranges())
+        owned = sum(run.size for state in states for run in owned_ranges(state.space))
         assert owned == cluster.universe.size
 
 
@@ -296,6 +297,6 @@ def test_an_unused_range_is_given_up_without_a_crash() -> None:
     one.ask("take_over", "host2")
     cluster.lose()
     cluster.gossip()
-    assert two.core._context.state.space.owned_ranges() == []
+    assert owned_ranges(two.core._context.state.space) == []
     assert two.notices == [f"addresses of this node now belong to {one.name}(host1): 10.32.0.32/27"]
     assert two.allocate("b") != ""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from tests.ipam.memory_store import MemoryStore
+from tests.ipam.shapes import owned_ranges
 from weftnet.base.errors import NotStoredError, RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr, Range
@@ -109,7 +110,7 @@ class Node:
 
     def owned_ranges(self) -> list[Range]:
         """Return the ranges that this node owns."""
-        return self.core._context.state.space.owned_ranges()
+        return owned_ranges(self.core._context.state.space)
 
     def held(self) -> dict[int, str]:
         """Return the ident of each address in use."""
@@ -137,7 +138,7 @@ class Node:
         """Check that ring, free addresses and allocations do not contradict each other."""
         state = self.core._context.state
         state.ring.check()
-        assert state.ring.owned_joined(state.peer) == state.space.owned_ranges()
+        assert state.ring.owned_joined(state.peer) == owned_ranges(state.space)
         whole: Range = state.universe
         for index, entry in enumerate(state.ring.entries):
             if entry.peer == state.peer:

@@ -15,6 +15,7 @@ import random
 from typing import Any, cast
 
 from tests.ipam.memory_store import MemoryStore
+from tests.ipam.shapes import owned_ranges
 from tests.sim.ipam.node import Node
 from tests.sim.ipam.weave_merge import weave_merge
 from weftnet.base.errors import RequestCancelledError
@@ -77,7 +78,7 @@ class WeavePeer:
     def _own(self) -> None:
         """Add newly owned ranges to the free addresses, without removing lost ones."""
         owned = self.ring.owned_joined(self.peer)
-        for gained in subtract(owned, self.space.owned_ranges()):
+        for gained in subtract(owned, owned_ranges(self.space)):
             self.space.add(gained)
 
     def after(self) -> None:
@@ -86,7 +87,7 @@ class WeavePeer:
         Raises:
             PanicError: ring and free addresses differ.
         """
-        if self.ring.owned_joined(self.peer) != self.space.owned_ranges():
+        if self.ring.owned_joined(self.peer) != owned_ranges(self.space):
             raise PanicError("ring and space differ")
         for index, entry in enumerate(self.ring.entries):
             if entry.peer == self.peer:
@@ -245,7 +246,7 @@ class WeaveNode(Node):
         return self.weave.ring.entries
 
     def owned_ranges(self) -> list[Range]:
-        return self.weave.space.owned_ranges()
+        return owned_ranges(self.weave.space)
 
     def held(self) -> dict[int, str]:
         return {addr: one.ident for addr, one in self.weave.held.items()}

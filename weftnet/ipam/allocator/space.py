@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 
 from weftnet.base.errors import LocalProtocolError
-from weftnet.ipam.address import Range, biggest_aligned, format_address, merge_adjacent
+from weftnet.ipam.address import Range, biggest_aligned, format_address
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.rangeset import RangeSet
 
@@ -36,16 +36,6 @@ class Space:
         self.withheld = RangeSet()
         #: Number of allocated addresses.
         self.ours_total = 0
-
-    @property
-    def ours_boundaries(self) -> list[int]:
-        """Boundaries of the allocated addresses."""
-        return self._ours.boundaries
-
-    @property
-    def free_boundaries(self) -> list[int]:
-        """Boundaries of the free addresses."""
-        return self._free.boundaries
 
     def is_ours(self, addr: int) -> bool:
         """Return whether an address is allocated."""
@@ -69,10 +59,6 @@ class Space:
     def used_in(self, where: Range) -> list[int]:
         """List the allocated addresses inside ``where``."""
         return [addr for run in self._ours.clipped(where) for addr in range(*run)]
-
-    def owned_ranges(self) -> list[Range]:
-        """List the ranges of all owned addresses, adjacent ones joined."""
-        return merge_adjacent(sorted([*self._ours, *self._free]))
 
     # --- one address -----------------------------------------------------------------------------
 
