@@ -22,6 +22,7 @@ from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.ip import Address, Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
+from weftnet.base.text import list_some
 from weftnet.base.trigger import Trigger
 from weftnet.containers.attaching import ADDRESSES_MAX
 from weftnet.containers.attachments import Attachments
@@ -147,11 +148,10 @@ class NetworkHolds:
         async with self._locks.hold(name):
             labels = {one.label or one.container[:_ID_SHOWN_LEN] for one in self.members(name)}
             if labels:
-                shown = ", ".join(sorted(labels)[:_SHOWN_MAX])
-                more = f" and {len(labels) - _SHOWN_MAX} more" if len(labels) > _SHOWN_MAX else ""
+                shown = list_some(sorted(labels), _SHOWN_MAX)
                 raise ConfigError(
-                    f'the network "{name}" has containers on this host: {shown}{more}; remove or '
-                    "detach them first"
+                    f'the network "{name}" has containers on this host: {shown}; remove or detach '
+                    "them first"
                 )
             if self._pins[name]:
                 raise ConfigError(f'a container is being attached to the network "{name}"')

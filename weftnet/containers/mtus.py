@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.ip import IPV6_MTU_MIN
 from weftnet.base.log import kv
+from weftnet.base.text import list_some
 from weftnet.base.trigger import Trigger
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import has_ipv6
@@ -99,8 +100,7 @@ def _fitted(mtu: int, record: Attachment) -> int:
 
 
 def _named(records: list[Attachment]) -> str:
-    more = f" and {len(records) - 1} more" if len(records) > 1 else ""
-    return f"container {records[0].label or records[0].container}{more}"
+    return f"container {list_some([each.label or each.container for each in records], 1)}"
 
 
 class MtuKeeper:

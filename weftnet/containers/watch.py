@@ -22,6 +22,7 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
+from weftnet.base.text import list_some
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
 from weftnet.containers.registry import AttachmentRegistry
@@ -93,9 +94,9 @@ class Repairs:
         if not undone:
             return ()
         port, known = undone[0]
-        more = f" and {len(undone) - 1} more" if len(undone) > 1 else ""
+        containers = list_some([each.container for _, each in undone], 1)
         text = (
-            f"port {port} of container {known.container}{more}: another program keeps changing it, "
+            f"port {port} of container {containers}: another program keeps changing it, "
             f"and the node keeps repairing it (last: {known.what})"
         )
         remedy = "have NetworkManager or systemd-networkd leave vethwe* alone"

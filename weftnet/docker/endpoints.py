@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import ClaimConflictError, ConfigError, WeftError
 from weftnet.base.ip import Family, Interface
 from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.interfaces import logged
@@ -129,9 +130,8 @@ class Endpoints:
             elif may_run and not record.netns and now - record.made_at_s > _DESCRIBED_S:
                 failed.append((record, _UNDESCRIBED))
         for record, problem in failed[:1]:
-            more = f" and {len(failed) - 1} more" if len(failed) > 1 else ""
-            name = record.label or f"at {record.addresses[0].ip}"
-            text = f"Docker's container {name}{more} may lack names and routes: {problem}"
+            names = list_some([_label(each) for each, _ in failed], 1)
+            text = f"Docker's container {names} may lack names and routes: {problem}"
             yield NodeWarning(WarningCode.DOCKER_CONTAINER, text, subject=record.host_ifname)
 
     async def restore(self) -> None:
@@ -438,6 +438,13 @@ class Endpoints:
         link = find_link(self._host.netlink, port)
         seen = None if link is None else container_end(self._host.netlink, link)
         return seen if seen is not None and seen.up else None
+
+
+def _label(record: Attachment) -> str:
+    """Return the name of an endpoint's container, or else its address."""
+    if record.label or not record.addresses:
+        return record.label
+    return f"at {record.addresses[0].ip}"
 
 
 def _present(addresses: tuple[Interface, ...], seen: ContainerEnd) -> tuple[Interface, ...]:

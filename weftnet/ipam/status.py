@@ -11,6 +11,7 @@ from enum import Enum
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.base.text import list_some
 from weftnet.ipam.address import Cidr
 
 
@@ -129,9 +130,7 @@ class IpamStatus(msgspec.Struct, frozen=True):
             if one.stuck:
                 causes.setdefault(one.cause, []).append(one.ident)
         return [
-            f"{idents[0]} waits for {cause}"
-            if len(idents) == 1
-            else f"{idents[0]} and {len(idents) - 1} more wait for {cause}"
+            f"{list_some(idents, 1)} {'waits' if len(idents) == 1 else 'wait'} for {cause}"
             for cause, idents in causes.items()
         ]
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.names import PeerName, format_peer
+from weftnet.base.text import list_some
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.requests import AddressRequest, Requests
@@ -131,5 +132,4 @@ def _word(context: Context, peer: int) -> str:
 def names(context: Context, peers: Iterable[int]) -> str:
     """List peers by name and nickname; of many peers only the first ones."""
     named = [format_peer(PeerName.from_int(peer), context.peers.nick(peer)) for peer in peers]
-    more = len(named) - NAMES_MAX
-    return ", ".join(named[:NAMES_MAX]) + (f" and {more} more" if more > 0 else "")
+    return list_some(named, NAMES_MAX)
