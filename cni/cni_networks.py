@@ -48,7 +48,7 @@ from weftnet.cni.network_choice import (
 from weftnet.cni.network_lists import SUFFIXES
 from weftnet.cni.plugin import Call
 from weftnet.containers.inventory import Overlap
-from weftnet.containers.local_networks import ATTACH, CNI, NetworkHolds
+from weftnet.containers.local_networks import ATTACH, CNI, NetworkReferences
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
 from weftnet.state.store import StateStore
@@ -66,17 +66,17 @@ class CniNetworks:
     """
 
     def __init__(
-        self, holds: NetworkHolds, state: StateStore, directory: Path, *, is_upgrade: bool
+        self, references: NetworkReferences, state: StateStore, directory: Path, *, is_upgrade: bool
     ) -> None:
-        self.holds = holds
-        self._service = holds.service
-        self._mapping = holds.mapping
+        self.references = references
+        self._service = references.service
+        self._mapping = references.mapping
         self._state = state
         self._directory = directory
         self._is_upgrade = is_upgrade
         self._inherited: set[str] = set()
         self._found: list[tuple[NetworkRequest, str]] = []
-        holds.after_removal.append(self._forget)
+        references.after_removal.append(self._forget)
 
     # --- networks of earlier releases ------------------------------------------------------------
 
@@ -99,7 +99,7 @@ class CniNetworks:
         for request, user in self._found:
             if request.name in self._inherited and request.name not in self._service.users():
                 try:
-                    await self.holds.acquire(request, user)
+                    await self.references.acquire(request, user)
                 except WeftError as err:
                     log.warning("network not recorded", extra=kv(name=request.name, err=err))
 
@@ -110,8 +110,8 @@ class CniNetworks:
             is_built_in = cni_record.ipam_type in BUILT_IN_IPAM
             # podman's networks end with their files, so its records count only while they last
             user = ATTACH if cni_record.pod.keys() == {"K8S_POD_NAME"} else CNI
-            if is_cni and is_built_in and record.bridge == self.holds.bridge:
-                for subnet in self.holds.subnets_of(record.addresses[:1]):
+            if is_cni and is_built_in and record.bridge == self.references.bridge:
+                for subnet in self.references.subnets_of(record.addresses[:1]):
                     yield NetworkRequest(record.network, subnet, isolated=False), user
 
     def _configured(self) -> Iterator[NetworkRequest]:
@@ -128,8 +128,10 @@ class CniNetworks:
             if isinstance(plugin, dict) and plugin.get("type") == "weave-net":
                 keys = plugin | {"name": shape.get("name"), "cniVersion": "1.0.0"}
                 base = parse_base(msgspec.json.encode(keys))
-                config = parse_weave_net(base, {}, self.holds.bridge)
-                is_ours = config.bridge == self.holds.bridge and base.ipam_type in BUILT_IN_IPAM
+                config = parse_weave_net(base, {}, self.references.bridge)
+                is_ours = (
+                    config.bridge == self.references.bridge and base.ipam_type in BUILT_IN_IPAM
+                )
                 if is_ours and not (config.network or config.internal):
                     subnet = subnet_of(parse_weave_ipam(base, {}), self._mapping)
                     yield NetworkRequest(base.name, subnet, isolated=False)
@@ -155,14 +157,16 @@ class CniNetworks:
         given = Configuration(
             name, ipam, self._mapping, config.internal, config.needs_network, is_pod
         )
-        with self.holds.pinned(name):
+        with self.references.pinned(name):
             network = await self._acquire(call, given)
             if network is not None and ipam.subnet is None:
                 ipam = replace(ipam, subnet=network.subnet)
-            fixed = self.holds.subnets_of(parse_static(ipam, self._mapping))
+            fixed = self.references.subnets_of(parse_static(ipam, self._mapping))
             check_outside(name, fixed or [subnet_of(ipam, self._mapping)], self._service.enforced())
             if network is not None and network.isolated:
-                own = await self.holds.join(network, timeout_s=allocation_timeout(ipam.timeout_s))
+                own = await self.references.join(
+                    network, timeout_s=allocation_timeout(ipam.timeout_s)
+                )
                 ipam = with_gateway(ipam, network, own)
             yield ipam
 
@@ -170,7 +174,11 @@ class CniNetworks:
         """Return whether the narrower of two subnets is isolated, so that the wider avoids it."""
         wide, narrow = sorted((overlap.subnet, overlap.other), key=lambda one: one.prefixlen)
         subnet = self._mapping.plan.number(narrow)
-        return wide != narrow and subnet is not None and self.holds.isolated_at(subnet) is not None
+        return (
+            wide != narrow
+            and subnet is not None
+            and self.references.isolated_at(subnet) is not None
+        )
 
     async def _acquire(self, call: Call, config: Configuration) -> NamedNetwork | None:
         """Carry out the decision; return the network, unless the addresses do not come from one."""
@@ -178,17 +186,17 @@ class CniNetworks:
         action, request, warning = decide(mode, config, await self._prepare(mode, config))
         if action is Action.CREATE:
             try:
-                return await self.holds.acquire(request, CNI)
+                return await self.references.acquire(request, CNI)
             except ConfigError as err:
                 known = self._known(config.name)
                 action, request, warning = without_isolation(config, known, str(err))
         if action is Action.JOIN:
-            network = await self.holds.acquire(request, CNI)
+            network = await self.references.acquire(request, CNI)
             if mode is Mode.REQUIRED:
                 check_required(config, network)
             return network
         if action is Action.RECORD:
-            await self.holds.acquire(request, CNI)
+            await self.references.acquire(request, CNI)
         if warning:
             name = config.name
             call.notes.append(f'warning: this container of "{name}" is not isolated: {warning}')
@@ -202,9 +210,11 @@ class CniNetworks:
         if mode in (Mode.PREFERRED, Mode.REQUIRED):
             for one in outdated(config, self._known(name)):
                 own = int(one.name == name)  # this ADD counts as an attach
-                if self.holds.attaches(one.name) == own and not self.holds.members(one.name):
-                    await self.holds.release(one.name, CNI)
-        is_in_doubt = mode is Mode.PREFERRED and await self._service.may_be_of_old_nodes(
+                if self.references.attaches(one.name) == own and not self.references.members(
+                    one.name
+                ):
+                    await self.references.drop(one.name, CNI)
+        is_in_doubt = mode is Mode.PREFERRED and await self._service.may_be_of_earlier_nodes(
             name, allocation_timeout(ipam.timeout_s), needs_ring=not ipam.static
         )
         return self._known(name)._replace(may_be_of_earlier_nodes=is_in_doubt)

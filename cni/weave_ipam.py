@@ -168,7 +168,7 @@ class WeaveIpam:
         elif not await self._delete_ident(f"{container}:{ifname}") and not self._is_ident_taken(
             container
         ):
-            # the record is lost, or an older release wrote none: try the container's id alone,
+            # the record is lost, or an earlier release wrote none: try the container's id alone,
             # unless another interface has its addresses under that
             await self._delete_ident(container)
         try:

@@ -190,9 +190,9 @@ class PodmanNet(WeaveNet):
         )
         if self.networks is not None:
             fixed = (one.address for one in specs if isinstance(one, FixedAddress))
-            self.networks.holds.service.custom.check_unused(fixed)
+            self.networks.references.service.custom.check_unused(fixed)
         if named is not None and named.isolated:
-            # a gateway's holder may come and go: see NetworkHolds.with_return_paths
+            # a gateway's holder may come and go: see NetworkReferences.with_return_paths
             plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True
         else:
             plan, is_here = await self._plan_open(call, config, netns, setup, subnet)

@@ -1,7 +1,7 @@
 """podman's networks as named networks of this host.
 
 podman does not notify a plugin of ``network rm``. So the node watches the file that podman stores
-for each network, and releases a network only if that file is known to have existed.
+for each network, and drops a network only if that file is known to have existed.
 
 Source of truth: docs/protocol/cni.md#netavark. Ref: containers.conf(5).
 """
@@ -28,7 +28,7 @@ from weftnet.cni.codes import invalid
 from weftnet.cni.config import CONFIG_LEN_MAX, decode_object
 from weftnet.cni.netavark.messages import DRIVER, Network, parse_network
 from weftnet.cni.network_choice import check_outside
-from weftnet.containers.local_networks import PODMAN, NetworkHolds
+from weftnet.containers.local_networks import PODMAN, NetworkReferences
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
 from weftnet.host.files import HostFiles
@@ -58,8 +58,8 @@ class _Listing(msgspec.Struct):
 class PodmanNetworks:
     """The networks that podman has. Call all methods in the event loop's thread."""
 
-    def __init__(self, holds: NetworkHolds, state: StateStore, files: HostFiles) -> None:
-        self.holds = holds
+    def __init__(self, references: NetworkReferences, state: StateStore, files: HostFiles) -> None:
+        self.references = references
         self._files = files
         self._stored = Table(state, _SEEN, str, str)
         self._seen = self._stored.load()
@@ -71,7 +71,7 @@ class PodmanNetworks:
         self._watch = PathWatch()
         self._lock = anyio.Lock()
         self._changed = Trigger()
-        holds.before_removal.append(self._refuse_removal)
+        references.before_removal.append(self._refuse_removal)
 
     async def create(
         self, network: Network, variables: Mapping[str, str]
@@ -87,22 +87,22 @@ class PodmanNetworks:
         async with self._lock:
             await self._reconcile()  # a network may have been removed a moment ago
             # podman refuses a name that it has, so an earlier network of this name is gone
-            await self._release(network.name)
-            await self.holds.release_unused()
-            named = await self.holds.acquire(_request(network), PODMAN)
+            await self._drop(network.name)
+            await self.references.drop_unused()
+            named = await self.references.acquire(_request(network), PODMAN)
             if network.isolate not in (None, named.isolated):
-                await self._release(network.name)
+                await self._drop(network.name)
                 state = "isolated from all others" if named.isolated else "not isolated"
                 raise invalid(
                     f'--opt isolate: the network "{named.name}" is {state}', "leave it out"
                 )
         self._expect(network.name)
-        service = self.holds.service
+        service = self.references.service
         is_alone = named.isolated and network.subnet is None and named.hosts == {service.name}
-        if is_alone and not network.isolate and service.old_peers():
+        if is_alone and not network.isolate and service.earlier_peers():
             return named, (
                 f'if nodes of earlier releases have "{named.name}", this is another network; to '
-                f"join theirs, create it with --subnet {self.holds.mapping.default_subnet}"
+                f"join theirs, create it with --subnet {self.references.mapping.default_subnet}"
             )
         return named, ""
 
@@ -121,17 +121,17 @@ class PodmanNetworks:
         request = _request(network)
         if network.isolated:
             try:
-                named = await self.holds.acquire(request, PODMAN)
+                named = await self.references.acquire(request, PODMAN)
             except ConfigError:
                 if not network.automatic:
                     raise
                 # the nodes have settled on another subnet, after a partition or a reset
-                named = await self.holds.acquire(replace(request, subnet=None), PODMAN)
+                named = await self.references.acquire(replace(request, subnet=None), PODMAN)
             return named
-        subnet = network.subnet or self.holds.mapping.default_subnet
-        await self.holds.acquire(replace(request, subnet=subnet, isolated=False), PODMAN)
-        check_outside(network.name, [subnet], self.holds.service.enforced())
-        return self.holds.isolated_at(subnet)
+        subnet = network.subnet or self.references.mapping.default_subnet
+        await self.references.acquire(replace(request, subnet=subnet, isolated=False), PODMAN)
+        check_outside(network.name, [subnet], self.references.service.enforced())
+        return self.references.isolated_at(subnet)
 
     async def _find_directories(self, variables: Mapping[str, str]) -> None:
         self._directories |= await run_sync(configured_directories, self._files, variables)
@@ -191,12 +191,12 @@ class PodmanNetworks:
         readable = {name for name, directory in self._seen.items() if directory in listings}
         for name in sorted(readable | missed):
             if not _may_have(listings.values(), name):
-                await self._release(name)
+                await self._drop(name)
                 log.info("podman has removed a network", extra=kv(name=name))
         for directory, listing in listings.items():
             for name in sorted(listing.ours.keys() - self._seen.keys() - {DEFAULT_NETWORK}):
                 try:
-                    await self._acquire(parse_network(listing.ours[name], self.holds.mapping))
+                    await self._acquire(parse_network(listing.ours[name], self.references.mapping))
                 except (CniError, ConfigError) as err:  # its next container reports this, too
                     log.warning("network not recorded", extra=kv(name=name, err=err))
                 await run_sync(self._stored.put, name, directory)
@@ -205,8 +205,8 @@ class PodmanNetworks:
                 self._missed.discard(name)
                 self._changed.set()  # the file may not be watched yet
 
-    async def _release(self, name: str) -> None:
-        await self.holds.release(name, PODMAN)
+    async def _drop(self, name: str) -> None:
+        await self.references.drop(name, PODMAN)
         self._expected.discard(name)
         self._missed.discard(name)
         if name in self._seen:
@@ -235,7 +235,7 @@ class PodmanNetworks:
                     listing.in_doubt.add(path.stem)
                     continue
                 keys = (shape.get(key) for key in ("name", "driver", "network_interface"))
-                if tuple(keys) == (path.stem, DRIVER, self.holds.bridge):
+                if tuple(keys) == (path.stem, DRIVER, self.references.bridge):
                     listing.ours[path.stem] = shape
         return found
 

@@ -21,7 +21,7 @@ from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService, CniSettings, NamedNetworks
-from weftnet.containers.local_networks import NetworkHolds
+from weftnet.containers.local_networks import NetworkReferences
 from weftnet.contract.networks import NetworkRequest
 from weftnet.host.files import HostFiles
 from weftnet.networks.service import NetworkService
@@ -38,13 +38,13 @@ class Runtime:
         self.node, self._held, self._directory = node, held, directory
         self.service = NetworkService(NAME, allocator)
         self.service.changed.connect(lambda: on_bridge.set_networks(self.service.networks()))
-        self.holds = NetworkHolds(self.service, node.attachments, on_bridge)
+        self.references = NetworkReferences(self.service, node.attachments, on_bridge)
         settings = CniSettings(directory / "cni.sock", directory, directory / "net.d")
         named = NamedNetworks(
             CniNetworks(
-                self.holds, node.state, settings.networks, is_upgrade=not node.state.is_new
+                self.references, node.state, settings.networks, is_upgrade=not node.state.is_new
             ),
-            PodmanNetworks(self.holds, node.state, HostFiles(str(directory))),
+            PodmanNetworks(self.references, node.state, HostFiles(str(directory))),
             node.containers.stored,
         )
         parts = (node.attachments, node.containers.liveness, node.records, node.host)
@@ -140,10 +140,10 @@ async def test_an_unused_configuration_can_change(tmp_path: Path) -> None:
             done = await cni.add("a", name, ipam={"subnet": given})
             assert (subnet(done), done.stderr) == (given, "")
             with pytest.raises(ConfigError, match="has containers on this host: a;"):
-                await cni.holds.remove(name)
+                await cni.references.remove(name)
             await cni.node.detach("a", everything=True)
             assert cni.isolation() == {name: True}
-        await cni.holds.remove("renamed")
+        await cni.references.remove("renamed")
         assert cni.isolation() == {}
 
 
@@ -166,7 +166,7 @@ async def test_configurations_from_before_the_upgrade(tmp_path: Path, is_upgrade
         assert (subnet(await cni.add("a", "old")) == DEFAULT_SUBNET) == is_upgrade
         assert subnet(await cni.add("b", "new")) != DEFAULT_SUBNET
         await cni.node.detach("a", everything=True)
-        await cni.holds.remove("old")
+        await cni.references.remove("old")
         assert subnet(await cni.add("a", "old")) != DEFAULT_SUBNET
 
 
@@ -176,14 +176,14 @@ async def test_podmans_networks_are_released_only_without_doubt(tmp_path: Path) 
         await podman.create("unseen", "10.32.10.0/24", into="elsewhere")
         damaged, removed = await podman.create("damaged", ONE), await podman.create("removed", TWO)
         with pytest.raises(ConfigError, match="podman network rm removed"):
-            await podman.holds.remove("removed")
+            await podman.references.remove("removed")
         damaged.write_text("")
         removed.unlink()
         await until(lambda: "removed" not in podman.isolation())
         damaged.parent.rename(tmp_path / "unmounted")
         await podman.create("unseen", TWO, into="elsewhere")
         assert podman.isolation() == {"unseen": True, "damaged": True}
-        await podman.holds.remove("unseen")
+        await podman.references.remove("unseen")
         assert podman.isolation() == {"damaged": True}
 
 
@@ -218,5 +218,5 @@ async def test_an_inherited_name_outlasts_its_containers(tmp_path: Path) -> None
     async with serving(tmp_path) as cni:
         await until(cni.isolation)
         await cni.node.detach("a", everything=True)
-        await cni.holds.release_unused()
+        await cni.references.drop_unused()
         assert cni.isolation() == {"nomad": False}

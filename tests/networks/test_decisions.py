@@ -52,7 +52,7 @@ def test_the_choice_avoids_what_other_hosts_use():
         subnet = first.acquire("front").subnet
         assert subnet not in seen
         seen.add(subnet)
-        first.release("front")
+        first.drop("front")
         net.run(0.1)
         occupy(subnet)
         net.run(0.1)
@@ -83,7 +83,7 @@ def test_a_small_range_keeps_addresses_for_the_default_network():
         node.acquire("more")
     with pytest.raises(ConfigError, match='too few addresses for the network "weave"'):
         node.acquire("more", "10.40.0.0/28")
-    node.release("n3")
+    node.drop("n3")
     assert node.acquire("more").isolated
 
 
@@ -126,7 +126,7 @@ def test_open_networks_are_never_refused_and_are_named_if_they_share_a_subnet():
     assert str(second.acquire("a").subnet) == "10.41.0.0/24"
     second.acquire("b", SUBNET, isolated=False)
     assert second.acquire("b", SUBNET, "podman", isolated=False, internal=True).internal
-    second.release("b", "podman")
+    second.drop("b", "podman")
     assert not second.acquire("wide").isolated
     assert f"a, b share {SUBNET}" in second.warnings()
     assert "weave, wide share 10.32.0.0/12" in second.warnings()
@@ -139,14 +139,14 @@ def test_an_open_network_is_remembered_until_the_last_node_is_updated():
     net.add(2, families=[Family.IPV4]).connect(1)
     net.run(2)
     node.acquire("shop", isolated=False)
-    node.release("shop")
+    node.drop("shop")
     assert not node.core.networks
     net.stop(net.hosts[2])
     node = Node(net, 1, before=node)
     node.core.set_ring(RING)
     net.run(30)
     assert not node.acquire("shop").isolated
-    node.release("shop")
+    node.drop("shop")
     Node(net, 2, 1)
     net.run(5)
     assert node.acquire("shop").isolated
@@ -190,7 +190,7 @@ def test_two_names_with_one_subnet_are_apart_at_every_moment_of_healing():
     for node, name in ((first, "blue"), (second, "blue"), (second, "red")):
         with pytest.raises(ConfigError, match='remove "blue" on host2'):
             node.acquire(name)
-    second.release("blue")
+    second.drop("blue")
     second.acquire("red")
     net.run(0.1)
     assert first.is_member("red", "10.40.0.130")
@@ -243,7 +243,7 @@ def test_a_name_that_is_created_again_at_once_gets_its_subnet():
     (node,) = start(Net(), 1)
     subnet = node.acquire("front").subnet
     node.core.allocated((), [Allocation(int(subnet[36]), 22, "weave:network", False)])
-    node.release("front")
+    node.drop("front")
     assert node.acquire("front").subnet == subnet
 
 

@@ -66,9 +66,9 @@ async def test_a_network_is_complete_at_construction_after_a_crash(state):
         assert str(await ipam.allocate("later")) == "10.32.0.16/24"
         await ipam.delete("earlier")
         assert not networks.get("front").outsiders
-        await networks.release("front", "cni")
+        await networks.drop("front", "cni")
         assert networks.users() == {"front": {"podman"}}
-        await networks.release("front", "podman")
+        await networks.drop("front", "podman")
     assert not load(state)[0].networks()
 
 
@@ -139,7 +139,7 @@ async def test_nothing_changes_unless_it_is_stored(state):
         with pytest.raises(ConfigError, match="was removed"):
             await networks.acquire(NetworkRequest("back"), "cni")
         with pytest.raises(ConfigError, match="was removed"):
-            await networks.release("front", "cni")
+            await networks.drop("front", "cni")
         assert networks.networks() == [await networks.acquire(FRONT, "cni")]
 
 
@@ -169,7 +169,7 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
             await addresses.free(str(fixed), fixed.ip)
         assert (await addresses.allocate("open")).ip not in slot.numbers
         # Docker removes a network while its last endpoint is still being detached
-        await networks.release("home", "podman")
+        await networks.drop("home", "podman")
         await addresses.free("a", automatic.ip)
         assert [ident for ident, _ in ipam.owned()] == ["open"]
         assert not addresses.plan.custom.slots

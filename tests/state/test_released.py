@@ -141,7 +141,7 @@ def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
         "encrypted": PasswordRecord(prefix).exists(),
         "inviter": state.setting(configured_peers.INVITER),
         "fixed": [ip_address(each) for each in ipam.fixed or ()],
-        "networks": [(one.claim, sorted(one.users)) for one in networks.holdings],
+        "networks": [(one.claim, sorted(one.users)) for one in networks.own_claims],
         "records of networks": [
             (str(one.origin), one.key, one.version, one.value) for one in networks.records
         ],

@@ -37,7 +37,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.audit import Owned, audit
 from weftnet.containers.inventory import read_addresses
 from weftnet.containers.liveness.origins import Origin
-from weftnet.containers.local_networks import Entered, NetworkHolds
+from weftnet.containers.local_networks import Entered, NetworkReferences
 from weftnet.containers.persistent.hosts_file import HostsOptions
 from weftnet.containers.persistent.operations import PersistentAttachments, Wanted
 from weftnet.containers.records import Attachment, has_link
@@ -88,7 +88,7 @@ class ContainerHost(msgspec.Struct, frozen=True):
     bridge: str = DEFAULT_BRIDGE
     owned: Callable[[], Owned] | None = None
     persistent: PersistentAttachments | None = None
-    networks: NetworkHolds | None = None
+    networks: NetworkReferences | None = None
 
     def running(self) -> list[Attachment]:
         """Return the records of all attachments, without those of stopped containers."""
@@ -154,7 +154,7 @@ class _Endpoints:
             return self._networks().entering(body.networks, specs, body.timeout_s)
         return nullcontext(Entered(specs))
 
-    def _networks(self) -> NetworkHolds:
+    def _networks(self) -> NetworkReferences:
         if self._host.networks is None:
             raise ConfigError(
                 "--network: a node on Kubernetes or without --ipalloc-range has no networks by "
@@ -213,7 +213,7 @@ class _Endpoints:
             if netns is not None:
                 netns.close()
         if self._host.networks is not None:
-            await self._host.networks.release_unused()
+            await self._host.networks.drop_unused()
         return _json(list(map(str, gone)))
 
     async def listed(self, _: Request) -> Response:

@@ -1,7 +1,8 @@
 """The named networks that this host has for ``weft attach``, CNI and podman.
 
-Each of the three is a user of :class:`NetworkService`. ``attach`` follows the records of
-attachments, so the host keeps a network while a container is on it, however it came there.
+Each of the three is a user of :class:`NetworkService`, with one reference to each of its networks.
+``attach`` follows the records of attachments, so the host keeps a network while a container is on
+it, however it came there.
 
 Source of truth: docs/protocol/attachments.md#named-networks.
 """
@@ -52,8 +53,8 @@ class Entered(msgspec.Struct, frozen=True):
     created: tuple[NamedNetwork, ...] = ()
 
 
-class NetworkHolds:
-    """The holds on networks. Call all methods in the event loop's thread.
+class NetworkReferences:
+    """The references that keep networks on this host. Call all methods in the event loop's thread.
 
     ``join`` gives the host its address in an isolated network. The functions in ``before_removal``
     raise ConfigError to keep the network with that name; those in ``after_removal`` are notified.
@@ -91,16 +92,16 @@ class NetworkHolds:
             self._changed.set()
 
     async def acquire(self, request: NetworkRequest, user: str) -> NamedNetwork:
-        """Acquire a network, after any release of it that is under way. Raises ConfigError."""
+        """Acquire a network, after any drop of it that is under way. Raises ConfigError."""
         async with self._locks.hold(request.name):
             return await self.service.acquire(request, user)
 
-    async def release(self, name: str, user: str) -> None:
-        """End a runtime's hold; containers that are still on the network keep it."""
+    async def drop(self, name: str, user: str) -> None:
+        """Drop a runtime's reference; containers that are still on the network keep it."""
         async with self._locks.hold(name):
             if self.members(name):
                 await self._keep(name)
-            await self.service.release(name, user)
+            await self.service.drop(name, user)
         self._changed.set()
 
     def members(self, name: str) -> list[Attachment]:
@@ -138,7 +139,7 @@ class NetworkHolds:
         return self._pins[name]
 
     async def remove(self, name: str) -> None:
-        """End the holds of ``weft attach``, CNI and podman; an unknown name is no error.
+        """Drop the references of ``weft attach``, CNI and podman; an unknown name is no error.
 
         Raises:
             ConfigError: containers of this host are on the network, or podman still has it.
@@ -156,7 +157,7 @@ class NetworkHolds:
             if self._pins[name]:
                 raise ConfigError(f'a container is being attached to the network "{name}"')
             for user in (ATTACH, CNI, PODMAN):
-                await self.service.release(name, user)
+                await self.service.drop(name, user)
         for notify in self.after_removal:
             await notify(name)
 
@@ -232,38 +233,38 @@ class NetworkHolds:
     async def run(self) -> None:
         """Follow the records until cancelled. The registry has to be open."""
         while True:
-            done = await self.release_unused()
+            done = await self.drop_unused()
             done &= await self._keep_used()
             await self._changed.wait(None if done else _RETRY_S, debounce_s=_PAUSE_S)
 
-    async def release_unused(self) -> bool:
-        """Release the networks whose last attachment has gone; return False after a failure."""
-        held = [name for name, users in self.service.users().items() if ATTACH in users]
-        by_subnet = self._by_subnet() if held else {}
+    async def drop_unused(self) -> bool:
+        """Drop the networks whose last attachment has gone; return False after a failure."""
+        referenced = [name for name, users in self.service.users().items() if ATTACH in users]
+        by_subnet = self._by_subnet() if referenced else {}
         try:
-            for name in held:
+            for name in referenced:
                 if not any(self._members(one, by_subnet) for one in self.service.named(name)):
-                    await self._release_if_unused(name)
+                    await self._drop_if_unused(name)
         except WeftError as err:
             log.warning("cannot release network, will retry", extra=kv(err=err))
             return False
         return True
 
-    async def _release_if_unused(self, name: str) -> None:
+    async def _drop_if_unused(self, name: str) -> None:
         if not self._pins[name]:  # else the lock's holder may be waiting for peers
             async with self._locks.hold(name):
                 if not self._pins[name] and not self.members(name):
-                    await self.service.release(name, ATTACH)
+                    await self.service.drop(name, ATTACH)
 
     async def _keep_used(self) -> bool:
-        """Hold the networks that attachments are on by their addresses alone."""
+        """Acquire the networks that attachments are on by their addresses alone."""
         if not self.service.networks():
             return True
         done, users = True, self.service.users()
         for subnet, records in self._by_subnet().items():
             if (network := self.isolated_at(subnet)) is None or network.conflict:
                 continue
-            if _needs_hold(records, users.get(network.name, ())):
+            if _needs_reference(records, users.get(network.name, ())):
                 try:
                     async with self._locks.hold(network.name):
                         await self._keep(network.name)
@@ -306,6 +307,6 @@ class NetworkHolds:
         return [one for one in found if network.isolated or one.network in names]
 
 
-def _needs_hold(records: list[Attachment], users: Collection[str]) -> bool:
-    """Return whether no runtime holds a network for all of these attachments."""
+def _needs_reference(records: list[Attachment], users: Collection[str]) -> bool:
+    """Return whether no runtime's reference keeps a network for all of these attachments."""
     return not set(users) - {ATTACH} or any(not one.network for one in records)

@@ -23,7 +23,7 @@ from weftnet.containers.foreign_routes import ForeignRoutes
 from weftnet.containers.interfaces import Attacher, logged
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sockets_of
-from weftnet.containers.local_networks import NetworkHolds
+from weftnet.containers.local_networks import NetworkReferences
 from weftnet.containers.mac_announcer import MacAnnouncer
 from weftnet.containers.mtus import MtuKeeper
 from weftnet.containers.persistent.entries import EntryStore
@@ -106,9 +106,9 @@ class ContainerService:
         entries = found.persistent
         on_bridge = host_service.addresses
         #: None without IPAM, and on Kubernetes.
-        self.networks: NetworkHolds | None = None
+        self.networks: NetworkReferences | None = None
         if networks is not None:
-            self.networks = NetworkHolds(networks, attachments, on_bridge)
+            self.networks = NetworkReferences(networks, attachments, on_bridge)
         self.persistent = PersistentAttachments(
             attachments, EntryStore(state), entries, liveness, on_bridge.attaching, self.networks
         )
@@ -133,11 +133,11 @@ class ContainerService:
 
     def _follow_published(self, host: HostService) -> None:
         """Publish the ports of the stored records, and later those of the registry."""
-        registry, holds = self.attachments.registry, self.networks
+        registry, references = self.attachments.registry, self.networks
         ports: list[Published] = []
 
         def publish() -> None:
-            host.set_published(ports if holds is None else holds.with_return_paths(ports))
+            host.set_published(ports if references is None else references.with_return_paths(ports))
 
         def read(records: list[Attachment]) -> None:
             ports[:] = self.attachments.allocations.other_ipams.published_ports(records)
@@ -145,8 +145,8 @@ class ContainerService:
 
         read(self.stored)
         registry.watch(lambda _: read(registry.records))
-        if holds is not None:
-            holds.service.changed.connect(publish)
+        if references is not None:
+            references.service.changed.connect(publish)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Work until cancelled. The task counts as started when containers can be attached.

@@ -100,7 +100,7 @@ class MeshControl(Control):
             # the allocator needs the slots for the addresses in use
             used = (plan.number(one.network) for each in found.alive for one in each.addresses)
             stored.recover({cidr_of(each) for each in used if each})
-            fill_plan(plan, (each.claim.settings for each in stored.holdings()))
+            fill_plan(plan, (each.claim.settings for each in stored.own_claims()))
         ipam = self.ipam = make_ipam(
             allocation, plan, node, store, found.addresses_in_use, on_bridge
         )
@@ -301,7 +301,7 @@ class MeshControl(Control):
         def view(node: NodeView) -> NetworksView:
             from weftnet.api.views.network_records import NetworksView
 
-            return NetworksView(node, known.networks(), known.endpoints(), known.old_peers())
+            return NetworksView(node, known.networks(), known.endpoints(), known.earlier_peers())
 
         return NetworkHost(view, remove, known.forget)
 

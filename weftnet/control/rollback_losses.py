@@ -38,7 +38,7 @@ def losses(store: StateStore, docker: Collection[str]) -> Iterator[str]:
     returned = ReturnedState.of(store, docker)
     unseen = () if returned is None else sorted(returned.unseen)
     persistent = EntryStore(store).load()
-    networks = [each.claim.settings for each in NetworkStore(store).holdings()]
+    networks = [each.claim.settings for each in NetworkStore(store).own_claims()]
     names = {name for owned in NameStore(store).load().values() for name, _ in owned.rows}
     lists = {
         "Weave Net will know these addresses only from its state file, and not free them itself": [

@@ -151,7 +151,7 @@ class DockerDriver:
                 raise ConfigError(f"Docker's networks were not removed: {err}") from err
 
     async def remove_network(self, name: str) -> None:
-        """Remove a network from Docker, and release it; one that Docker lacks is no error.
+        """Remove a network from Docker and this host; one that Docker lacks is no error.
 
         Raises:
             ConfigError: containers use the network, or Docker refuses or does not respond.

@@ -211,10 +211,10 @@ class Networks:
         return spec
 
     async def delete(self, request: NetworkRequest) -> Reply:
-        """Forget a network, and release it."""
+        """Forget a network, and drop its reference."""
         self._deleted.append(request.network)
         await self._forget(request.network)
-        await self._release_removed(request.network)
+        await self._drop_removed(request.network)
         return {}
 
     async def learn(self, info: NetworkInfo) -> None:
@@ -240,7 +240,7 @@ class Networks:
             self._is_unlisted = False
         for ident in settled - {each.id for each in listed}:
             await self._forget(ident)
-        await self._release_removed()
+        await self._drop_removed()
 
     def unacquired(self) -> list[str]:
         """Return the IDs of the networks that have a name, but are no user of it."""
@@ -282,7 +282,7 @@ class Networks:
             raise
         self._refusals.pop(ident, None)
         if ident not in self._known:  # deleted meanwhile
-            await self._release_removed(ident)
+            await self._drop_removed(ident)
         return found
 
     async def acquire_placeholder(self, token: str) -> tuple[IPv4Network, IPv4Network]:
@@ -309,12 +309,12 @@ class Networks:
                 with contextlib.nullcontext() if is_own else contextlib.suppress(ConfigError):
                     await self.acquire(ident)
 
-    async def _release_removed(self, only: str = "") -> None:
-        """Release networks without a record: one, or all after a listing has restored theirs."""
+    async def _drop_removed(self, only: str = "") -> None:
+        """Drop networks without a record: one, or all after a listing has restored theirs."""
         for name, users in list(self.service.users().items()):
             for user in users:
                 if user.startswith(_USER + only) and user.removeprefix(_USER) not in self._known:
-                    await self.service.release(name, user)
+                    await self.service.drop(name, user)
 
     def _check_subnet(self, network: Network) -> None:
         request = network.request(self._addresses.plan)

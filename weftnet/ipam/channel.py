@@ -25,7 +25,7 @@ from weftnet.mesh.gossip.gossip import Blobs, GossipData, UnicastOnly, WithoutGo
 from weftnet.mesh.interface import Mesh
 
 #: A delta is broadcast if at most so many peers, and one in so many, need the whole ring instead.
-_OLD_PEERS_MAX: Final = 16
+_FEW_PEERS: Final = 16
 
 
 class CurrentState(msgspec.Struct, frozen=True):
@@ -116,9 +116,9 @@ class MeshChannel:
         """Send our state or a delta to every peer, or our state along the route of ``source``."""
         if source is not None:
             self._ring_channel.relay(source, self._state)
-        elif delta and (old := self._few_old_peers()) is not None:
+        elif delta and (others := self._few_without_deltas()) is not None:
             self._delta_channel.broadcast(Blobs((delta,)))
-            for peer in old:
+            for peer in others:
                 self.send(peer, encode_ring_update(self._allocator.encode_state()))
         else:
             self._ring_channel.broadcast(self._state)
@@ -127,7 +127,7 @@ class MeshChannel:
         info = self._mesh.peer_info(peer)
         return info is not None and Feature.RING_DELTAS in info.features
 
-    def _few_old_peers(self) -> list[PeerName] | None:
+    def _few_without_deltas(self) -> list[PeerName] | None:
         """List the peers that are known not to read deltas; None if too many may not.
 
         A peer whose record is still on its way has just got the ring from its neighbours.
@@ -136,9 +136,9 @@ class MeshChannel:
         peers = mesh.peers.reachable() - {mesh.options.name}
         lacking = sorted(peer for peer in peers if not self._reads_deltas(peer))
         silent = set(mesh.old_routers())
-        old = [peer for peer in lacking if peer in silent or mesh.peer_info(peer) is not None]
-        is_few = len(old) <= _OLD_PEERS_MAX and len(lacking) * _OLD_PEERS_MAX <= len(peers)
-        return old if is_few else None
+        known = [peer for peer in lacking if peer in silent or mesh.peer_info(peer) is not None]
+        is_few = len(known) <= _FEW_PEERS and len(lacking) * _FEW_PEERS <= len(peers)
+        return known if is_few else None
 
     def announce_outside(self) -> None:
         """Send the list of our addresses outside the range to every peer."""

@@ -49,7 +49,7 @@ def host_pool(subnet: IPv4Network, ip_range: IPv4Network | None) -> IPv4Network:
 def number_of(address: Address) -> IPv4Address:
     """Return the last 32 bits, by which the addresses of one ident belong to its numbers.
 
-    This needs no prefix, so a number is also released after the network's prefix has changed.
+    This needs no prefix, so a number is also freed after the network's prefix has changed.
     """
     return IPv4Address(int(address) & ADDRESS_MAX)
 

@@ -1,7 +1,7 @@
 """Address allocation as a service: one task runs the allocator, its store and its timer.
 
 Callers hand their inputs to the allocator at once, without a queue. Then one task makes the changes
-durable and releases the responses and messages that they caused:
+durable and publishes the responses and messages that they caused:
 
     inputs ──▶ Allocator ──▶ change ──▶ commit (worker thread) ──▶ results, messages
       ▲ more come in while a commit is in progress and share the next one ◀┘
@@ -438,7 +438,7 @@ class IpamService:
         self.leaving.emit(False)
 
     def container_died(self, ident: str) -> None:
-        """Release the addresses of a container, unless it starts again soon."""
+        """Free the addresses of a container, unless it starts again soon."""
         self.allocator.container_died(ident, time.monotonic())
         self._work.set()
 
@@ -469,7 +469,7 @@ class IpamService:
                 await request.done.wait()
         except anyio.get_cancelled_exc_class():
             # A request that completes in the same moment can no longer be withdrawn: its caller
-            # has to get the address to be able to release it. The cancellation comes again at the
+            # has to get the address to be able to free it. The cancellation comes again at the
             # caller's next wait.
             if request.result is None:
                 raise
@@ -569,7 +569,7 @@ class IpamService:
             await self._commit()
 
     async def _commit(self) -> None:
-        """Make the changes of all inputs durable, and release the events that they caused."""
+        """Make the changes of all inputs durable, and publish the events that they caused."""
         self._work.clear()
         change = self.allocator.take_change()
         if change is not None:
@@ -588,7 +588,7 @@ class IpamService:
                 self.committed.emit(change)
                 if self._owned.apply(change):
                     self.ranges_changed.emit(self._owned.ranges())
-        self._release()
+        self._publish()
         self._worked.notify_all()
 
     def _not_stored(self, reason: str) -> None:
@@ -598,7 +598,7 @@ class IpamService:
         self.store_error = reason
         self.allocator.rollback(reason)
 
-    def _release(self) -> None:
+    def _publish(self) -> None:
         for event in self.allocator.take_events():
             match event:
                 case events.RequestResult():

@@ -1,7 +1,7 @@
 """The state that must be durable, and the interface of its store.
 
 The service handles any number of inputs, takes the change that they made together, commits the
-change as **one** transaction, and only then releases results and messages:
+change as **one** transaction, and only then publishes results and messages:
 
     inputs ─▶ Allocator ─▶ take_change() ─▶ Store.commit ─▶ committed() ─▶ take_events()
                                                  └─ fails ─▶ rollback(reason) ─▶ take_events()

@@ -48,7 +48,7 @@ class Catalogue:
     def __init__(self, space: Space) -> None:
         self.space = space
         self.claims: dict[Settings, dict[PeerName, Claim]] = {}
-        #: Open networks that hosts have released while old nodes may still have them.
+        #: Open networks that hosts have dropped while earlier nodes may still have them.
         self.remembered: dict[Settings, dict[PeerName, Claim]] = {}
         self.usages: dict[Cidr, dict[PeerName, Usage]] = {}
         #: The results of :meth:`rank`: the networks of each name with the winner first, the winner
@@ -160,16 +160,16 @@ class Catalogue:
         has, other = next(pair for pair in pairs if pair[0] != pair[1])
         return f'the network "{first.name}" has {has} on {self.hosts(first)}, not {other}'
 
-    def merged(self, network: Settings, ourself: PeerName, of_old: RangeSet) -> NamedNetwork:
-        """Describe a network for this host. ``of_old`` are the addresses that old nodes own."""
+    def merged(self, network: Settings, ourself: PeerName, of_earlier: RangeSet) -> NamedNetwork:
+        """Describe a network for this host. Earlier nodes own the addresses ``of_earlier``."""
         usages = self.usages.get(network.subnet, {}) if network.isolated else {}
         members = {host: each for host, each in usages.items() if each.member == network.name}
         is_held = any(each.gateway for each in members.values())
         foreign = RangeSet()
         if ourself in members:
             foreign.add(*(network.window if network.slot else network.subnet).range)
-            # an old node cannot say which networks it has
-            known = list(of_old.clipped(network.subnet.range))
+            # an earlier node cannot say which networks it has
+            known = list(of_earlier.clipped(network.subnet.range))
             known += [Range(a, b + 1) for each in members.values() for a, b in each.ranges]
             if network.gateway and not is_held:
                 known.append(Range(network.gateway, network.gateway + 1))

@@ -6,6 +6,8 @@
 A change on this host is applied before the call returns, so that the packet filter has it before a
 container's first packet. Received records are applied in batches, by :meth:`NetworkCore.poll`.
 
+An *earlier* node is a node of an earlier release, or a Weave Net router: it knows no networks.
+
 Source of truth: docs/protocol/networks.md.
 """
 
@@ -46,23 +48,23 @@ from weftnet.networks.wire import (
 )
 
 
-class Holding(msgspec.Struct, frozen=True):
-    """A claim of this host, and the users for which it has the network."""
+class OwnClaim(msgspec.Struct, frozen=True):
+    """A claim of this host, and the users that have a reference to its network."""
 
     claim: Claim
     users: frozenset[str] = frozenset()
 
 
-#: New holdings by the keys of their claims, and None for those that end.
-Changes = dict[str, Holding | None]
+#: New claims of this host by their keys, and None for those that end.
+Changes = dict[str, OwnClaim | None]
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """What a node keeps across a restart. ``old`` has the nicknames of old nodes."""
+    """What a node keeps across a restart. ``earlier`` has the nicknames of earlier nodes."""
 
-    holdings: list[Holding] = []
+    own_claims: list[OwnClaim] = []
     records: list[Record] = []
-    old: dict[PeerName, str] = {}
+    earlier: dict[PeerName, str] = {}
 
 
 class _Role(enum.Enum):
@@ -221,16 +223,16 @@ class NetworkCore:
         #: The users of this host's networks.
         self.own: dict[Settings, frozenset[str]] = {}
         #: The nicknames of the peers that know no networks, also while these are down.
-        self.old = dict(stored.old)
+        self.earlier = dict(stored.earlier)
         self._mesh = mesh
         self._clock = clock
         self._wake = wake
-        self._holdings: dict[str, Holding] = {}
+        self._own_claims: dict[str, OwnClaim] = {}
         self._usage = LocalUsage(self.catalogue)
         self._usages: dict[str, Usage] = {}
         self._ring = Ring(space.universe.range, int(self.name))
         self._owners: set[int] = set()
-        self._of_old = RangeSet()
+        self._of_earlier = RangeSet()
         #: Peers that have lost all their space in the ring, and still have records.
         self._dispossessed: set[PeerName] = set()
         self._is_leaving = False
@@ -240,8 +242,8 @@ class NetworkCore:
         self.table = Table(self.name, clock, self._record_changed)
         self.table.load(stored.records)
         self.replication = Replication(mesh, self.table, wake)
-        valid = (each for each in stored.holdings if self.catalogue.is_valid(each.claim))
-        self._hold({each.claim.key: each for each in valid})
+        valid = (each for each in stored.own_claims if self.catalogue.is_valid(each.claim))
+        self._set_claims({each.claim.key: each for each in valid})
 
     # --- this host's networks --------------------------------------------------------------------
 
@@ -254,22 +256,25 @@ class NetworkCore:
         is_known = network in self.catalogue.claims
         created = self.catalogue.created(network) if is_known else int(self._clock() * 1000)
         claim = Claim(network, created, printable(self._mesh.options.nick).strip()[:NAME_LEN_MAX])
-        users = self._holdings.get(claim.key, Holding(claim)).users
-        return network, {claim.key: Holding(claim, users | {user})}
+        users = self._own_claims.get(claim.key, OwnClaim(claim)).users
+        return network, {claim.key: OwnClaim(claim, users | {user})}
 
-    def release(self, name: str, user: str) -> Changes:
-        """End a user's hold. An open network is remembered while an old node may have it."""
+    def drop(self, name: str, user: str) -> Changes:
+        """Drop a user's reference.
+
+        An open network is remembered while an earlier node may have it.
+        """
         changes: Changes = {}
         self.replication.survey()
         self._follow_peers()
-        for key, holding in self._holdings.items():
-            claim = holding.claim
-            if claim.settings.name != name or user not in holding.users:
+        for key, own in self._own_claims.items():
+            claim = own.claim
+            if claim.settings.name != name or user not in own.users:
                 continue
-            if users := holding.users - {user}:
-                changes[key] = Holding(claim, users)
-            elif not claim.settings.isolated and self._may_have_old_peers():
-                changes[key] = Holding(replace(claim, released=True))
+            if users := own.users - {user}:
+                changes[key] = OwnClaim(claim, users)
+            elif not claim.settings.isolated and self._may_have_earlier_peers():
+                changes[key] = OwnClaim(replace(claim, released=True))
             else:
                 changes[key] = None
         return changes
@@ -283,10 +288,10 @@ class NetworkCore:
         }
 
     def obsolete(self) -> Changes:
-        """End memories that no old node needs, and losers whose containers have all moved."""
+        """End memories that no earlier node needs, and losers whose containers have all moved."""
         self.refresh()
         changes = self.remembered()
-        if changes and self._may_have_old_peers():
+        if changes and self._may_have_earlier_peers():
             changes = {}
         for loser in filter(self.own.__contains__, self.catalogue.lost_to):
             winner = self.catalogue.by_name[loser.name][0]
@@ -297,7 +302,7 @@ class NetworkCore:
 
     def apply(self, changes: Changes) -> None:
         """Apply changes that are stored, and announce them."""
-        self._hold(changes)
+        self._set_claims(changes)
         self.refresh()
 
     def get(self, name: str) -> NamedNetwork | None:
@@ -309,29 +314,31 @@ class NetworkCore:
         named = self.catalogue.by_name.get(name, [])
         return [self.networks[one] for one in [*filter(self.own.__contains__, named)] or named[:1]]
 
-    def _hold(self, changes: Changes) -> None:
-        for key, holding in changes.items():
-            if (before := self._holdings.pop(key, None)) is not None:
+    def _set_claims(self, changes: Changes) -> None:
+        for key, own in changes.items():
+            if (before := self._own_claims.pop(key, None)) is not None:
                 self.own.pop(before.claim.settings, None)
-            if holding is not None:
-                self._holdings[key] = holding
-                if holding.users:
-                    self.own[holding.claim.settings] = holding.users
-            old, new = (each.claim if each else None for each in (before, holding))
-            self._update(self.name, old, new)
-        self._announce(Kind.CLAIM, {key: each.claim for key, each in self._holdings.items()})
+            if own is not None:
+                self._own_claims[key] = own
+                if own.users:
+                    self.own[own.claim.settings] = own.users
+            previous, new = (each.claim if each else None for each in (before, own))
+            self._update(self.name, previous, new)
+        self._announce(Kind.CLAIM, {key: each.claim for key, each in self._own_claims.items()})
 
     def _choose(self, key: str, length: int, taken: RangeSet, *, is_slot: bool) -> Cidr | None:
         peers, usages = self.replication, self.catalogue.usages
         peers.survey()
         inside = filter(self.catalogue.space.is_own, usages)
         unnamed = [one for one in inside if any(each.unnamed for each in usages[one].values())]
-        old = set(map(int, (*peers.old, *peers.unknown)))
+        earlier = set(map(int, (*peers.earlier, *peers.unknown)))
         # a host that has just failed stays in the topology for a minute, but not in these routes
         reachable = set(map(int, (self.name, *self._mesh.routes.frame_routes())))
         if is_slot:  # the same on both sides of a partition, so that the ring keeps them apart
             reachable = self._ring.peers()
-        return choose(key, length, self.catalogue.space, taken, unnamed, self._ring, reachable, old)
+        return choose(
+            key, length, self.catalogue.space, taken, unnamed, self._ring, reachable, earlier
+        )
 
     # --- this host's addresses and endpoints -----------------------------------------------------
 
@@ -343,7 +350,7 @@ class NetworkCore:
         if (owned := owned_by(self._ring, {self._ring.peer})) != self._usage.owned:
             self._usage.owned = owned
             self._needs_ranking = True
-        self._old_ranges_changed()
+        self._earlier_ranges_changed()
         self._wake()
 
     def allocated(self, gone: Collection[int], new: Collection[Allocation]) -> None:
@@ -425,24 +432,26 @@ class NetworkCore:
         self.refresh()
         return deadline
 
-    def _may_have_old_peers(self) -> bool:
-        """Return whether any peer is old, or an owner in the ring has not said what it is."""
+    def _may_have_earlier_peers(self) -> bool:
+        """Return whether there is an earlier node, or a ring owner that has not said what it is."""
         peers = self.replication
         known = (self.name, *peers.capable, *self.table.origins(durable=True))
-        return bool(self.old or peers.unknown or self._owners.difference(map(int, known)))
+        return bool(self.earlier or peers.unknown or self._owners.difference(map(int, known)))
 
     def _follow_peers(self) -> None:
         peers = self.replication
-        old = {
+        earlier = {
             peer: nick
-            for peer, nick in self.old.items()
+            for peer, nick in self.earlier.items()
             if peer not in peers.capable and int(peer) in self._owners
         }
-        old |= {each.name: each.nick for each in map(self._mesh.peers.get, peers.old) if each}
-        if old != self.old:
-            self.old = old
-            self._old_ranges_changed()
-        if self._dispossessed:  # an old node may have run weft rmpeer
+        earlier |= {
+            each.name: each.nick for each in map(self._mesh.peers.get, peers.earlier) if each
+        }
+        if earlier != self.earlier:
+            self.earlier = earlier
+            self._earlier_ranges_changed()
+        if self._dispossessed:  # an earlier node may have run weft rmpeer
             self._dispossessed = {
                 peer
                 for peer in self._dispossessed & self.table.origins(durable=True)
@@ -450,9 +459,9 @@ class NetworkCore:
             }
             self._delete_hosts(self._dispossessed & self._unreachable())
 
-    def _old_ranges_changed(self) -> None:
-        if (of_old := owned_by(self._ring, set(map(int, self.old)))) != self._of_old:
-            self._of_old = of_old
+    def _earlier_ranges_changed(self) -> None:
+        if (of_earlier := owned_by(self._ring, set(map(int, self.earlier)))) != self._of_earlier:
+            self._of_earlier = of_earlier
             self._stale_subnets.update(self.catalogue.enforced)
 
     # --- from records to networks ----------------------------------------------------------------
@@ -477,7 +486,7 @@ class NetworkCore:
                 stale.update(one.subnet for one in pair)
             known, self._stale_subnets = self.networks, set()
             self.networks = {
-                one: catalogue.merged(one, self.name, self._of_old)
+                one: catalogue.merged(one, self.name, self._of_earlier)
                 if one.subnet in stale
                 else known[one]
                 for named in catalogue.by_name.values()

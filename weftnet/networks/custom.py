@@ -52,7 +52,7 @@ class CustomNetworks:
         self._check_routes = check_routes
         #: The address for each allocated number of a slot.
         self._in_slots: dict[int, int] = {}
-        #: The slots of removed networks, whose last addresses are released a moment later.
+        #: The slots of removed networks, whose last addresses are freed a moment later.
         self._former: list[Slot] = []
 
     def update(self) -> None:
@@ -77,7 +77,7 @@ class CustomNetworks:
         }
 
     def in_addresses(self, change: Change) -> tuple[list[int], list[Allocation]]:
-        """Follow the allocator; return what it has released and allocated, without slots."""
+        """Follow the allocator; return what it has freed and allocated, without slots."""
         replaced = (one.addr for one in change.allocations if one.addr in self._in_slots)
         gone = [self._in_slots.pop(one, one) for one in (*change.addrs_gone, *replaced)]
         allocations = []

@@ -6,9 +6,9 @@ digests with its two *partners*, the peers before and after it by name, until th
     A ── digest, ask ──▶ B ── digest ──▶ A        whoever finds a difference pulls:
     A ── buckets ──▶ B ── records, digest ──▶ A
 
-Partners form a ring, whatever the topology and however many old routers lie between them. So all
-nodes agree when all partners do, and nothing is sent from then on. A node pulls from one peer at a
-time, so a newcomer receives each record once.
+Partners form a ring, whatever the topology and however many peers without the channel lie between
+them. So all nodes agree when all partners do, and nothing is sent from then on. A node pulls from
+one peer at a time, so a newcomer receives each record once.
 
 Source of truth: docs/protocol/networks.md#repair.
 """
@@ -65,7 +65,7 @@ class Replication(WithoutGossip):
         #: The other reachable peers: those with the channel and their UIDs, those without it, and
         #: those of which that is not known yet. See :meth:`survey`.
         self.capable: dict[PeerName, int] = {}
-        self.old: set[PeerName] = set()
+        self.earlier: set[PeerName] = set()
         self.unknown: set[PeerName] = set()
         self._mesh = mesh
         self._table = table
@@ -120,8 +120,8 @@ class Replication(WithoutGossip):
         }
         # a peer that frames do not reach either is silent because of a partition
         silent = filter(mesh.routes.frame_hop, mesh.old_routers())
-        self.old = {*infos, *silent}.intersection(others).difference(self.capable)
-        self.unknown = others.difference(self.capable, self.old)
+        self.earlier = {*infos, *silent}.intersection(others).difference(self.capable)
+        self.unknown = others.difference(self.capable, self.earlier)
         self._caught_up &= others
         self._digests = {
             name: digest
@@ -133,7 +133,7 @@ class Replication(WithoutGossip):
             after = bisect.bisect(ring, ourself)
             self._partners = sorted({ring[after - 1], ring[after % len(ring)]}) if ring else []
             self._compare_soon(now)
-        absent = self._table.origins(durable=False) - (others - self.old) - {ourself}
+        absent = self._table.origins(durable=False) - (others - self.earlier) - {ourself}
         self._table.set_absent(absent)
         for peer in self._departures.expired(absent, self._is_kept, now):
             self._table.expire(peer)
@@ -141,7 +141,7 @@ class Replication(WithoutGossip):
         self._wake()
 
     def _is_kept(self, peer: PeerName) -> bool:
-        return peer not in self.old and self.has_path(peer)
+        return peer not in self.earlier and self.has_path(peer)
 
     def catch_up(self) -> None:
         """Fetch what the peers know if any are new; see :attr:`is_catching_up`."""

@@ -61,8 +61,8 @@ class Node(NamedTuple):
 class NetworkService:
     """The networks that the node ``name`` knows. For the event loop's thread.
 
-    The host has a network while a *user* has acquired it: ``docker:ID``, ``podman``, ``cni`` or
-    ``attach``. Without a ``node``, nothing is sent or stored, and the service need not run.
+    The host has a network while a *user* has a reference to it: ``docker:ID``, ``podman``, ``cni``
+    or ``attach``. Without a ``node``, nothing is sent or stored, and the service need not run.
 
     Raises:
         ConfigError: the stored networks cannot be read.
@@ -77,7 +77,7 @@ class NetworkService:
         stored = Stored() if self._store is None else self._store.load()
         self._work, self._unsaved = Trigger(), Trigger()
         self._names, self._writing = KeyedLocks(), anyio.Lock()
-        self._saved_old = stored.old
+        self._saved_earlier = stored.earlier
         self._saved = Notification()
         self._disk_error = ""
         self._has_mesh_started = False
@@ -85,7 +85,7 @@ class NetworkService:
         self._tokens: dict[int, int] = {}
         space = Space(cidr_of(addresses.universe), cidr_of(addresses.default_subnet))
         core = self._core = NetworkCore(self._mesh, space, stored, time.time, self._work.set)
-        for each in stored.holdings:
+        for each in stored.own_claims:
             if not core.catalogue.is_valid(each.claim):
                 reason = "its subnet is outside the address range, or contains the default subnet"
                 fields = kv(network=each.claim.settings.name, reason=reason)
@@ -122,23 +122,23 @@ class NetworkService:
                 await self._catch_up(self._node)
             network = await self._acquire(request, user)
             if is_new and network in core.catalogue.lost_to:  # another host was a moment earlier
-                await self._change(lambda: core.release(name, user))
+                await self._change(lambda: core.drop(name, user))
                 network = await self._acquire(request, user)
             return core.networks[network]
 
-    async def release(self, name: str, user: str) -> None:
-        """Note that a user no longer has a network; an unknown one is no error.
+    async def drop(self, name: str, user: str) -> None:
+        """Drop a user's reference to a network; an unknown one is no error.
 
         Raises:
             ConfigError: the change cannot be stored.
         """
         async with self._names.hold(name):
-            await self._change(lambda: self._core.release(name, user))
+            await self._change(lambda: self._core.drop(name, user))
 
     async def forget(self, name: str) -> None:
         """Drop the claims of unreachable hosts to a network, on all nodes.
 
-        A host that returns announces its claim again. Raises as :meth:`release`.
+        A host that returns announces its claim again. Raises as :meth:`drop`.
         """
         self._core.forget(name)
         await self._change(lambda: self._core.remembered(name))
@@ -179,13 +179,15 @@ class NetworkService:
         found = None if subnet is None else self._core.catalogue.enforced.get(cidr_of(subnet))
         return None if found is None else self._core.networks[found]
 
-    def old_peers(self) -> frozenset[PeerName]:
-        """Return the names of the peers that know no networks."""
+    def earlier_peers(self) -> frozenset[PeerName]:
+        """Return the peers that know no networks: nodes of earlier releases, and Weave Net's."""
         self._core.replication.survey()
-        return frozenset((*self._core.replication.old, *self._core.old))
+        return frozenset((*self._core.replication.earlier, *self._core.earlier))
 
-    async def may_be_of_old_nodes(self, name: str, timeout_s: float, *, needs_ring: bool) -> bool:
-        """Catch up with the peers; return whether only old nodes can know about this name.
+    async def may_be_of_earlier_nodes(
+        self, name: str, timeout_s: float, *, needs_ring: bool
+    ) -> bool:
+        """Catch up with the peers; return whether only earlier nodes can know about this name.
 
         Raises:
             AllocationError: with ``needs_ring``, the node has not met its peers in time.
@@ -197,7 +199,7 @@ class NetworkService:
             await node.ipam.prime(timeout_s)
         await self._catch_up(node)
         while self.get(name) is None:
-            if self.old_peers():
+            if self.earlier_peers():
                 return True
             # Weave Net shows itself only by a long silence
             if not any(map(self._mesh.routes.frame_hop, self._core.replication.unknown)):
@@ -211,9 +213,9 @@ class NetworkService:
         """List conflicts of networks and of names, and the nodes that lack a feature."""
         core, mesh = self._core, self._mesh
         core.refresh()
-        peers = (*core.replication.capable, *core.replication.old)
+        peers = (*core.replication.capable, *core.replication.earlier)
         return [
-            *status.warnings(core.catalogue, core.old),
+            *status.warnings(core.catalogue, core.earlier),
             *status.unfiltered(core.catalogue, mesh),
             *status.without_custom_subnets(core.catalogue, mesh, peers),
             *status.duplicate_names(core.endpoints, mesh),
@@ -300,8 +302,8 @@ class NetworkService:
             self._core.refresh()
 
         owned = ipam.allocator.owned()
-        held = (Allocation(*each, ident, False) for ident, cidrs in owned for each in cidrs)
-        committed(Change(reset=True, allocations=tuple(held)))
+        in_use = (Allocation(*each, ident, False) for ident, cidrs in owned for each in cidrs)
+        committed(Change(reset=True, allocations=tuple(in_use)))
         self._core.set_leaving(ipam.allocator.has_left)
         ipam.committed.connect(committed)
         ipam.peer_removed.connect(self._core.remove_peer)
@@ -353,19 +355,21 @@ class NetworkService:
 
     def _is_unsaved(self) -> bool:
         core = self._core
-        return self._store is not None and (bool(core.table.unsaved) or core.old != self._saved_old)
+        return self._store is not None and (
+            bool(core.table.unsaved) or core.earlier != self._saved_earlier
+        )
 
     async def _commit(self, changes: Changes) -> None:
         """Store changes together with all received records, and then apply them."""
-        table, old = self._core.table, self._core.old
+        table, earlier = self._core.table, self._core.earlier
         if self._store is not None and (changes or self._is_unsaved()):
             records, table.unsaved = table.unsaved, {}
             try:
-                await anyio.to_thread.run_sync(self._store.save, changes, records, old)
+                await anyio.to_thread.run_sync(self._store.save, changes, records, earlier)
             except BaseException:
                 table.unsaved = records | table.unsaved
                 raise
-            self._saved_old = old
+            self._saved_earlier = earlier
         if changes:
             self._core.apply(changes)
 

@@ -20,8 +20,8 @@ from weftnet.networks.catalogue import Catalogue
 _SHOWN_MAX: Final = 10
 
 
-def warnings(catalogue: Catalogue, old: Mapping[PeerName, str]) -> Iterator[NodeWarning]:
-    """Yield the warnings about the networks of all hosts; ``old`` has old nodes' nicknames."""
+def warnings(catalogue: Catalogue, earlier: Mapping[PeerName, str]) -> Iterator[NodeWarning]:
+    """Yield the warnings about all hosts' networks; ``earlier`` has earlier nodes' nicknames."""
     for loser in itertools.islice(catalogue.lost_to, _SHOWN_MAX):
         text = f'"{loser.name}" takes no new containers: {catalogue.conflict(loser)}'
         yield NodeWarning(WarningCode.NETWORK_CONFLICT, text, remedy(catalogue, loser), loser.name)
@@ -33,8 +33,8 @@ def warnings(catalogue: Catalogue, old: Mapping[PeerName, str]) -> Iterator[Node
             "without a subnet",
             str(subnet),
         )
-    if old and any(one.isolated for one in catalogue.claims):
-        nodes = sorted(itertools.starmap(format_peer, old.items()))
+    if earlier and any(one.isolated for one in catalogue.claims):
+        nodes = sorted(itertools.starmap(format_peer, earlier.items()))
         yield NodeWarning(
             WarningCode.ISOLATION_OLD_NODES,
             f"these nodes cannot enforce the isolation of networks: {list_some(nodes, _SHOWN_MAX)}",

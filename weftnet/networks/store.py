@@ -22,7 +22,7 @@ from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Cidr
-from weftnet.networks.core import Changes, Holding, Stored
+from weftnet.networks.core import Changes, OwnClaim, Stored
 from weftnet.networks.wire import Record
 from weftnet.state.store import SET_SETTING, StateStore
 from weftnet.state.table import Table, json_table
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 _OWN: Final = "networks:own:"
 _RECORD: Final = "networks:record:"
-_OLD: Final = "networks:old"
+_EARLIER: Final = "networks:old"
 
 
 class NetworkStore:
@@ -40,15 +40,15 @@ class NetworkStore:
     def __init__(self, state: StateStore, copy: Path | None = None) -> None:
         self._state = state
         self._copy = copy
-        self._own = json_table(state, _OWN, Holding)
+        self._own = json_table(state, _OWN, OwnClaim)
         self._records = Table(state, _RECORD, _encode_record, _decode_record)
 
     def recover(self, in_use: Collection[Cidr]) -> None:
         """Store the networks that only the copy has, if containers still use their subnets."""
-        copied: list[Holding] = []
+        copied: list[OwnClaim] = []
         if self._copy is not None:
             with suppress(OSError, ValueError, msgspec.DecodeError):
-                copied = msgspec.json.decode(self._copy.read_bytes(), type=list[Holding])
+                copied = msgspec.json.decode(self._copy.read_bytes(), type=list[OwnClaim])
         for each in copied:
             key, network = each.claim.key, each.claim.settings
             if network.subnet in in_use and key not in self._own.texts():
@@ -56,7 +56,7 @@ class NetworkStore:
                 log.warning("network restored to the state file", extra=kv(name=network.name))
         self._write_copy()
 
-    def holdings(self) -> list[Holding]:
+    def own_claims(self) -> list[OwnClaim]:
         """Read this host's own networks."""
         return list(self._own.load(self._refuse_damage).values())
 
@@ -69,25 +69,28 @@ class NetworkStore:
 
     def load(self) -> Stored:
         """Read everything. What peers can send again is left out if it is damaged."""
-        stored = Stored(self.holdings())
+        stored = Stored(self.own_claims())
         stored.records.extend(each for each in self._records.load().values() if each.is_durable)
         with suppress(ValueError, msgspec.DecodeError):
-            old = msgspec.json.decode(self._state.setting(_OLD) or "{}", type=dict[str, str])
-            stored.old.update((PeerName.parse(name), nick) for name, nick in old.items())
+            nicks = msgspec.json.decode(self._state.setting(_EARLIER) or "{}", type=dict[str, str])
+            stored.earlier.update((PeerName.parse(name), nick) for name, nick in nicks.items())
         return stored
 
     def save(
-        self, changes: Changes, records: Mapping[bytes, Record | None], old: Mapping[PeerName, str]
+        self,
+        changes: Changes,
+        records: Mapping[bytes, Record | None],
+        earlier: Mapping[PeerName, str],
     ) -> None:
-        """Write changed holdings and records, and the old nodes, in one transaction."""
-        nicks = {str(name): nick for name, nick in old.items()}
+        """Write changed claims and records, and the earlier nodes, in one transaction."""
+        nicks = {str(name): nick for name, nick in earlier.items()}
         with self._state.change() as connection:
             self._own.write(connection, changes)
             self._records.write(connection, {key.hex(): each for key, each in records.items()})
             if nicks:
-                connection.execute(SET_SETTING, (_OLD, msgspec.json.encode(nicks).decode()))
+                connection.execute(SET_SETTING, (_EARLIER, msgspec.json.encode(nicks).decode()))
             else:
-                connection.execute("DELETE FROM setting WHERE key = ?", (_OLD,))
+                connection.execute("DELETE FROM setting WHERE key = ?", (_EARLIER,))
         if changes:
             self._write_copy()
 
@@ -95,9 +98,9 @@ class NetworkStore:
         if self._copy is None:
             return
         try:
-            if holdings := self._own.texts().values():
+            if claims := self._own.texts().values():
                 self._copy.parent.mkdir(parents=True, exist_ok=True)
-                replace_file(self._copy, f"[{','.join(holdings)}]".encode())
+                replace_file(self._copy, f"[{','.join(claims)}]".encode())
             else:
                 self._copy.unlink(missing_ok=True)
         except OSError as err:

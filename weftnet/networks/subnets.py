@@ -77,7 +77,7 @@ def choose(
     unnamed: Collection[Cidr],
     ring: Ring,
     reachable: Collection[int],
-    old: Collection[int],
+    earlier: Collection[int],
 ) -> Cidr | None:
     """Return the best free subnet, and of equally good ones the first from the name's hash on.
 
@@ -85,7 +85,7 @@ def choose(
     """
     size, usual, default = 1 << 32 - length, 1 << 32 - space.prefix_len(), space.default.range
     small = RangeSet(each.range for each in unnamed if each.size <= usual)
-    available, of_old = owned_by(ring, reachable), owned_by(ring, old)
+    available, of_earlier = owned_by(ring, reachable), owned_by(ring, earlier)
     busy = RangeSet((*(each.range for each in unnamed), *_first_allocations(ring, default, usual)))
     has_spare = space.spare(taken) >= size
 
@@ -100,8 +100,8 @@ def choose(
         return (
             bool(ring) and available.count_in(where) < size // 2,
             space.default != space.universe and default.overlaps(where),
-            # an old node allocates there for other networks, and reports no outsiders
-            of_old.count_in(where) > 0,
+            # an earlier node allocates there for other networks, and reports no outsiders
+            of_earlier.count_in(where) > 0,
             busy.count_in(where) > 0,
         )
 

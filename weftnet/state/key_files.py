@@ -6,7 +6,7 @@
     <db-prefix>next.key        the key that replaces a revoked one, while this host joins again
     <db-prefix>shared          the options that this host has taken from its inviter
 
-They are not part of the state file, so that a node on standby can read them, and an older release
+They are not part of the state file, so that a node on standby can read them, and an earlier release
 opens the state after a rollback.
 
 Source of truth: docs/reference/files.md#host-keys.

@@ -1,7 +1,7 @@
 """The record that a node has had a password or host keys: the empty file ``<db-prefix>encrypted``.
 
 It is not part of the state file, which a node on standby cannot open, and which an operator moves
-away when it is damaged. Older releases ignore the record.
+away when it is damaged. Earlier releases ignore the record.
 """
 
 from __future__ import annotations

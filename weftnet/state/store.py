@@ -14,7 +14,7 @@ belongs to another program is refused and left untouched; this module never rese
     ipam_owned  address, prefix_len, ident, is_container, position    addresses in use, in order
     attachment  container, ifname, ...    the containers' interfaces, with bridge and addresses
 
-The format has a version. A file of an older release is migrated step by step, in one transaction,
+The format has a version. A file of an earlier release is migrated step by step, in one transaction,
 when it is opened; a file of a newer release is refused. IPAM's tables are read and written by
 :mod:`weftnet.ipam.database`, the last one by :mod:`weftnet.containers.records`. Settings with a
 common prefix are a :class:`weftnet.state.table.Table`.

@@ -228,7 +228,7 @@ def _last_octets(chunk: Range | None) -> tuple[int, int]:
 def test_grants_to_new_peers_match_weave_net() -> None:
     """docs/protocol/addresses.md#donation."""
     state = _owner_of("10.0.0.0/24", (0, 1))
-    state.hold(Allocation(state.universe.start + 1, 24, "a", False))
+    state.record_claimed(Allocation(state.universe.start + 1, 24, "a", False))
     for peer, where in ((2, (192, 0)), (3, (64, 128)), (4, (160, 192))):
         chunk = state.chunk_for(peer, state.universe)
         assert _last_octets(chunk) == where
@@ -241,7 +241,7 @@ def test_grant_is_adjacent_to_the_requesters_range_if_possible(
     peer: int, where: tuple[int, int]
 ) -> None:
     state = _owner_of("10.0.0.0/24", (0, 2), (64, 1), (128, 3), (160, 1), (224, 3))
-    state.hold(Allocation(state.universe.start + 127, 24, "a", False))
+    state.record_claimed(Allocation(state.universe.start + 127, 24, "a", False))
     assert _last_octets(state.chunk_for(peer, state.universe)) == where
 
 

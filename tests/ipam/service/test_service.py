@@ -119,14 +119,14 @@ async def test_a_request_cancelled_as_it_completes_gets_its_address(tmp_path: Pa
     """Otherwise the caller could not release the address."""
     async with serving(tmp_path) as (service, _):
         scopes: list[anyio.CancelScope] = []
-        release = service._release
+        publish = service._publish
 
-        def leave_and_release() -> None:
+        def leave_and_publish() -> None:
             for scope in scopes:
                 scope.cancel()
-            release()
+            publish()
 
-        service._release = leave_and_release  # type: ignore[method-assign]
+        service._publish = leave_and_publish  # type: ignore[method-assign]
         got: list[IPv4Interface] = []
         went_on = False
         with anyio.CancelScope() as scope:

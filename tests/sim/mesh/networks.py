@@ -37,14 +37,14 @@ class Node:
     ):
         self.net, self.name = net, name_of(number)
         self.host = net.add(number, families=[Family.IPV4], **options)
-        self.holdings = before.holdings if before else {}
+        self.own_claims = before.own_claims if before else {}
         self.records = before.records if before else {}
         self.polls = 0
         self._wake_at = math.inf
         stored = Stored(
-            list(filter(None, self.holdings.values())),
+            list(filter(None, self.own_claims.values())),
             list(filter(None, self.records.values())),
-            before.core.old if before else {},
+            before.core.earlier if before else {},
         )
         self.core = NetworkCore(self.host.mesh, space, stored, lambda: net.now + skew_s, self._wake)
         self.core.refresh()
@@ -57,8 +57,8 @@ class Node:
         self._commit(changes)
         return self.core.networks[network]
 
-    def release(self, name: str, user: str = "cni") -> None:
-        self._commit(self.core.release(name, user))
+    def drop(self, name: str, user: str = "cni") -> None:
+        self._commit(self.core.drop(name, user))
 
     def attach(self, address: str) -> None:
         self.core.set_interface(address, [Cidr.parse(address)])
@@ -70,10 +70,12 @@ class Node:
         return ip in network.subnet and ip not in network.outsiders and not is_foreign
 
     def warnings(self) -> str:
-        return "\n".join(each.line for each in status.warnings(self.core.catalogue, self.core.old))
+        return "\n".join(
+            each.line for each in status.warnings(self.core.catalogue, self.core.earlier)
+        )
 
     def _commit(self, changes) -> None:
-        self.holdings |= changes
+        self.own_claims |= changes
         if changes:
             self.core.apply(changes)
 

@@ -96,7 +96,7 @@ def test_a_lost_deletion_of_the_last_record_is_repaired():
     nodes = start(net, 4)
     nodes[0].acquire("front")
     net.run(10)
-    nodes[0].release("front")
+    nodes[0].drop("front")
     nodes[0].core.table.unsent.clear()
     net.run(3)
     assert agree(nodes)
@@ -238,7 +238,7 @@ def test_random_histories_keep_names_apart_and_converge(seed, monkeypatch):
                 nodes[number - 1] = Node(net, number, 1, 2, before=before, skew_s=skew_s)
                 nodes[number - 1].core.set_ring(ring)
             case 3:
-                node.release(name)
+                node.drop(name)
             case 4:
                 node.core.forget(name)
             case 5:

@@ -217,7 +217,8 @@ def _connections(view: NodeView) -> Iterator[Metric]:
     mtu = _of_peer("weft_peer_mtu_bytes", "Overlay MTU: largest packet in a frame to this peer.")
     pmtu = _of_peer("weft_peer_path_mtu_bytes", "Path MTU of the underlay to this peer.")
     rtt = _of_peer(
-        "weft_peer_rtt_seconds", "Round trip of frames to this peer; of a probe to an old router."
+        "weft_peer_rtt_seconds",
+        "Round trip of frames to this peer; of a probe if it has no echoes.",
     )
     loss = _of_peer(
         "weft_peer_loss_ratio", "Share of recent echoes to this peer without a response."

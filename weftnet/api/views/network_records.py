@@ -26,14 +26,14 @@ ROWS_MAX: Final = 200
 
 
 class NetworksView:
-    """What a node knows of ``networks`` and ``endpoints``; ``old_peers`` announce neither."""
+    """What a node knows of ``networks`` and ``endpoints``; ``earlier_peers`` announce neither."""
 
     def __init__(
         self,
         view: NodeView,
         networks: Iterable[NamedNetwork],
         endpoints: Mapping[PeerName, Sequence[Endpoint]],
-        old_peers: Iterable[PeerName],
+        earlier_peers: Iterable[PeerName],
     ) -> None:
         peers = {each.peer: each.nick for each in view.membership.peers}
         self._plan = view.plan
@@ -54,7 +54,7 @@ class NetworksView:
             (id(self._network_of(peer, one)), peer, one.container) for peer, one in self._endpoints
         }
         self._counts = Counter(network for network, _, _ in members)
-        self._old_peers = old_peers
+        self._earlier_peers = earlier_peers
 
     def networks(self) -> list[dict[str, Any]]:
         """Return the records of all networks, the default one first."""
@@ -74,7 +74,7 @@ class NetworksView:
     def endpoints(self) -> dict[str, Any]:
         """Return the records of all endpoints, and of the hosts whose endpoints are unknown."""
         found = list(self._records(self._endpoints))
-        return {"Endpoints": found, "UnlistedHosts": self._hosts(self._old_peers)}
+        return {"Endpoints": found, "UnlistedHosts": self._hosts(self._earlier_peers)}
 
     def tables(self, query: Query) -> NetworkList:
         """Return the first rows for the web UI that match the search."""
@@ -103,7 +103,7 @@ class NetworksView:
             ),
             endpoints_total=len(self._endpoints),
             containers_total=len({(peer, one.container) for peer, one in self._endpoints}),
-            unlisted=tuple(sorted(printable(self._nick(one)) for one in self._old_peers)),
+            unlisted=tuple(sorted(printable(self._nick(one)) for one in self._earlier_peers)),
         )
 
     def _network_of(self, peer: PeerName, endpoint: Endpoint) -> NamedNetwork | None:

@@ -1,7 +1,7 @@
 """What the node keeps of a persistent attachment, besides its record.
 
 Each is the setting ``lasting:CONTAINER:IFNAME`` of the state file, as JSON. An earlier release
-ignores these, and releases the addresses of stopped containers.
+ignores these, and frees the addresses of stopped containers.
 """
 
 from __future__ import annotations

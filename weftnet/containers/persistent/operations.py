@@ -31,7 +31,7 @@ from weftnet.containers.inventory import addresses_on, is_other_end_in
 from weftnet.containers.liveness.core import Observation, State
 from weftnet.containers.liveness.origins import Origin, OriginWatch
 from weftnet.containers.liveness.service import Liveness, Verdict
-from weftnet.containers.local_networks import NetworkHolds
+from weftnet.containers.local_networks import NetworkReferences
 from weftnet.containers.persistent.default_route import has_default_route, set_default_routes
 from weftnet.containers.persistent.entries import Entry, EntryStore
 from weftnet.containers.persistent.hosts_file import HostsOptions, open_hosts, rewrite
@@ -79,7 +79,7 @@ class PersistentAttachments:
         entries: dict[Key, Entry],
         liveness: Liveness,
         attaching: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
-        networks: NetworkHolds | None = None,
+        networks: NetworkReferences | None = None,
     ) -> None:
         self._networks = networks
         self._attaching = attaching

@@ -210,7 +210,7 @@ class Allocator:
         self._requests.lookup(request, ident, subnet)
 
     def free(self, request: int, ident: str, addr: int, now: float) -> None:
-        """Release one address; respond with None or NotHeldError."""
+        """Free one address; respond with None or NotHeldError."""
         self._now = now
         self._requests.free(request, ident, addr, now)
         self.shares.return_unused()
@@ -221,7 +221,7 @@ class Allocator:
         self._requests.reassign(request, ident, addr, to)
 
     def delete(self, request: int, ident: str, now: float) -> None:
-        """Release all addresses of an ident; respond with None or NotHeldError."""
+        """Free all addresses of an ident; respond with None or NotHeldError."""
         self._now = now
         self._requests.delete(request, ident, now)
         self.shares.return_unused()
@@ -229,7 +229,7 @@ class Allocator:
     def cancel(self, request: int, now: float) -> None:
         """Cancel a request whose caller has left; it fails with RequestCancelledError.
 
-        If the request's result is not released yet, the address recorded for it is freed. Unknown
+        If the request's result is not published yet, the address recorded for it is freed. Unknown
         and finished requests are ignored.
         """
         self._now = now
@@ -397,7 +397,7 @@ class Allocator:
         """Return the latest time for the next call of :meth:`timeout`; None if nothing waits."""
         moments = [
             self._requests.next_deadline(),
-            self._lifecycle.next_release(),
+            self._lifecycle.next_expiry(),
             self._lifecycle.next_deadline(),
             self.outside.next_deadline(),
             self._peer_states.refusals.next_deadline(),
@@ -414,7 +414,7 @@ class Allocator:
         """Do everything that is due."""
         self._now = now
         self._requests.expire(now, self._is_exhausted)
-        self._lifecycle.release_expired(now)
+        self._lifecycle.free_expired(now)
         self._lifecycle.expire(now)
         self.outside.timeout(now)
         self._peer_states.refusals.expire(now)
@@ -433,7 +433,7 @@ class Allocator:
         self._retry_if(is_due, now)
 
     def _end_hold_down(self, now: float) -> None:
-        """Release ranges whose hold-down has ended: to waiting peers first, then locally."""
+        """Offer ranges whose hold-down has ended: to waiting peers first, then locally."""
         requests = self._context.hold_down.expire(now)
         if requests is None:
             return
@@ -448,7 +448,7 @@ class Allocator:
         """Return the change that all inputs since the last call have to make durable, or None.
 
         After a change, :meth:`committed` or :meth:`rollback` must be called before the next
-        take_change. If the result is None, the events of these inputs are released at once.
+        take_change. If the result is None, the events of these inputs are published at once.
 
         Raises:
             LocalProtocolError: a commit is still in progress.
@@ -459,14 +459,14 @@ class Allocator:
         change = self._context.state.seal()
         self._out.seal()
         if change is None:
-            self._out.release()
+            self._out.publish()
         return change
 
     def committed(self) -> None:
-        """Release the events of the last change, which is durable now."""
+        """Publish the events of the last change, which is durable now."""
         if self._context.state.commit():
             self._gossip_changed()
-        self._out.release()
+        self._out.publish()
 
     def rollback(self, reason: str) -> None:
         """Undo the last change, which could not be stored, and everything that came after it.
@@ -484,7 +484,7 @@ class Allocator:
         self._out.rollback(reason)
 
     def take_events(self) -> list[Event]:
-        """Return and remove the released events, oldest first."""
+        """Return and remove the published events, oldest first."""
         return self._out.take()
 
     # --- inspection ------------------------------------------------------------------------------

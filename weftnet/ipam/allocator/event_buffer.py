@@ -1,7 +1,7 @@
 """Results, messages and notices that are buffered until their cause is durable.
 
-Events move with their batch: they are sealed while its change is written, and released when that is
-done. State to be sent is encoded at the release, so it is the state just committed.
+Events move with their batch: they are sealed while its change is written, and published when that
+is done. State to be sent is encoded at that time, so it is the state just committed.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class _Batch:
 
 
 class EventBuffer:
-    """The events that wait to be released.
+    """The events that wait to be published.
 
     ``state_event`` returns the event that sends our committed state; see :meth:`send_state`.
     """
@@ -57,7 +57,7 @@ class EventBuffer:
         self._state_event = state_event
         self._open = _Batch()
         self._sealed: _Batch | None = None
-        self._released: list[Event] = []
+        self._published: list[Event] = []
 
     @property
     def is_sealed(self) -> bool:
@@ -76,7 +76,7 @@ class EventBuffer:
     ) -> None:
         """Complete a request successfully.
 
-        ``recorded`` is an address newly allocated for the request; a cancellation releases it.
+        ``recorded`` is an address newly allocated for the request; a cancellation frees it.
         ``redo`` is for results that depend on no new state: it recomputes them after a rollback.
         """
         self._open.events.append(RequestResult(request, value))
@@ -122,7 +122,7 @@ class EventBuffer:
         self._open.events.append(Notice(text, warning))
 
     def cancel(self, request: int, error: AllocationError) -> int | None:
-        """Replace an unreleased result by an error; return the address recorded for it, if any."""
+        """Replace an unpublished result by an error; return the address recorded for it, if any."""
         for batch in (self._open, self._sealed):
             if batch is None:
                 continue
@@ -143,11 +143,11 @@ class EventBuffer:
         """Seal the open batch, which is written to the disk now, and begin a new one."""
         self._sealed, self._open = self._open, _Batch()
 
-    def release(self) -> None:
-        """Release the events of the sealed batch, which is durable now."""
+    def publish(self) -> None:
+        """Publish the events of the sealed batch, which is durable now."""
         if self._sealed is not None:
             for event in self._sealed.events:
-                self._released.append(
+                self._published.append(
                     self._state_event(event.peer, event.ranges)
                     if isinstance(event, _StateFor)
                     else event
@@ -161,11 +161,11 @@ class EventBuffer:
                 continue
             for event in batch.events:
                 if isinstance(event, Notice):
-                    self._released.append(event)
+                    self._published.append(event)
                 elif isinstance(event, RequestResult):
                     again = self._again(event, batch.redos.get(event.request), reason)
                     if again is not None:
-                        self._released.append(again)
+                        self._published.append(again)
         self._sealed, self._open = None, _Batch()
 
     @staticmethod
@@ -178,6 +178,6 @@ class EventBuffer:
         return RequestResult(event.request, None, error)
 
     def take(self) -> list[Event]:
-        """Return and remove the released events."""
-        taken, self._released = self._released, []
+        """Return and remove the published events."""
+        taken, self._published = self._published, []
         return taken

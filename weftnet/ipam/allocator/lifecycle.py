@@ -83,20 +83,20 @@ class Lifecycle:
             if one.is_container and one.ident not in alive
         )
         for ident in gone:
-            self._requests.release_all(ident, now)
+            self._requests.free_all(ident, now)
         if gone:
             self._requests.retry_waiting(now)
 
-    def release_expired(self, now: float) -> None:
+    def free_expired(self, now: float) -> None:
         """Free the addresses of containers that have been dead for long enough."""
         retention_s = self._context.options.dead_retention_s
         gone = [one for one, since in self._requests.dead.items() if since + retention_s <= now]
         for ident in gone:
-            self._requests.release_all(ident, now)
+            self._requests.free_all(ident, now)
         if gone:
             self._requests.retry_waiting(now)
 
-    def next_release(self) -> float | None:
+    def next_expiry(self) -> float | None:
         """Return the time at which the next dead container's addresses are to be freed."""
         first = min(self._requests.dead.values(), default=None)
         return None if first is None else first + self._context.options.dead_retention_s

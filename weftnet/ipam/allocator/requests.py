@@ -50,10 +50,10 @@ _TRIES_MAX: Final = 5
 _DONOR_WAIT_S: Final = 1.0
 #: In a larger ring, leased addresses are only announced: each claim may add two entries for ever.
 _LEASED_ENTRIES_MAX: Final = ENTRIES_MAX // 2
-#: The number of idents tracked; the one that released an address longest ago is evicted first.
+#: The number of idents tracked; the one that freed an address longest ago is evicted first.
 IDENTS_MAX: Final = 16_384
 _ADDRS_MAX: Final = 8
-#: Addresses released within this time count as released together.
+#: Addresses freed within this time count as freed together.
 _TOGETHER_S: Final = 5.0
 
 
@@ -65,20 +65,20 @@ class PreviousAddresses:
     """
 
     def __init__(self) -> None:
-        # with the time of the last release; the preferred address comes first
+        # with the time at which the last one was freed; the preferred address comes first
         self._known: OrderedDict[str, tuple[float, tuple[int, ...]]] = OrderedDict()
 
-    def record(self, released: Allocation, now: float) -> None:
-        """Record a released address.
+    def record(self, freed: Allocation, now: float) -> None:
+        """Record a freed address.
 
-        If several addresses are released together, the first one is preferred later, else the last
+        If several addresses are freed together, the first one is preferred later, else the last
         one.
         """
-        when, addrs = self._known.pop(released.ident, (now, ()))
-        others = tuple(addr for addr in addrs if addr != released.addr)
+        when, addrs = self._known.pop(freed.ident, (now, ()))
+        others = tuple(addr for addr in addrs if addr != freed.addr)
         together = now - when < _TOGETHER_S
-        addrs = (*others, released.addr) if together else (released.addr, *others)
-        self._known[released.ident] = (now, addrs[:_ADDRS_MAX])
+        addrs = (*others, freed.addr) if together else (freed.addr, *others)
+        self._known[freed.ident] = (now, addrs[:_ADDRS_MAX])
         if len(self._known) > IDENTS_MAX:
             self._known.popitem(last=False)
 
@@ -204,7 +204,7 @@ class Requests:
                 self._donations.log_no_donor(subnet.range, now)
                 return False
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
-        state.hold_allocated(Allocation(addr, subnet.prefix_len, ident, one.is_container))
+        state.record_allocated(Allocation(addr, subnet.prefix_len, ident, one.is_container))
         self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
@@ -239,7 +239,7 @@ class Requests:
         again = {*self._previous.inside(one.ident, subnet.range)} or {*one.preferred}
         addr = next(filter(again.__contains__, free), free[0])
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
-        state.hold_borrowed(Allocation(addr, subnet.prefix_len, ident, one.is_container))
+        state.record_borrowed(Allocation(addr, subnet.prefix_len, ident, one.is_container))
         context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
 
@@ -360,7 +360,7 @@ class Requests:
 
     def _record(self, one: AddressRequest, cidr: Cidr) -> None:
         ident = format_address(cidr.addr) if one.ident == ANONYMOUS else one.ident
-        self._context.state.hold(Allocation(*cidr, ident, one.is_container))
+        self._context.state.record_claimed(Allocation(*cidr, ident, one.is_container))
         self.dead.pop(one.ident, None)
         self._context.out.respond(one.request, recorded=cidr.addr)
 
@@ -410,14 +410,14 @@ class Requests:
         self._context.out.respond(request, found().value, redo=found)
 
     def free(self, request: int, ident: str, addr: int, now: float) -> None:
-        """Release one address."""
+        """Free one address."""
         state = self._context.state
         held = state.allocations.at(addr)
         if held is None or held.ident != ident:
             text = f"Free: address {format_address(addr)} not found for {ident}"
             self._context.out.fail(request, NotHeldError(text))
             return
-        state.release(addr, now)
+        state.free(addr, now)
         self._previous.record(held, now)
         self._context.out.respond(request)
         self.retry_waiting(now)
@@ -433,19 +433,19 @@ class Requests:
         self._context.out.respond(request)
 
     def delete(self, request: int, ident: str, now: float) -> None:
-        """Release all addresses of an ident."""
-        if not self.release_all(ident, now):
+        """Free all addresses of an ident."""
+        if not self.free_all(ident, now):
             text = f"Delete: no addresses for {ident}"
             self._context.out.fail(request, NotHeldError(text))
             return
         self._context.out.respond(request)
         self.retry_waiting(now)
 
-    def release_all(self, ident: str, now: float) -> int:
+    def free_all(self, ident: str, now: float) -> int:
         """Free all addresses of an ident; return their number."""
         held = self._context.state.allocations.of(ident)
         for one in held:
-            self._context.state.release(one.addr, now)
+            self._context.state.free(one.addr, now)
             self._previous.record(one, now)
         self.dead.pop(ident, None)
         return len(held)
@@ -520,7 +520,7 @@ class Requests:
         error = RequestCancelledError("request cancelled")
         addr = self._context.out.cancel(request, error)
         if addr is not None:
-            self._context.state.release(addr, now)
+            self._context.state.free(addr, now)
 
     def cancel_where(
         self, matches: Callable[[AddressRequest], bool], *, primes: bool = False

@@ -147,7 +147,7 @@ class LocalState:
         else:
             self.fixed = FixedAddresses(filter(self.universe.contains, stored.fixed))
         for allocation in stored.allocations:
-            self._hold(allocation)
+            self._record(allocation)
         self._checkpoint()
         return None
 
@@ -167,7 +167,7 @@ class LocalState:
             self.allocations.remove(in_use.addr)
             self.allocations.add(in_use)
         else:
-            self._hold(in_use)
+            self._record(in_use)
         self._owed_addrs |= {in_use.addr}
         self._checkpoint()
         return notice
@@ -206,25 +206,25 @@ class LocalState:
                 return addr
         return self.space.allocate(where, now, skipped)
 
-    def hold_allocated(self, allocation: Allocation) -> None:
+    def record_allocated(self, allocation: Allocation) -> None:
         """Record the allocation of an address that :meth:`allocate` returned."""
         self.fixed.discard(allocation.addr)
         self.allocations.add(allocation)
         self._touch(allocation.addr, -1)
 
-    def hold(self, allocation: Allocation) -> None:
+    def record_claimed(self, allocation: Allocation) -> None:
         """Record the claim of an address that has no allocation on this host, ours or not."""
         if self.universe.contains(allocation.addr) and allocation.addr not in self.leased:
             self.fixed.add(allocation.addr, allocation.ident, self.space.is_ours)
         if self.space.is_free(allocation.addr):
             self._touch(allocation.addr, -1)
-        self._hold(allocation)
+        self._record(allocation)
 
-    def hold_borrowed(self, allocation: Allocation) -> None:
+    def record_borrowed(self, allocation: Allocation) -> None:
         """Record the allocation of an address that another peer owns."""
-        self._hold(allocation)
+        self._record(allocation)
 
-    def _hold(self, allocation: Allocation) -> None:
+    def _record(self, allocation: Allocation) -> None:
         self.allocations.add(allocation)
         addr = allocation.addr
         if self.space.is_free(addr):
@@ -235,7 +235,7 @@ class LocalState:
             self._journal.record(self.outside.pop, addr, None)
             self.outside[addr] = None
 
-    def release(self, addr: int, now: float) -> Allocation | None:
+    def free(self, addr: int, now: float) -> Allocation | None:
         """Remove the allocation of ``addr`` and return it, if there was one."""
         held = self.allocations.remove(addr)
         if held is None:
@@ -336,7 +336,7 @@ class LocalState:
         """Transfer all our ranges to ``heir``, and drop the allocations in them."""
         for piece in self.ring.owned_joined(self.peer):
             for addr in self.space.used_in(piece):
-                self.release(addr, now)
+                self.free(addr, now)
             self.space.drop(piece)
         self.ring.transfer(self.peer, heir)
         self._ring_changed()
