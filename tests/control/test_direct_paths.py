@@ -11,8 +11,8 @@ from tests.sim.mesh.net import PORT, Net, ip_of, name_of
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import Candidate, OpenPath, PathRefused, PathWanted
-from weftnet.control import direct_paths
-from weftnet.control.direct_paths import PathOffers
+from weftnet.control.paths import messages, offers
+from weftnet.control.paths.offers import PathOffers
 from weftnet.members.roster import SignedRoster
 from weftnet.mesh.connection.key_handshake import Keyless
 
@@ -80,7 +80,7 @@ def test_ends_without_a_common_password_get_no_path():
     line.want(1, 3)
     line.net.run(1.0)
     assert line.to_router == {
-        1: [PathRefused(name_of(3).octets, direct_paths.OTHER_PASSWORD)],
+        1: [PathRefused(name_of(3).octets, offers.OTHER_PASSWORD)],
         3: [],
     }
 
@@ -110,25 +110,25 @@ def test_peers_that_cannot_have_a_path_are_named():
     line.want(1, 4)
     line.want(1, 3)
     assert [each.reason for each in line.to_router[1]] == [
-        direct_paths.OLD_ROUTER,
-        direct_paths.TURNED_OFF,
+        offers.NOT_SUPPORTED,
+        offers.TURNED_OFF,
     ]
 
 
 def test_a_node_without_a_router_does_not_answer():
     line = Line()
-    for _ in range(2 * direct_paths.OFFERS_MAX + 1):
+    for _ in range(2 * offers.OFFERS_MAX + 1):
         line.has_router = True
         line.want(1, 3)
         line.has_router = False
         line.net.run(1.01)
-    assert line.to_router == {1: [PathRefused(name_of(3).octets, direct_paths.NO_ANSWER)], 3: []}
+    assert line.to_router == {1: [PathRefused(name_of(3).octets, offers.NO_ANSWER)], 3: []}
 
 
 def test_only_a_neighbour_says_how_it_sees_us():
     line = Line()
     for source, ip in ((2, "11.0.0.3"), (1, "11.0.0.9"), (2, "127.0.0.1")):
-        seen = direct_paths.encode(direct_paths.Seen(direct_paths.pack_endpoint(ip, 40000)))
+        seen = messages.encode(messages.Seen(messages.pack_endpoint(ip, 40000)))
         line.offers[3].on_unicast(name_of(source), seen, line.net.now)
     assert set(line.agree()[0].candidates) == {
         Candidate(ip_of(3), PORT, own=True),
@@ -137,7 +137,7 @@ def test_only_a_neighbour_says_how_it_sees_us():
 
 
 def test_a_late_copy_of_an_offer_does_not_replace_its_path():
-    line, offer = Line(), direct_paths.encode(direct_paths.Offer(bytes(8), 1))
+    line, offer = Line(), messages.encode(messages.Offer(bytes(8), 1))
     for _ in range(100):
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 1
@@ -145,7 +145,7 @@ def test_a_late_copy_of_an_offer_does_not_replace_its_path():
 
 @pytest.mark.parametrize("has_crossed", [False, True])
 def test_a_late_copy_of_an_earlier_offer_does_not_replace_a_later_path(has_crossed):
-    line, offer = Line(), direct_paths.encode(direct_paths.Offer(bytes(8), 1))
+    line, offer = Line(), messages.encode(messages.Offer(bytes(8), 1))
     if has_crossed:
         line.want(1, 3)
     line.offers[1].on_unicast(name_of(3), offer, line.net.now)
@@ -158,7 +158,7 @@ def test_a_late_copy_of_an_earlier_offer_does_not_replace_a_later_path(has_cross
 def test_one_peer_cannot_keep_control_busy():
     line = Line()
     for uid in range(100):
-        offer = direct_paths.encode(direct_paths.Offer(uid.to_bytes(8), 1))
+        offer = messages.encode(messages.Offer(uid.to_bytes(8), 1))
         line.offers[3].on_unicast(name_of(1), offer, line.net.now)
     assert len(line.to_router[3]) == 5
 
@@ -225,19 +225,19 @@ def test_a_locked_node_takes_no_offer_or_answer_by_the_password():
     line = KeyedLine()
     line.want(1, 3)
     uid = line.offers[1]._sent[name_of(3)].offer.uid
-    answer = direct_paths.Answer(bytes(8), 1, public=bytes([9]) * 32, offer=uid)
-    line.offers[1].on_unicast(name_of(3), direct_paths.encode(answer), line.net.now)
+    answer = messages.Answer(bytes(8), 1, public=bytes([9]) * 32, offer=uid)
+    line.offers[1].on_unicast(name_of(3), messages.encode(answer), line.net.now)
     assert line.to_router[1] == []
 
     line = KeyedLine()
     line.net.hosts[1].core.keys.roster = None
     line.want(1, 3)
     line.net.run(1.0)
-    assert line.to_router == {1: [PathRefused(name_of(3).octets, direct_paths.NO_KEY)], 3: []}
+    assert line.to_router == {1: [PathRefused(name_of(3).octets, offers.NO_KEY)], 3: []}
 
 
 def test_a_revoked_peer_gets_no_path():
     line = KeyedLine()
     revoke(line.admin, 3)
     line.want(1, 3)
-    assert line.to_router[1] == [PathRefused(name_of(3).octets, direct_paths.NO_KEY)]
+    assert line.to_router[1] == [PathRefused(name_of(3).octets, offers.NO_KEY)]

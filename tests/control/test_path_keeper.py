@@ -7,8 +7,8 @@ import pytest
 
 from tests.sim.mesh.net import PORT, Net, ip_of, name_of
 from weftnet.contract.ipc import PathAddress, PathGrant, PathVerdicts
-from weftnet.control import path_keeper
-from weftnet.control.path_keeper import PathKeeper, make_grant
+from weftnet.control.paths import keeper as path_keeper
+from weftnet.control.paths.keeper import PathKeeper, make_grant
 
 PEER = name_of(3)
 GRANT = make_grant(name_of(1), b"old")

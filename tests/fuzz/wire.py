@@ -23,13 +23,13 @@ from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.contract import ipc
-from weftnet.control import direct_paths
 from weftnet.control.floods import (
     decode_groups,
     decode_unused,
     encode_groups,
     encode_unused,
 )
+from weftnet.control.paths import messages as direct_paths
 from weftnet.control.ping import frames as ping_frames
 from weftnet.control.ping.network import Network
 from weftnet.crypto.ciphers import Cipher, choose

@@ -42,7 +42,7 @@ from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService, MeshSignals
 from weftnet.control.membership.opening import MemberSource, open_members, open_mesh
-from weftnet.control.path_keeper import PathKeeper
+from weftnet.control.paths.keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.router_link.link import RouterUnavailableError
 from weftnet.host.files import HostFiles
@@ -88,7 +88,7 @@ class MeshControl(Control):
         mesh, store = open_mesh(options, plan, allocation, held, self.remedies, self._send_path)
         self._members = self._open_members(options, mesh, store)
         PasswordRecord(options.db_prefix).save(mesh.node.may_encrypt)
-        super().__init__(options, mesh.snapshot(), mesh.handle_router_message)
+        super().__init__(options, mesh.data_plane.snapshot(), mesh.data_plane.handle_router_message)
         self.plan, self.mesh, self._store, self._held = plan, mesh, store, held
         files = HostFiles.of(options.host_root, options.proc_path)
         node, name = mesh.node, mesh.node.options.name
@@ -182,15 +182,15 @@ class MeshControl(Control):
         """Connect router link and mesh to each other, and to services that know neither."""
         self.router_changed.connect(self._on_router)
         self.link.router_leaving.connect(lambda: self.link.send_drain(self.mesh.node.drain()))
-        signals.snapshot_changed.connect(self._on_snapshot)
+        self.mesh.data_plane.snapshot_changed.connect(self._on_snapshot)
         signals.roster_changed.connect(self._path_keeper.roster_changed)
-        signals.overlay_message.connect(self.link.send_overlay)
-        if self.mesh.paths is not None:
-            self.mesh.paths.other_ports_changed.connect(self._list_routers)
-            self.mesh.paths.reported.connect(self._path_keeper.note)
+        self.mesh.data_plane.overlay_message.connect(self.link.send_overlay)
+        if self.mesh.data_plane.paths is not None:
+            self.mesh.data_plane.paths.other_ports_changed.connect(self._list_routers)
+            self.mesh.data_plane.paths.reported.connect(self._path_keeper.note)
             self.link.router_linked.connect(lambda _: self._path_keeper.router_linked())
-        if self.mesh.streams is not None:
-            self.mesh.streams.opened.connect(self.link.send_stream)
+        if self.mesh.data_plane.streams is not None:
+            self.mesh.data_plane.streams.opened.connect(self.link.send_stream)
         if self.networks is not None:
             self._connect_networks(self.networks, signals)
         if (ipam := self.ipam) is not None:
@@ -431,8 +431,10 @@ class MeshControl(Control):
         await cni.run(task_status=task_status)
 
     def _on_router(self, ready: bool) -> None:
-        if self.mesh.streams is not None:
-            self.mesh.streams.set_router(takes_streams=self.link.core.stream_session is not None)
+        if self.mesh.data_plane.streams is not None:
+            self.mesh.data_plane.streams.set_router(
+                takes_streams=self.link.core.stream_session is not None
+            )
         if ready:
             self.mesh.node.describe(mtu=self.bridge_mtu())
             self.mesh.node.end_drain()
@@ -466,7 +468,11 @@ class MeshControl(Control):
     def _list_routers(self) -> None:
         """Give the packet filter the addresses of the routers that trust this host's."""
         connections = ((to.addr, to.port) for to in self.link.core.snapshot.connections)
-        paths = () if self.mesh.paths is None else self.mesh.paths.other_ports.values()
+        paths = (
+            ()
+            if self.mesh.data_plane.paths is None
+            else self.mesh.data_plane.paths.other_ports.values()
+        )
         self.host.set_routers([*connections, *paths])
 
 

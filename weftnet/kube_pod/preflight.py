@@ -22,7 +22,7 @@ from weftnet.base.errors import ConfigError, OptionError
 from weftnet.cni.install import plugin_directory
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.identity import parse_name
-from weftnet.control.membership.mesh_service import parse_subnets
+from weftnet.control.membership.mesh_options import parse_subnets
 from weftnet.control.mesh_control import filters
 from weftnet.control.password import check_password, take_password
 from weftnet.doctor.kubernetes import service_overlap

@@ -35,10 +35,8 @@ from weftnet.contract.ipc import (
     encode,
 )
 from weftnet.control.membership import mesh_service
-from weftnet.control.membership.mesh_service import (
-    MeshService,
-    parse_subnets,
-)
+from weftnet.control.membership.mesh_options import parse_subnets
+from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.password import Password
 from weftnet.control.router_link.link import LinkServer
 from weftnet.control.router_link.link_core import (
@@ -71,14 +69,16 @@ class Router(LinkServer):
     """A link with a router that is not there: it keeps what a router would have received."""
 
     def __init__(self, service: MeshService) -> None:
-        super().__init__(service.snapshot(), lambda _: None, service.handle_router_message)
+        super().__init__(
+            service.data_plane.snapshot(), lambda _: None, service.data_plane.handle_router_message
+        )
         self._service = service
-        self._machine = LinkCore(service.snapshot())
+        self._machine = LinkCore(service.data_plane.snapshot())
         self._reader = MessageReader()
         self._session = 0
         self.sent: list[OverlayMessage] = []
         self.connections: dict[bytes, Connection] = {}
-        self.snapshot = service.snapshot()
+        self.snapshot = service.data_plane.snapshot()
         self.join(1)
 
     def join(self, instance: int) -> None:
@@ -105,7 +105,7 @@ class Router(LinkServer):
                     for body in self._reader.feed(data):
                         self._take(decode_for_router(body))
                 case RouterJoined() | OverlayEvent():
-                    self._service.handle_router_message(action)
+                    self._service.data_plane.handle_router_message(action)
                 case Close(fault=fault):
                     assert not fault, action
 
@@ -149,10 +149,9 @@ class Member:
         #: The number of targets at each change of the topology.
         self.targets: list[int] = []
         self.router = Router(self.service)
-        signals = self.service.signals
-        signals.snapshot_changed.connect(self.router.publish)
-        signals.overlay_message.connect(self.router.send_overlay)
-        signals.topology_changed.connect(self.topology_changed)
+        self.service.data_plane.snapshot_changed.connect(self.router.publish)
+        self.service.data_plane.overlay_message.connect(self.router.send_overlay)
+        self.service.signals.topology_changed.connect(self.topology_changed)
 
     def topology_changed(self, gone: tuple[PeerName, ...]) -> None:
         self.targets.append(self.service.node.count_other_configured_peers())
@@ -404,8 +403,8 @@ async def test_a_lone_node_has_an_empty_broadcast_route(tmp_path: Path) -> None:
     """A report shows that, as Weave Net's does, and not that there are no routes."""
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
-        ours = BroadcastRoute(one.service.snapshot().name, ())
-        assert one.service.snapshot().broadcast == (ours,)
+        ours = BroadcastRoute(one.service.data_plane.snapshot().name, ())
+        assert one.service.data_plane.snapshot().broadcast == (ours,)
 
 
 async def test_connect_reports_each_refused_peer(tmp_path: Path) -> None:

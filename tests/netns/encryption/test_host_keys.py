@@ -23,7 +23,7 @@ from tests.netns.support import PASSWORD, Pinging, counters, http_get, netns, pr
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
 from weftnet.base import timer_scale
-from weftnet.control.path_keeper import LOCKED
+from weftnet.control.paths.keeper import LOCKED
 from weftnet.lab.container import Container
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab

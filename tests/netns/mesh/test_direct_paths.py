@@ -16,7 +16,7 @@ from tests.netns.support import PASSWORD, Pinging, TcpFlow, http_get, netns, sen
 from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.base.ip import RECURSIVE_ROUTE
-from weftnet.control.path_keeper import PASSWORD_CHANGED, REMOVED
+from weftnet.control.paths.keeper import PASSWORD_CHANGED, REMOVED
 from weftnet.lab import plan
 from weftnet.lab.host import BRIDGE, Host
 from weftnet.lab.lab import Lab

@@ -10,7 +10,7 @@ import pytest
 from tests.sim.mesh.net import Host, Net, ip_of
 from weftnet.base.ip import Family
 from weftnet.contract.warnings import WarningCode
-from weftnet.control.membership.mesh_service import parse_subnets
+from weftnet.control.membership.mesh_options import parse_subnets
 from weftnet.control.membership.mesh_view import PeerViews
 from weftnet.control.membership.mesh_warnings import no_relay
 from weftnet.mesh import events

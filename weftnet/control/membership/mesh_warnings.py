@@ -1,4 +1,4 @@
-"""Warnings about peers: unreachable ones, blocked UDP, old routers, passwords, IPv6. Sans-IO.
+"""Warnings about the mesh: its options, refused and unreachable peers, blocked UDP, IPv6.
 
 A warning about an event is shown for a while after the last such event. Other hosts cause these
 events, so the number of warnings is limited. All peers that are rejected for their password share
@@ -7,20 +7,26 @@ one, so that many of them cannot hide the others.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeVar
 
 import msgspec
 
 from weftnet.base.ip import Family, split_host_port
+from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.streams.planner import Link
+from weftnet.linux import open_files
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
+from weftnet.options.node import MembershipOptions
 
 #: Time for which a warning is shown after its last event.
 WARNING_S: Final = 600.0
@@ -46,6 +52,134 @@ _REFUSALS: Final = (
 )
 
 _PREFIX_OPTION: Final = "--ipalloc-range6"
+
+
+_UNSEALED: Final = NodeWarning(
+    WarningCode.OLD_PROTOCOL,
+    "--min-protocol-version 1: a router without the password can introduce itself under any name",
+    "leave the option out unless a router older than Weave 1.2 has to be reached",
+)
+
+log = logging.getLogger(__name__)
+
+
+class MeshWarnings:
+    """The owner of the mesh's warnings. ``of_password`` are those about the node's password."""
+
+    def __init__(
+        self, mesh: Mesh, settings: MembershipOptions, of_password: tuple[NodeWarning, ...]
+    ) -> None:
+        self._mesh = mesh
+        self._conn_limit = settings.conn_limit
+        self._of_password = of_password
+        #: Warnings about what the user has chosen; shown for the whole run.
+        self._fixed: tuple[NodeWarning, ...] = ()
+        options = mesh.options
+        if options.password and (options.version_min or VERSION_SEALED) < VERSION_SEALED:
+            self._fixed += (_UNSEALED,)
+        if options.conn_limit < settings.conn_limit:
+            self._fixed += (_too_few_files(options.conn_limit),)
+        self._recent = RecentWarnings()
+        self._silent = SilentNeighbours(settings.port)
+        #: The error that ends the start, once a dialled peer has shown that our name is taken.
+        self.name_refusal: str | None = None
+
+    def password_changed(self, warnings: tuple[NodeWarning, ...]) -> None:
+        """Replace the warnings about the password."""
+        self._of_password = warnings
+
+    def of_options(self) -> list[NodeWarning]:
+        """List the warnings about the options; in a locked network the password admits nobody."""
+        return [*(self._of_password if self._mesh.accepts_keyless else ()), *self._fixed]
+
+    def current(self, disk_trouble: str | None, streaming: Sequence[Link]) -> list[NodeWarning]:
+        """List all warnings. ``streaming`` are the links whose frames go over TCP."""
+        mesh, now = self._mesh, self._mesh.now()
+        found = [*self.of_options(), *self._recent.current(now)]
+        if disk_trouble is not None:
+            found.append(
+                NodeWarning(WarningCode.STATE_NOT_WRITABLE, disk_trouble, "check the disk")
+            )
+        return [
+            *found,
+            *over_tcp(mesh, streaming),
+            *self._silent.warnings(now),
+            *unreached(mesh),
+            *old_routers(mesh),
+            *old_password(mesh),
+            *other_prefixes(mesh),
+            *no_relay(mesh),
+        ]
+
+    def handle_mesh_event(self, event: events.Event) -> None:
+        """Follow connections, and the reasons for which they are refused."""
+        now = self._mesh.now()
+        self._silent.handle(event, now)
+        match event:
+            case events.ConnectionEstablished(peer=peer):
+                self._recent.admitted(peer, self._mesh.neighbour_address(peer))
+            case events.NameCollision():
+                self._collided(event)
+            case events.DuplicateNameSeen():
+                self._duplicate_name_seen(event)
+            case events.SourceLimited(addr=addr):
+                self._recent.limited(host_of(addr), now)
+            case events.LimitReached(addr=addr, limit=limit):
+                self._limit_reached(host_of(addr), limit)
+            case events.PasswordMismatch(addr=addr):
+                self._password_refused(host_of(addr))
+            case events.KeyRefused(addr=addr, reason=reason):
+                self._recent.key_refused(host_of(addr), reason, now)
+            case _:
+                pass
+
+    def _collided(self, event: events.NameCollision) -> None:
+        who = format_peer(event.peer, event.nick)
+        where = f"at {event.addr}" if event.addr else "in this network"
+        text = f"another router {where} has the name of this one, {who}"
+        remedy, own_remedy = "give one of them another --name", "give this host another name"
+        if self._mesh.is_member:
+            text = f"{text}, and its key, {CLONE_CAUSE}"
+            remedy = own_remedy = CLONE_REMEDY
+        if self._mesh.is_target(event.refused_by or event.addr):
+            self.name_refusal = f"--name: {text}; {own_remedy}"
+        warning = NodeWarning(WarningCode.NAME_COLLISION, text, remedy)
+        refuser = event.refused_by and host_of(event.refused_by)
+        self._recent.add_refusal(warning, None, refuser, self._mesh.now())
+        log.error("name collision", extra=kv(peer=who, addr=event.addr or None))
+
+    def _duplicate_name_seen(self, event: events.DuplicateNameSeen) -> None:
+        hosts = sorted({host_of(addr) for addr in event.addrs})
+        where = " and ".join(hosts)
+        text = f"routers at {where} share the name {event.peer}"
+        remedy = "give one another --name"
+        if (roster := self._mesh.roster) is not None and roster.has_key(event.peer):
+            text, remedy = f"{text}, and its key, {CLONE_CAUSE}", CLONE_REMEDY
+        warning = NodeWarning(WarningCode.NAME_COLLISION, text, remedy)
+        self._recent.add_refusal(warning, event.peer, host_of(event.addrs[1]), self._mesh.now())
+        log.error("two other routers share a name", extra=kv(peer=event.peer, addrs=where))
+
+    def _limit_reached(self, host: str, limit: int) -> None:
+        if limit == self._conn_limit:
+            warning = NodeWarning(
+                WarningCode.CONNECTION_LIMIT,
+                f"the limit of {limit} connections is reached: "
+                f"{host} was redirected to other nodes",
+                "raise --conn-limit",
+            )
+            self._recent.add(warning, self._mesh.now())
+        elif not self._conn_limit:  # any other has had its warning since the start
+            self._recent.add(_too_few_files(limit), self._mesh.now())
+
+    def _password_refused(self, host: str) -> None:
+        if self._recent.refused(host, self._mesh.now()):
+            extra = kv(addr=host, remedy=SAME_PASSWORD)
+            log.warning("router refused: it has another password, or none", extra=extra)
+
+
+def _too_few_files(connections: int) -> NodeWarning:
+    text = f"{open_files.limit()} open files allow only {connections} connections to peers"
+    return NodeWarning(WarningCode.OPEN_FILES_LOW, text, open_files.REMEDY)
 
 
 class RecentWarnings:

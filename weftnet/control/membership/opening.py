@@ -17,7 +17,8 @@ from weftnet.contract.ipc import OpenPath, PathRefused
 from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import NodeWarning
 from weftnet.control import identity
-from weftnet.control.membership.mesh_service import CIPHERS_VARIABLE, MeshService, parse_subnets
+from weftnet.control.membership.mesh_options import parse_subnets
+from weftnet.control.membership.mesh_service import CIPHERS_VARIABLE, MeshService
 from weftnet.control.password import check_password, take_password, uses_host_keys
 from weftnet.crypto.ciphers import offer
 from weftnet.host.files import HostFiles

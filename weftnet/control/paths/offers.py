@@ -1,17 +1,12 @@
-"""Control's part of direct paths: their negotiation on the channel ``WeftPaths``. Sans-IO.
+"""The negotiation of direct paths on the channel ``WeftPaths``. Sans-IO.
 
-Messages are MessagePack maps whose unknown keys are ignored. Control keeps only offers that wait
-for their answer; an agreed path is the router's. Nothing here has a timer, since the router repeats
-its request every second while frames are relayed.
+Control keeps only offers that wait for their answer; an agreed path is the router's. Nothing here
+has a timer, since the router repeats its request every second while frames are relayed.
 
-Behind a NAT, neighbours see this node under *reflexive* addresses. Each neighbour plays the part of
-a STUN server (RFC 8489). An old router reports no address, but its record has that of our TCP
-connection, and most NATs keep a free port.
+Members of a network with host keys exchange offer and answer inside TLS
+(:mod:`weftnet.control.paths.handshake`).
 
-Members of a network with host keys exchange both inside TLS
-(:mod:`weftnet.control.path_handshake`).
-
-Source of truth: docs/protocol/paths.md#offer-and-answer, docs/protocol/paths.md#candidates.
+Source of truth: docs/protocol/paths.md#offer-and-answer.
 """
 
 from __future__ import annotations
@@ -19,45 +14,40 @@ from __future__ import annotations
 import hashlib
 import hmac
 import secrets
-from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import Annotated, Final, NamedTuple
+from collections.abc import Callable
+from typing import Final, NamedTuple
 
-import msgspec
 from msgspec.structs import asdict
 
 from weftnet.base.errors import RemoteProtocolError
-from weftnet.base.ip import pack, unpack
 from weftnet.base.names import PeerName
-from weftnet.base.signals import Signal
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
-    Candidate,
     OpenPath,
-    PathAddress,
     PathRefused,
     PathWanted,
-    RemoteAddress,
     is_trusted,
 )
-from weftnet.control.path_handshake import FIRST_STEP, WAITING_MAX, Flight, PathSession
-from weftnet.control.path_keeper import make_grant
+from weftnet.control.paths.handshake import FIRST_STEP, WAITING_MAX, Flight, PathSession
+from weftnet.control.paths.keeper import make_grant
+from weftnet.control.paths.messages import (
+    CHANNEL,
+    REASON_LEN_MAX,
+    VNIS,
+    Answer,
+    Offer,
+    Refusal,
+    Seen,
+    Terms,
+    decode,
+    encode,
+)
+from weftnet.control.paths.reflexive import ReflexiveAddresses
 from weftnet.crypto.ciphers import Cipher, choose, datagram_key, transcript
 from weftnet.crypto.handshake import KeyPair, session_key
-from weftnet.mesh import events
-from weftnet.mesh.endpoints import from_topology, split_addr
 from weftnet.mesh.gossip.gossip import UnicastOnly
-from weftnet.mesh.gossip.peer_info import is_remote
-from weftnet.mesh.interface import GossipChannel, Mesh
+from weftnet.mesh.interface import Mesh
 from weftnet.mesh.timers import RateLimits
-
-CHANNEL: Final = "WeftPaths"
-ADDRESSES_MAX: Final = 4
-MESSAGE_LEN_MAX: Final = 4096
-VNIS: Final = range(1, 1 << 24)
-
-_Uid = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
-_Addresses = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=ADDRESSES_MAX)]
 
 #: The time for which an answer is awaited, and the number of offers before the router is notified.
 ANSWER_WAIT_S: Final = 2.0
@@ -66,139 +56,14 @@ OFFERS_MAX: Final = 3
 _CROSSING_S: Final = 0.5
 _PEERS_MAX: Final = 16_384
 _PROOF_LEN: Final = 8
-_REASON_LEN_MAX: Final = 200
 #: Offers of one peer that are remembered: all that it makes while a relay hangs.
 _RECEIVED_MAX: Final = 32
 
-OLD_ROUTER: Final = "it runs Weave Net or a release without direct paths"
+NOT_SUPPORTED: Final = "it runs Weave Net or a release without direct paths"
 TURNED_OFF: Final = "direct paths are turned off there"
 NO_ANSWER: Final = "it does not answer offers of a direct path"
 OTHER_PASSWORD: Final = "the two nodes have no password in common"
 NO_KEY: Final = "one of the two nodes has no listed host key"
-
-
-class Terms(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One end's part of a path.
-
-    ``own`` are its addresses, ``seen`` those under which neighbours see it; each is packed with its
-    port. ``passwords`` has a proof for each password that it may use. ``clear``: it trusts the
-    other end's subnet. ``renews``: it renews keys.
-    """
-
-    uid: _Uid
-    vni: Annotated[int, msgspec.Meta(ge=VNIS.start, lt=VNIS.stop)]
-    own: _Addresses = ()
-    seen: _Addresses = ()
-    public: bytes = b""
-    ciphers: Annotated[str, msgspec.Meta(max_length=256)] = ""
-    passwords: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=2)] = ()
-    clear: bool = False
-    renews: bool = False
-
-
-class Offer(Terms, frozen=True, tag="offer"):
-    """The request for a path. It replaces any earlier path between the two peers."""
-
-
-class Answer(Terms, frozen=True, tag="answer"):
-    """The response to the offer with the UID ``offer``."""
-
-    offer: bytes = b""
-
-
-class Refusal(msgspec.Struct, frozen=True, tag="refusal"):
-    """The response to an offer that the peer cannot accept."""
-
-    offer: bytes
-    reason: Annotated[str, msgspec.Meta(max_length=_REASON_LEN_MAX)]
-
-
-class Seen(msgspec.Struct, frozen=True, tag="seen"):
-    """A neighbour's notification of the address from which our datagrams come."""
-
-    address: bytes
-
-
-Message = Offer | Answer | Refusal | Seen | Flight
-_DECODER: Final = msgspec.msgpack.Decoder(Message)
-
-
-def encode(message: Message) -> bytes:
-    """Encode a message."""
-    return msgspec.msgpack.encode(message)
-
-
-def decode(data: bytes) -> Message | None:
-    """Decode a message; return None if it is damaged, too long, or of an unknown kind."""
-    if len(data) > MESSAGE_LEN_MAX:
-        return None
-    try:
-        message: Message = _DECODER.decode(data)
-    except (msgspec.DecodeError, ValueError, RecursionError):
-        return None
-    return message
-
-
-def pack_endpoint(ip: str, port: int) -> bytes:
-    """Return an address and a port in their form on the wire."""
-    return pack(ip) + port.to_bytes(2, "big")
-
-
-def unpack_endpoint(data: bytes) -> tuple[str, int] | None:
-    """Undo :func:`pack_endpoint`; return None for what cannot be another host's endpoint."""
-    port = int.from_bytes(data[-2:], "big")
-    return (unpack(data[:-2]), port) if port and is_remote(data[:-2]) else None
-
-
-class ReflexiveAddresses:
-    """The addresses that neighbours have reported, and the reports that this node owes them."""
-
-    def __init__(self, mesh: Mesh, channel: GossipChannel) -> None:
-        self._mesh = mesh
-        self._channel = channel
-        self._seen_by: dict[PeerName, bytes] = {}
-        self._unsent: dict[PeerName, bytes] = {}
-
-    def note(self, neighbour: PeerName, address: bytes) -> None:
-        """Keep the address that a neighbour sees; other peers cannot know it."""
-        if neighbour in self._mesh.peers.ourself.neighbours and unpack_endpoint(address):
-            self._seen_by[neighbour] = address
-
-    def notify(self, neighbour: PeerName, ip: str, port: int) -> None:
-        """Notify a neighbour of the address from which its datagrams come."""
-        self._unsent[neighbour] = encode(Seen(pack_endpoint(ip, port)))
-        self.send_pending()
-
-    def send_pending(self) -> None:
-        """Send the notifications that had no route yet."""
-        pending, self._unsent = self._unsent, {}
-        for neighbour, data in pending.items():
-            if not self._channel.send(neighbour, data):
-                self._unsent.setdefault(neighbour, data)
-
-    def forget(self, neighbour: PeerName) -> None:
-        """Remove what belongs to a connection that has ended."""
-        self._seen_by.pop(neighbour, None)
-        self._unsent.pop(neighbour, None)
-
-    def addresses(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
-        """Return this node's own endpoints, and the others that most neighbours see."""
-        info = self._mesh.own_info()
-        own = [] if info is None else [pack_endpoint(ip, info.port) for ip in info.ips]
-        seen = Counter(each for each in self._seen() if each not in own)
-        most = (each for each, _ in seen.most_common(ADDRESSES_MAX))
-        return tuple(own[:ADDRESSES_MAX]), tuple(most)
-
-    def _seen(self) -> Iterator[bytes]:
-        peers = self._mesh.peers
-        for name in peers.ourself.neighbours:
-            peer = peers.get(name)
-            record = None if peer is None else peer.connections.get(peers.ourself.name)
-            if name in self._seen_by:
-                yield self._seen_by[name]
-            elif record is not None and (split := split_addr(from_topology(record.addr))):
-                port = split[1] if record.outbound else self._mesh.options.port
-                yield pack_endpoint(split[0], port)
 
 
 class _Sent(NamedTuple):
@@ -252,7 +117,7 @@ class PathOffers(UnicastOnly):
         number = sent.number + 1 if sent and now < sent.at + 2 * ANSWER_WAIT_S else 1
         if (info := self._mesh.peer_info(peer)) is None:
             if peer in self._mesh.old_routers():
-                self._to_router(PathRefused(request.peer, OLD_ROUTER))
+                self._to_router(PathRefused(request.peer, NOT_SUPPORTED))
         elif Feature.PATHS not in info.features:
             self._to_router(PathRefused(request.peer, TURNED_OFF))
         elif number > OFFERS_MAX:
@@ -399,7 +264,7 @@ class PathOffers(UnicastOnly):
         keys = session or KeyPair.generate()
         try:
             password = b"" if session else self._common_password(offer)
-            ips = (each.addr for each in _candidates(offer) if each.own)
+            ips = (each.addr for each in offer.candidates() if each.own)
             clear = offer.clear and any(map(self._trusts, ips))
             pair = keys if isinstance(keys, KeyPair) else None
             terms = self._terms(pair, (password,) if password else (), clear=clear)
@@ -414,7 +279,7 @@ class PathOffers(UnicastOnly):
             self._channel.send(peer, encode(session.next_flight(encoded)) if session else encoded)
 
     def _refuse(self, peer: PeerName, offer: bytes, error: RemoteProtocolError) -> None:
-        self._channel.send(peer, encode(Refusal(offer, str(error)[:_REASON_LEN_MAX])))
+        self._channel.send(peer, encode(Refusal(offer, str(error)[:REASON_LEN_MAX])))
 
     def _handle_response(
         self,
@@ -489,7 +354,7 @@ class PathOffers(UnicastOnly):
             peer.octets,
             uid,
             offers,
-            _candidates(theirs),
+            theirs.candidates(),
             ours.vni,
             theirs.vni,
             trusted,
@@ -502,57 +367,3 @@ class PathOffers(UnicastOnly):
 
 def _proof(password: bytes, public: bytes) -> bytes:
     return hmac.digest(password, CHANNEL.encode() + public, hashlib.sha256)[:_PROOF_LEN]
-
-
-def _candidates(terms: Terms) -> tuple[Candidate, ...]:
-    is_own = dict.fromkeys(terms.seen, False) | dict.fromkeys(terms.own, True)
-    endpoints = ((unpack_endpoint(data), own) for data, own in is_own.items())
-    return tuple(Candidate(*endpoint, own) for endpoint, own in endpoints if endpoint is not None)
-
-
-class DirectPathService:
-    """The link between the events of mesh and router, and the negotiation of paths."""
-
-    def __init__(
-        self, mesh: Mesh, ciphers: str, to_router: Callable[[OpenPath | PathRefused], bool]
-    ) -> None:
-        self._offers = PathOffers(mesh, ciphers, to_router)
-        self._port = mesh.options.port
-        #: The paths to another port than ours, which the packet filter has to know.
-        self.other_ports: dict[bytes, tuple[str, int]] = {}
-        self.other_ports_changed = Signal[[]]()
-        #: The router has reported the beginning, a change or the end of a path.
-        self.reported = Signal[[PathAddress]]()
-
-    def handle_mesh_event(self, event: events.Event) -> None:
-        """Follow connections, routes and peers."""
-        match event:
-            case events.ConnectionGone(peer=peer):
-                self._offers.reflexive.forget(peer)
-            case events.RoutesChanged():
-                self._offers.reflexive.send_pending()
-            case events.PeersGone(names):
-                self._offers.forget(names)
-            case _:
-                pass
-
-    def handle_router_event(self, event: object) -> None:
-        """Follow the router's requests, and the addresses that it learns."""
-        match event:
-            case PathWanted():
-                self._offers.wanted(event)
-            case RemoteAddress(peer=peer, addr=addr, port=port) if addr:
-                self._offers.reflexive.notify(PeerName(peer), addr, port)
-            case PathAddress(peer=peer, addr=addr, port=port):
-                self.reported.emit(event)
-                before = self.other_ports.pop(peer, None)
-                if addr and port != self._port:
-                    self.other_ports[peer] = (addr, port)
-                if self.other_ports.get(peer) != before:
-                    self.other_ports_changed.emit()
-            case _:
-                pass
-
-    def router_restarted(self) -> None:
-        """Forget the paths of a router that has ended."""
-        self.other_ports.clear()

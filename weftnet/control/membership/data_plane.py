@@ -1,0 +1,177 @@
+"""Control's side of the data plane: what passes between the mesh and the router.
+
+The router gets a snapshot of connections and routes after each change, and neighbours' overlay
+control messages. Its own messages go to the links, the direct paths and the streams.
+
+Source of truth: docs/protocol/sleeve.md#life-of-a-connection.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import anyio
+import anyio.to_thread
+from anyio.abc import TaskGroup
+
+from weftnet.base.log import kv
+from weftnet.base.names import PeerName
+from weftnet.base.signals import Signal
+from weftnet.base.trigger import Trigger
+from weftnet.contract.ipc import (
+    OpenPath,
+    OverlayMessage,
+    PathAddress,
+    PathRefused,
+    PathWanted,
+    Snapshot,
+)
+from weftnet.contract.overlays import TCP
+from weftnet.control.membership.fast_offer import FastOffer
+from weftnet.control.membership.mesh_links import MeshLinks
+from weftnet.control.paths.service import DirectPathService
+from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
+from weftnet.control.streams.service import StreamService
+from weftnet.mesh import events
+from weftnet.mesh.node import MeshNode
+from weftnet.options.node import MembershipOptions
+
+#: Time after the start in which a router may still have neighbours from control's predecessor.
+PREDECESSOR_S: Final = 10.0
+
+log = logging.getLogger(__name__)
+
+
+class DataPlane:
+    """The owner of the router's desired state, and of the ways by which frames may travel.
+
+    ``to_router`` is for direct paths; see :class:`~weftnet.control.paths.offers.PathOffers`.
+    ``sealed``: the node begins with a password or host keys. For ``ciphers`` and ``esp`` see
+    :class:`MeshLinks`.
+    """
+
+    def __init__(
+        self,
+        node: MeshNode,
+        settings: MembershipOptions,
+        to_router: Callable[[OpenPath | PathRefused], bool] | None,
+        ciphers: str,
+        *,
+        sealed: bool,
+        esp: bool,
+    ) -> None:
+        #: The router's desired state has changed.
+        self.snapshot_changed = Signal[[Snapshot]]()
+        #: There is an overlay control message for the router.
+        self.overlay_message = Signal[[OverlayMessage]]()
+        self._router_seen = False
+        self._dirty = Trigger()
+        #: None if the node opens no direct paths.
+        self.paths: DirectPathService | None = None
+        if to_router is not None and node.options.discovery and not settings.no_direct_paths:
+            self.paths = DirectPathService(node, ciphers, to_router)
+        not_fast = "--no-fastdp" if settings.no_fastdp else ""
+        self._links = MeshLinks(node, ciphers, not_fast, paths=bool(self.paths), esp=esp)
+        self._fast_offer: FastOffer | None = None
+        if not not_fast:
+            self._fast_offer = FastOffer(self._links, settings.port, sealed=sealed)
+            self._fast_offer.changed.connect(self._dirty.set)
+        #: None if the node sends no frames over TCP.
+        self.streams = None if settings.no_tcp_fallback else StreamService(node)
+        if self.streams is not None:
+            self.streams.planner.to_router.connect(self.overlay_message.emit)
+            self.streams.standby_changed.connect(self._set_standby)
+
+    def start(self, tasks: TaskGroup) -> None:
+        """Start the tasks, which run until ``tasks`` is cancelled."""
+        tasks.start_soon(self._publish_changes)
+        if self._fast_offer is not None:
+            tasks.start_soon(self._fast_offer.run)
+        if self.streams is not None:
+            tasks.start_soon(self.streams.run)
+        tasks.start_soon(self._forget_predecessor)
+
+    def snapshot(self) -> Snapshot:
+        """Return the router's desired state."""
+        return self._links.snapshot()
+
+    def set_revoked(self, peers: Iterable[PeerName]) -> None:
+        """Replace the peers that the router has to drop, from the next snapshot on."""
+        self._links.roster_changed(peers)
+
+    def publish(self) -> None:
+        """Give the router its desired state now."""
+        self._dirty.clear()
+        self.snapshot_changed.emit(self._links.take_snapshot())
+
+    def handle_mesh_event(self, event: events.Event) -> None:
+        """Follow connections, routes and neighbours' messages."""
+        for service in (self.paths, self.streams, self._fast_offer):
+            if service is not None:
+                service.handle_mesh_event(event)
+        match event:
+            case events.ConnectionAdded(conn=conn, peer=peer, addr=addr):
+                if self._links.added(event):
+                    log.debug("connection added", extra=kv(conn=conn, peer=peer, addr=addr))
+                self._dirty.set()
+            case events.ConnectionGone():
+                self._links.gone(event)
+                self._dirty.set()
+            case events.OverlayControl() | events.NeighbourSuspected():
+                self._handle_neighbour_message(event)
+            case events.RoutesChanged():
+                if self._links.routes_changed():
+                    self._dirty.set()
+            case events.PeersGone():
+                self._dirty.set()
+            case _:
+                pass
+
+    def _handle_neighbour_message(
+        self, event: events.OverlayControl | events.NeighbourSuspected
+    ) -> None:
+        if (message := self._links.handle_neighbour_message(event)) is None:
+            self._dirty.set()
+            return
+        if self._dirty.is_set():
+            self.publish()  # the router must know the connection first
+        self.overlay_message.emit(message)
+
+    def handle_router_message(self, message: RouterJoined | OverlayEvent) -> None:
+        """Handle a message that came over the link to the router."""
+        if isinstance(message, RouterJoined):
+            if message.fresh and self._router_seen:
+                self._links.router_restarted()
+                if self.paths is not None:
+                    self.paths.router_restarted()
+            if not message.echoes:
+                self._links.restore_silent()
+            self._router_seen = True
+            return
+        event = message.event
+        if isinstance(event, OverlayMessage) and self.streams is not None:
+            self.streams.handle_router_message(event)
+        if isinstance(event, OverlayMessage) and event.overlay == TCP:
+            return
+        if self.paths is not None:
+            self.paths.handle_router_event(event)
+        if isinstance(event, PathWanted | PathAddress):
+            return
+        if self._links.handle_router_message(event):
+            self._dirty.set()
+
+    def _set_standby(self, conns: frozenset[int]) -> None:
+        self._links.set_standby(conns)
+        self._dirty.set()
+
+    async def _forget_predecessor(self) -> None:
+        await anyio.sleep(PREDECESSOR_S)
+        self._links.young = False
+        self._dirty.set()
+
+    async def _publish_changes(self) -> None:
+        while True:
+            await self._dirty.wait()
+            self.publish()

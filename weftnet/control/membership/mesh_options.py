@@ -1,0 +1,95 @@
+"""The options of the mesh, made from those that the user has given."""
+
+from __future__ import annotations
+
+import ipaddress
+import random
+import zlib
+
+from weftnet.base.errors import ConfigError
+from weftnet.base.names import PeerName
+from weftnet.contract.features import Feature
+from weftnet.control.password import Password
+from weftnet.ipam.wire import NICK_LEN_MAX
+from weftnet.linux import open_files
+from weftnet.mesh.options import MeshOptions, Network
+from weftnet.mesh.topology.peers import SHORT_IDS
+from weftnet.options.declaration import declared
+from weftnet.options.node import MembershipOptions, MeshSettings
+
+
+def mesh_options(
+    settings: MembershipOptions, name: PeerName, password: Password, ciphers: str
+) -> MeshOptions:
+    """Make the options of a new run, within the limit of open files.
+
+    Raises:
+        ConfigError: an option is invalid.
+    """
+    if settings.resume and settings.peers:
+        raise ConfigError(
+            "--resume: uses the peers of the previous run; give none, or leave --resume out"
+        )
+    if len(settings.nickname) > NICK_LEN_MAX:
+        raise ConfigError(
+            f"--nickname: it has {len(settings.nickname)} characters; give one of at most "
+            f"{NICK_LEN_MAX}"
+        )
+    budget = open_files.budget()
+    offered = {Feature.CIPHERS: ciphers, Feature.KEY_RENEWAL: "true" if password.value else ""}
+    offered[Feature.OVERLAP] = offered[Feature.UPDATES] = offered[Feature.ECHO] = "true"
+    offered[Feature.STREAMS] = "" if settings.no_tcp_fallback else "true"
+    chosen = {field: getattr(settings, field) for field in declared(MeshSettings)}
+    chosen["conn_limit"] = min(settings.conn_limit or budget.peers, budget.peers)
+    if settings.no_direct_paths:  # a thin mesh would relay most frames
+        chosen["full_mesh_limit"] = 0
+    return MeshOptions(
+        **chosen,
+        name=name,
+        nick=settings.nickname,
+        uid=random.SystemRandom().randrange(1, 1 << 64),
+        port=settings.port,
+        password=password.value,
+        old_password=password.old,
+        version_min=settings.min_protocol_version,
+        handshakes_max=budget.handshakes,
+        dials_max=budget.dials,
+        discovery=not settings.no_discovery,
+        trusted_subnets=parse_subnets(settings.trusted_subnets),
+        features=tuple((key, value) for key, value in offered.items() if value),
+        # neighbours continue to use the short ID of the previous run
+        short_id=zlib.crc32(name.octets) % SHORT_IDS,
+        # a router that outlives this run must not take the next run's connections for ours
+        first_conn=random.SystemRandom().randrange(1, 1 << 31) << 16,
+    )
+
+
+def parse_host(text: str) -> str:
+    """Parse ``--host``; return the address in its usual spelling, or "" for all.
+
+    Raises:
+        ConfigError: the text is no address.
+    """
+    try:
+        return text and str(ipaddress.ip_address(text))
+    except ValueError:
+        raise ConfigError(f'--host: "{text}" is not an IPv4 or IPv6 address') from None
+
+
+def parse_subnets(text: str) -> tuple[Network, ...]:
+    """Parse the CIDRs of ``--trusted-subnets``, separated by commas.
+
+    Raises:
+        ConfigError: one of them is not a CIDR.
+    """
+    found: list[Network] = []
+    for part in filter(None, (piece.strip() for piece in text.split(","))):
+        try:
+            if "/" not in part:
+                raise ValueError
+            found.append(ipaddress.ip_network(part, strict=False))
+        except ValueError:
+            raise ConfigError(
+                f'--trusted-subnets: "{part}" is not a subnet; write CIDRs as "10.0.0.0/8"'
+            ) from None
+    return tuple(found)

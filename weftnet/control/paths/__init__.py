@@ -1,0 +1,1 @@
+"""Control's part of direct paths: their negotiation, and the decision which ones may stay."""

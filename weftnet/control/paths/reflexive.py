@@ -1,0 +1,75 @@
+"""The *reflexive* addresses under which neighbours see this node behind a NAT. Sans-IO.
+
+Each neighbour plays the part of a STUN server (RFC 8489). Weave Net and releases before 0.3.0
+report no address, but their topology has that of our TCP connection, and most NATs keep a free
+port.
+
+Source of truth: docs/protocol/paths.md#candidates.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from weftnet.base.names import PeerName
+from weftnet.control.paths.messages import (
+    ADDRESSES_MAX,
+    Seen,
+    encode,
+    pack_endpoint,
+    unpack_endpoint,
+)
+from weftnet.mesh.endpoints import from_topology, split_addr
+from weftnet.mesh.interface import GossipChannel, Mesh
+
+
+class ReflexiveAddresses:
+    """The addresses that neighbours have reported, and the reports that this node owes them."""
+
+    def __init__(self, mesh: Mesh, channel: GossipChannel) -> None:
+        self._mesh = mesh
+        self._channel = channel
+        self._seen_by: dict[PeerName, bytes] = {}
+        self._unsent: dict[PeerName, bytes] = {}
+
+    def note(self, neighbour: PeerName, address: bytes) -> None:
+        """Keep the address that a neighbour sees; other peers cannot know it."""
+        if neighbour in self._mesh.peers.ourself.neighbours and unpack_endpoint(address):
+            self._seen_by[neighbour] = address
+
+    def notify(self, neighbour: PeerName, ip: str, port: int) -> None:
+        """Notify a neighbour of the address from which its datagrams come."""
+        self._unsent[neighbour] = encode(Seen(pack_endpoint(ip, port)))
+        self.send_pending()
+
+    def send_pending(self) -> None:
+        """Send the notifications that had no route yet."""
+        pending, self._unsent = self._unsent, {}
+        for neighbour, data in pending.items():
+            if not self._channel.send(neighbour, data):
+                self._unsent.setdefault(neighbour, data)
+
+    def forget(self, neighbour: PeerName) -> None:
+        """Remove what belongs to a connection that has ended."""
+        self._seen_by.pop(neighbour, None)
+        self._unsent.pop(neighbour, None)
+
+    def addresses(self) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]:
+        """Return this node's own endpoints, and the others that most neighbours see."""
+        info = self._mesh.own_info()
+        own = [] if info is None else [pack_endpoint(ip, info.port) for ip in info.ips]
+        seen = Counter(each for each in self._seen() if each not in own)
+        most = (each for each, _ in seen.most_common(ADDRESSES_MAX))
+        return tuple(own[:ADDRESSES_MAX]), tuple(most)
+
+    def _seen(self) -> Iterator[bytes]:
+        peers = self._mesh.peers
+        for name in peers.ourself.neighbours:
+            peer = peers.get(name)
+            record = None if peer is None else peer.connections.get(peers.ourself.name)
+            if name in self._seen_by:
+                yield self._seen_by[name]
+            elif record is not None and (split := split_addr(from_topology(record.addr))):
+                port = split[1] if record.outbound else self._mesh.options.port
+                yield pack_endpoint(split[0], port)
