@@ -1,7 +1,8 @@
 """What every control process has: the link to its router, a state to show, and a list of parts.
 
 The kinds of node are subclasses: :mod:`weftnet.control.static_control` with a peers file,
-:mod:`weftnet.control.mesh_control` in a mesh, and :mod:`weftnet.kube_pod.control` in a pod.
+:mod:`weftnet.control.mesh_control` in a mesh, :mod:`weftnet.kube_pod.control` in a pod, and
+:mod:`weftnet.kube_pod.outside` on a host that joins a cluster's mesh but is no Node.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ The options are checked, the state is opened and the name chosen, the host is in
 allocator is restored with the addresses found in use. A service calls those made before it, and
 notifies those made after it by a signal.
 
+Each subsystem has one method ``_add_…``, which makes it if the options call for it, connects its
+signals, and registers its tasks, services and views (:mod:`weftnet.control.subsystems`).
+
 Source of truth: docs/protocol/node.md#start-and-stop.
 """
 
@@ -11,11 +14,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import anyio
 from anyio.abc import TaskStatus
@@ -24,6 +26,7 @@ from msgspec.structs import replace
 from weftnet.api.http_addr import loopback_ports
 from weftnet.api.node_view import KnownNetworks, Membership, NodeView
 from weftnet.base.names import PeerName
+from weftnet.base.signals import Signal
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
@@ -33,26 +36,27 @@ from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
-from weftnet.containers.service import ContainerService, find_containers
+from weftnet.containers.service import ContainerService, Recovered, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
-from weftnet.control.cni_readiness import cni_problem
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
-from weftnet.control.membership.mesh_service import MeshService, MeshSignals
+from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.membership.opening import MemberSource, open_members, open_mesh
 from weftnet.control.paths.keeper import PathKeeper
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.router_link.link import RouterUnavailableError
+from weftnet.control.subsystems import Stage, Subsystems
 from weftnet.host.files import HostFiles
-from weftnet.host.firewall.third_party import Backend
 from weftnet.host.overlap import check_subnet, parse_allowed
-from weftnet.host.service import make_host, numbers_on_bridge
+from weftnet.host.service import HostService, make_host, numbers_on_bridge
 from weftnet.ipam.mapping import cidr_of, container_at
-from weftnet.ipam.service import make_ipam
-from weftnet.ipam.settings import parse_allocation
+from weftnet.ipam.service import IpamService, make_ipam
+from weftnet.ipam.settings import IpamSettings, parse_allocation
+from weftnet.ipam.status import State
 from weftnet.members.service import MemberService
+from weftnet.mesh.interface import Mesh
 from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.custom import fill_plan
 from weftnet.networks.service import NetworkService, Node
@@ -64,6 +68,7 @@ from weftnet.state.store import StateStore
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
+    from weftnet.api.attach import ContainerHost
     from weftnet.api.networks import NetworkHost
     from weftnet.api.ping import Emit, PingRequest
     from weftnet.api.views.network_records import NetworksView
@@ -74,8 +79,11 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
+_CANNOT_ALLOCATE: Final = (State.ELECTING, State.WAITING, State.UNREACHABLE, State.STOPPED)
+
+
 class MeshControl(Control):
-    """A node in a mesh. ``ipam`` is None without an address range, ``names`` without DNS.
+    """A node in a mesh. ``ipam`` is None without an address range.
 
     The constructor blocks. Whatever has to be closed at the end is put on ``held``.
 
@@ -90,213 +98,291 @@ class MeshControl(Control):
         PasswordRecord(options.db_prefix).save(mesh.node.may_encrypt)
         super().__init__(options, mesh.data_plane.snapshot(), mesh.data_plane.handle_router_message)
         self.plan, self.mesh, self._store, self._held = plan, mesh, store, held
-        files = HostFiles.of(options.host_root, options.proc_path)
-        node, name = mesh.node, mesh.node.options.name
+        self._subsystems = Subsystems()
+        self._router_ready = Signal[[]]()
 
+        self._add_mesh()
+        self._add_members()
+        keeper = self._add_path_keeper()
         found = find_containers(store, options.bridge, self._has_flow_cache, held)
-        on_bridge = partial(numbers_on_bridge, options.bridge, plan)
         stored = NetworkStore(store, options.control_socket.parent / NETWORKS_COPY)
+        self.ipam = self._add_ipam(allocation, found, stored)
+        networks = self._add_networks(stored, keeper)
+        self.host = self._add_host()
+        files = HostFiles.of(options.host_root, options.proc_path)
+        self._cni = CniAddresses(store.path.parent, store, files)
+        self.containers = self._add_containers(found, networks)
+        scopes, self._names = self._add_names(networks, keeper)
+        self._floods = self._add_floods()
+        self._add_ping()
+        self._subsystems.run(Stage.RUNTIMES, Part(self._serve_cni, awaited=True))
+        if self.ipam is not None and networks is not None and scopes is not None:
+            docker = self._add_docker(self.ipam, networks, scopes)
+            self._add_network_users(self.ipam, networks, docker)
+
+    # --- the subsystems, in the order in which they are made -------------------------------------
+
+    def _add_mesh(self) -> None:
+        mesh, link, plane = self.mesh, self.link, self.mesh.data_plane
+
+        def router_changed(ready: bool) -> None:
+            if plane.streams is not None:
+                plane.streams.set_router(takes_streams=link.core.stream_session is not None)
+            if ready:
+                mesh.node.describe(mtu=self.bridge_mtu())
+                mesh.node.end_drain()
+                self._router_ready.emit()
+
+        self.router_changed.connect(router_changed)
+        link.router_leaving.connect(lambda: link.send_drain(mesh.node.drain()))
+        plane.snapshot_changed.connect(link.publish)
+        plane.overlay_message.connect(link.send_overlay)
+        if plane.streams is not None:
+            plane.streams.opened.connect(link.send_stream)
+        self._subsystems.serve(lambda: {"commands": mesh})
+        self._subsystems.show(lambda: {"plan": self.plan})
+
+    def _add_members(self) -> None:
+        if (members := self._members) is None:
+            return
+
+        def services() -> dict[str, object]:
+            from weftnet.members.commands import MemberCommands
+
+            if not isinstance(members, MemberService):
+                return {}
+            return {"members": MemberCommands(members, shared.words(self.options))}
+
+        self._subsystems.run(Stage.WATCHERS, Part(members.run))
+        self._subsystems.serve(services)
+        self._subsystems.show(lambda: {"members": members.view()})
+        self._subsystems.mesh_warnings.append(members.warnings)
+
+    def _add_path_keeper(self) -> PathKeeper:
+        node = self.mesh.node
+        keeper = PathKeeper(node, node.admits, self._ring_owners, self.link.send_verdicts)
+        self.mesh.signals.roster_changed.connect(keeper.roster_changed)
+        if (paths := self.mesh.data_plane.paths) is not None:
+            paths.reported.connect(keeper.note)
+            self.link.router_linked.connect(lambda _: keeper.router_linked())
+        self._subsystems.run(Stage.WATCHERS, Part(keeper.run))
+        return keeper
+
+    def _add_ipam(
+        self, allocation: IpamSettings | None, found: Recovered, stored: NetworkStore
+    ) -> IpamService | None:
+        options, plan, mesh = self.options, self.plan, self.mesh
         if allocation is not None and not options.kubernetes:
             # the allocator needs the slots for the addresses in use
             used = (plan.number(one.network) for each in found.alive for one in each.addresses)
             stored.recover({cidr_of(each) for each in used if each})
             fill_plan(plan, (each.claim.settings for each in stored.own_claims()))
-        ipam = self.ipam = make_ipam(
-            allocation, plan, node, store, found.addresses_in_use, on_bridge
+        on_bridge = partial(numbers_on_bridge, options.bridge, plan)
+        ipam = make_ipam(
+            allocation, plan, mesh.node, self._store, found.addresses_in_use, on_bridge
         )
-        self.networks: NetworkService | None = None
-        if ipam is not None and not options.kubernetes:
-            allowed = parse_allowed(options.allow_overlap or ())
-            check = partial(check_subnet, bridge=options.bridge, allowed=allowed)
-            own = Node(node, ipam, stored, check)
-            self.networks = NetworkService(name, ipam, own)
-        host = self.host = make_host(options, plan, ipam, store, loopback_ports(options.http_addr))
-        self._cni = CniAddresses(store.path.parent, store, files)
-        containers = self.containers = ContainerService(
-            options,
-            name,
+        if ipam is None:
+            return None
+        mesh.signals.topology_changed.connect(ipam.topology_changed)
+        mesh.signals.duplicate_name.connect(ipam.set_duplicate_name)
+        self._subsystems.run(Stage.ADDRESSES, Part(ipam.run, awaited=True, stop=ipam.stop))
+        self._subsystems.serve(lambda: {"ipam": ipam})
+        self._subsystems.show(lambda: {"ipam": ipam.view()})
+        return ipam
+
+    def _add_networks(self, stored: NetworkStore, keeper: PathKeeper) -> NetworkService | None:
+        options, node, signals = self.options, self.mesh.node, self.mesh.signals
+        if (ipam := self.ipam) is None or options.kubernetes:
+            return None
+        allowed = parse_allowed(options.allow_overlap or ())
+        check = partial(check_subnet, bridge=options.bridge, allowed=allowed)
+        networks = NetworkService(node.options.name, ipam, Node(node, ipam, stored, check))
+        signals.started.connect(networks.mesh_started)
+        signals.topology_changed.connect(lambda _: networks.peers_changed())
+        signals.peer_timed_out.connect(networks.peer_timed_out)
+        networks.keep_endpoints_of(keeper.reaches)
+        self._subsystems.run(Stage.ADDRESSES, Part(networks.run, stop=networks.stop))
+        self._subsystems.show(
+            lambda: {"networks": KnownNetworks(networks.networks(), dict(networks.endpoints()))}
+        )
+        self._subsystems.before_view.append(networks.until_stored)
+        self._subsystems.host_warnings.append(networks.warnings)
+        return networks
+
+    def _add_host(self) -> HostService:
+        options, plane = self.options, self.mesh.data_plane
+        ports = loopback_ports(options.http_addr)
+        host = make_host(options, self.plan, self.ipam, self._store, ports)
+
+        def list_routers() -> None:
+            """Give the packet filter the addresses of the routers that trust this host's."""
+            connections = ((to.addr, to.port) for to in self.link.core.snapshot.connections)
+            paths = () if plane.paths is None else plane.paths.other_ports.values()
+            host.set_routers([*connections, *paths])
+
+        def view() -> dict[str, object]:
+            own = host.view()
+            more = (warning for source in self._subsystems.host_warnings for warning in source())
+            return {"host": replace(own, warnings=(*own.warnings, *more))}
+
+        plane.snapshot_changed.connect(lambda _: list_routers())
+        if plane.paths is not None:
+            plane.paths.other_ports_changed.connect(list_routers)
+        tracker = "no-masq-local" if options.no_masq_local else ""
+        self._subsystems.run(Stage.HOST, Part(host.run, awaited=True))
+        self._subsystems.serve(lambda: {"host": host, "tracker": tracker})
+        self._subsystems.show(view)
+        return host
+
+    def _add_containers(
+        self, found: Recovered, networks: NetworkService | None
+    ) -> ContainerService:
+        containers = ContainerService(
+            self.options,
+            self.mesh.node.options.name,
             found,
-            store,
-            ipam,
-            host,
+            self._store,
+            self.ipam,
+            self.host,
             self._cni,
             self._router_answers,
-            networks=self.networks,
+            networks=networks,
         )
-        self.names: NameService | None
-        scopes, self.names = (None, None) if options.kubernetes else self._make_names()
-        self._path_keeper = PathKeeper(
-            node, node.admits, self._ring_owners, self.link.send_verdicts
+
+        def snapshot_changed(snapshot: Snapshot) -> None:
+            containers.peers_changed(frozenset(route.dst for route in snapshot.unicast))
+
+        self.mesh.data_plane.snapshot_changed.connect(snapshot_changed)
+        self._router_ready.connect(containers.router_started)
+        self._subsystems.run(Stage.CONTAINERS, Part(containers.run, awaited=True))
+        self._subsystems.run(
+            Stage.RUNTIMES, Part(partial(containers.maintain, self._container_mtu))
         )
-        if self.names is not None:
-            self.names.keep_names_of(self._path_keeper.reaches)
-        self._floods = FloodService(options, plan, mesh, self.link, ipam, host, containers)
-        self._mac_history = None if ipam is None else HistoryKeeper(containers, ipam, node, store)
-        self._ping_queries = PeerQueries(node, self.link)
-        self._docker: DockerDriver | None = None
-        if (
-            scopes is not None
-            and ipam is not None
-            and self.networks is not None
-            and host.settings.docker_driver
-        ):
-            from weftnet.docker.driver import DockerDriver
+        self._subsystems.serve(lambda: {"containers": self._container_host})
+        self._subsystems.show(lambda: {"containers": containers.view()})
+        return containers
 
-            self._docker = DockerDriver(
-                containers, ipam, self.names, store, self.networks, host, adopts=options.adopt
-            )
-            scopes.network_name = self._docker.network_name
-            scopes.is_unique = self._docker.is_unique
-        self._connect(mesh.signals)
+    @cached_property
+    def _container_host(self) -> ContainerHost:
+        from weftnet.api.attach import ContainerHost
 
-    def _make_names(self) -> tuple[Scopes, NameService | None]:
+        containers, owned = self.containers, None if self.ipam is None else self.ipam.owned
+        return ContainerHost(
+            containers.attachments,
+            self.options.bridge,
+            owned,
+            containers.persistent,
+            containers.networks,
+        )
+
+    def _add_names(
+        self, networks: NetworkService | None, keeper: PathKeeper
+    ) -> tuple[Scopes | None, NameService | None]:
+        """Add DNS, except in a pod. The scopes of names exist with ``--no-dns`` too."""
+        if self.options.kubernetes:
+            return None, None
         from weftnet.control.names import make_names, runtime_dns
         from weftnet.nameserver.scopes import Scopes
 
         options, plan, containers = self.options, self.plan, self.containers
-        registry = containers.attachments.registry
-        scopes = Scopes(self.networks, plan, lambda: registry.records, runtime_dns)
-        return scopes, make_names(
-            options, plan, self.mesh, self._store, containers, scopes, filters=filters(options)
+        registry, filters = containers.attachments.registry, self.host.settings.filters_packets
+        scopes = Scopes(networks, plan, lambda: registry.records, runtime_dns)
+        names = make_names(
+            options, plan, self.mesh, self._store, containers, scopes, filters=filters
         )
+        if names is not None:
+            names.keep_names_of(keeper.reaches)
+            self._subsystems.run(Stage.NAMES, Part(names.run, awaited=True))
+            self._subsystems.serve(lambda: {"names": names})
+            self._subsystems.show(lambda: {"names": names.view()})
+        return scopes, names
 
-    def _open_members(
-        self, options: ControlOptions, mesh: MeshService, _store: StateStore
-    ) -> MemberSource | None:
-        """Give the mesh its member list, if it has one; return the list's owner."""
-        return open_members(options, mesh, self._until_applied, self._owner_names)
+    def _add_floods(self) -> FloodService:
+        mesh, ipam, containers = self.mesh, self.ipam, self.containers
+        floods = FloodService(self.options, self.plan, mesh, self.link, ipam, self.host, containers)
+        self._router_ready.connect(floods.joined.router_started)
+        self._subsystems.run(Stage.HOST, Part(floods.run))
+        self._subsystems.run(Stage.WATCHERS, Part(floods.joined.run))
+        self._subsystems.show(lambda: {"floods": floods.view()})
+        if ipam is not None:
+            self._subsystems.on_stopped.append(
+                HistoryKeeper(containers, ipam, mesh.node, self._store).save
+            )
+        return floods
 
-    async def _until_applied(self) -> None:
-        """Wait until a router has applied the present state."""
-        wanted = self.link.core.snapshot.seq
-        while True:
-            with contextlib.suppress(RouterUnavailableError):
-                if (await self.link.request_report(0)).seq >= wanted:
-                    return
-            await anyio.sleep(0.05)
+    def _add_ping(self) -> None:
+        node = self.mesh.node
+        queries = PeerQueries(node, self.link)
 
-    def _owner_names(self) -> set[PeerName]:
-        return set(map(PeerName.from_int, self._ring_owners()))
+        async def ping(request: PingRequest, emit: Emit) -> None:
+            from weftnet.control.ping.service import PingService
 
-    def _connect(self, signals: MeshSignals) -> None:
-        """Connect router link and mesh to each other, and to services that know neither."""
-        self.router_changed.connect(self._on_router)
-        self.link.router_leaving.connect(lambda: self.link.send_drain(self.mesh.node.drain()))
-        self.mesh.data_plane.snapshot_changed.connect(self._on_snapshot)
-        signals.roster_changed.connect(self._path_keeper.roster_changed)
-        self.mesh.data_plane.overlay_message.connect(self.link.send_overlay)
-        if self.mesh.data_plane.paths is not None:
-            self.mesh.data_plane.paths.other_ports_changed.connect(self._list_routers)
-            self.mesh.data_plane.paths.reported.connect(self._path_keeper.note)
-            self.link.router_linked.connect(lambda _: self._path_keeper.router_linked())
-        if self.mesh.data_plane.streams is not None:
-            self.mesh.data_plane.streams.opened.connect(self.link.send_stream)
-        if self.networks is not None:
-            self._connect_networks(self.networks, signals)
-        if (ipam := self.ipam) is not None:
-            signals.topology_changed.connect(ipam.topology_changed)
-            signals.duplicate_name.connect(ipam.set_duplicate_name)
-        if ipam is not None and (networks := self.networks) is not None:
-            ipam.allocator.set_container_names(partial(container_at, networks.endpoints, self.plan))
-            closed = ClosedAddresses(networks, ipam.default_subnet)
+            running = self._container_host.running
+            await PingService(self.observe, node, queries, running).ping(request, emit)
 
-            def list_networks() -> None:
-                self.host.addresses.set_networks(networks.own())
-                # a subnet that is open on this host stays so, even if other hosts isolate it
-                own = {each.subnet for each in networks.own()}
-                others = [each for each in networks.networks() if each.subnet not in own]
-                absent = networks.custom.absent
-                self.host.set_networks(networks.enforced(), others, closed.addresses, absent)
+        self._router_ready.connect(queries.announce)
+        self._subsystems.run(Stage.HOST, Part(queries.run))
+        self._subsystems.serve(lambda: {"ping": ping})
 
-            networks.changed.connect(list_networks)
-            closed.changed.connect(list_networks)
-            list_networks()
+    def _add_docker(
+        self, ipam: IpamService, networks: NetworkService, scopes: Scopes
+    ) -> DockerDriver | None:
+        if not self.host.settings.docker_driver:
+            return None
+        from weftnet.docker.driver import DockerDriver
 
-    def _connect_networks(self, networks: NetworkService, signals: MeshSignals) -> None:
-        registry = self.containers.attachments.registry
+        containers, adopts = self.containers, self.options.adopt
+        docker = DockerDriver(
+            containers, ipam, self._names, self._store, networks, self.host, adopts=adopts
+        )
+        scopes.network_name = docker.network_name
+        scopes.is_unique = docker.is_unique
+        self._subsystems.run(Stage.RUNTIMES, Part(docker.run, awaited=True, stop=docker.stop))
+        self._subsystems.serve(lambda: {"remove_networks": docker.remove_networks})
+        self._subsystems.show(lambda: {"docker": docker.view()})
+        self._subsystems.host_warnings.append(docker.warnings)
+        return docker
+
+    def _add_network_users(
+        self, ipam: IpamService, networks: NetworkService, docker: DockerDriver | None
+    ) -> None:
+        """Connect the networks to what is made after them: host, containers and Docker's driver."""
+        host, registry = self.host, self.containers.attachments.registry
 
         def attachment_changed(key: tuple[str, str]) -> None:
             record = registry.get(*key)
             networks.set_interface(key, () if record is None else record.addresses)
 
+        def list_networks() -> None:
+            host.addresses.set_networks(networks.own())
+            # a subnet that is open on this host stays so, even if other hosts isolate it
+            own = {each.subnet for each in networks.own()}
+            others = [each for each in networks.networks() if each.subnet not in own]
+            host.set_networks(networks.enforced(), others, closed.addresses, networks.custom.absent)
+
         registry.changed.connect(attachment_changed)
-        signals.started.connect(networks.mesh_started)
-        signals.topology_changed.connect(lambda _: networks.peers_changed())
-        signals.directory_changed.connect(networks.peers_changed)
-        signals.peer_timed_out.connect(networks.peer_timed_out)
-        networks.keep_endpoints_of(self._path_keeper.reaches)
-        networks.announce_filter(self.host.can_isolate())
-        self.host.filter_changed.connect(lambda: networks.announce_filter(self.host.can_isolate()))
+        self.mesh.signals.directory_changed.connect(networks.peers_changed)
+        networks.announce_filter(host.can_isolate())
+        host.filter_changed.connect(lambda: networks.announce_filter(host.can_isolate()))
+        ipam.allocator.set_container_names(partial(container_at, networks.endpoints, self.plan))
+        closed = ClosedAddresses(networks, ipam.default_subnet)
+        networks.changed.connect(list_networks)
+        closed.changed.connect(list_networks)
+        list_networks()
+        self._subsystems.serve(lambda: {"networks": self._network_host(networks, docker)})
 
-    def parts(self, api: Part) -> list[Part]:
-        """List the parts: addresses, then all that need them, and the mesh last."""
-        ipam, docker, networks = self.ipam, self._docker, self.networks
-        return [
-            *([] if ipam is None else [Part(ipam.run, awaited=True, stop=ipam.stop)]),
-            *([] if networks is None else [Part(networks.run, stop=networks.stop)]),
-            Part(self.host.run, awaited=True),
-            Part(self._floods.run),
-            Part(self._ping_queries.run),
-            Part(self.containers.run, awaited=True),
-            Part(self._floods.joined.run),
-            Part(self._path_keeper.run),
-            *([] if self._members is None else [Part(self._members.run)]),
-            *([] if self.names is None else [Part(self.names.run, awaited=True)]),
-            *self._policy_parts(),
-            Part(partial(self.containers.maintain, self._container_mtu)),
-            Part(self._serve_cni, awaited=True),
-            *([] if docker is None else [Part(docker.run, awaited=True, stop=docker.stop)]),
-            api,
-            self._mesh_part(),
-        ]
-
-    def services(self) -> Services:
-        """Return the services of this node."""
-        from weftnet.api.app import Services
-        from weftnet.api.attach import ContainerHost
-        from weftnet.members.commands import MemberCommands
-
-        owned = None if self.ipam is None else self.ipam.owned
-        members = None
-        if isinstance(self._members, MemberService):
-            members = MemberCommands(self._members, shared.words(self.options))
-        containers = ContainerHost(
-            self.containers.attachments,
-            self.options.bridge,
-            owned,
-            self.containers.persistent,
-            self.containers.networks,
-        )
-
-        async def ping(request: PingRequest, emit: Emit) -> None:
-            from weftnet.control.ping.service import PingService
-
-            node, queries = self.mesh.node, self._ping_queries
-            await PingService(self.observe, node, queries, containers.running).ping(request, emit)
-
-        return Services(
-            commands=self.mesh,
-            ipam=self.ipam,
-            tracker="no-masq-local" if self.options.no_masq_local else "",
-            containers=containers,
-            ping=ping,
-            host=self.host,
-            names=self.names,
-            remove_networks=None if self._docker is None else self._docker.remove_networks,
-            networks=self._network_host(),
-            members=members,
-        )
-
-    def _network_host(self) -> NetworkHost | None:
+    def _network_host(
+        self, known: NetworkService, docker: DockerDriver | None
+    ) -> NetworkHost | None:
         from weftnet.api.networks import NetworkHost
 
-        if (known := self.networks) is None or (attached := self.containers.networks) is None:
+        if (attached := self.containers.networks) is None:
             return None
 
         async def remove(name: str) -> None:
             await attached.remove(name)  # first, since it refuses for containers of any runtime
-            if self._docker is not None:
-                await self._docker.remove_network(name)
+            if docker is not None:
+                await docker.remove_network(name)
 
         def view(node: NodeView) -> NetworksView:
             from weftnet.api.views.network_records import NetworksView
@@ -305,12 +391,31 @@ class MeshControl(Control):
 
         return NetworkHost(view, remove, known.forget)
 
+    # --- for the daemon and the API --------------------------------------------------------------
+
+    def parts(self, api: Part) -> list[Part]:
+        """List the parts by their stages, then the API, and the mesh last."""
+        return [*self._subsystems.parts(self._policy_parts()), api, self._mesh_part()]
+
+    def services(self) -> Services:
+        """Return the services of all subsystems."""
+        return self._subsystems.services()
+
+    async def observe(self, macs_max: int) -> NodeView:
+        """Gather the state of the router and of all subsystems."""
+        return await self._subsystems.complete(await super().observe(macs_max))
+
     def membership(self, report: RouterReport | None) -> Membership:  # noqa: ARG002
         """Return the state of the mesh."""
         found = self.mesh.membership()
-        if self._members is None:
-            return found
-        return replace(found, warnings=(*self._members.warnings(), *found.warnings))
+        more = (warning for source in self._subsystems.mesh_warnings for warning in source())
+        return replace(found, warnings=(*more, *found.warnings))
+
+    def stopped(self) -> None:
+        """Store that the shutdown was clean."""
+        for record in self._subsystems.on_stopped:
+            record()
+        self.mesh.stopped()
 
     def summary(self) -> str:
         """Return the numbers of peers and of connections."""
@@ -319,36 +424,6 @@ class MeshControl(Control):
     def reload(self) -> None:
         """Log that there is no file to reread."""
         log.info("no peers file to reread; change the peers with weft connect and weft forget")
-
-    def stopped(self) -> None:
-        """Store that the shutdown was clean."""
-        if self._mac_history is not None:
-            self._mac_history.save()
-        self.mesh.stopped()
-
-    async def observe(self, macs_max: int) -> NodeView:
-        """Gather the state of the router and of all services."""
-        view = await super().observe(macs_max)
-        if self.networks is not None:
-            await self.networks.until_stored()
-        host = self.host.view()
-        docker = () if self._docker is None else self._docker.warnings()
-        networks = () if self.networks is None else self.networks.warnings()
-        known = None
-        if self.networks is not None:
-            known = KnownNetworks(self.networks.networks(), dict(self.networks.endpoints()))
-        return replace(
-            view,
-            ipam=None if self.ipam is None else self.ipam.view(),
-            plan=self.plan,
-            members=None if self._members is None else self._members.view(),
-            floods=self._floods.view(),
-            docker=None if self._docker is None else self._docker.view(),
-            networks=known,
-            host=replace(host, warnings=(*host.warnings, *networks, *docker)),
-            containers=self.containers.view(),
-            names=None if self.names is None else self.names.view(),
-        )
 
     def cni_problem(self) -> Problem | None:
         """Return the problem that keeps this node from serving containers; None without one."""
@@ -359,6 +434,14 @@ class MeshControl(Control):
     def bridge_mtu(self) -> int:
         """Return the bridge's MTU; 0 without a router."""
         return 0 if self.link.core.ready is None else self.link.core.ready.mtu
+
+    # --- what other kinds of control replace -----------------------------------------------------
+
+    def _open_members(
+        self, options: ControlOptions, mesh: MeshService, _store: StateStore
+    ) -> MemberSource | None:
+        """Give the mesh its member list, if it has one; return the list's owner."""
+        return open_members(options, mesh, self._until_applied, self._owner_names)
 
     def _container_mtu(self) -> int:
         """Return the MTU that new containers get; 0 while it is not known."""
@@ -372,21 +455,35 @@ class MeshControl(Control):
         """List the parts that replace Weave Net's rules and enforce network policy."""
         return [Part(self._replace_weave_net)] if self.options.adopt else []
 
-    async def _replace_weave_net(self, *replacements: Callable[[], Awaitable[None]]) -> None:
-        """Remove what Weave Net has left, once our rules and ``replacements`` are applied."""
-        from weftnet.migration.leftovers import clean_up
-
-        options = self.options
-        ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
-        await clean_up(options.bridge, self.containers.bridge_ready, ours, filters=filters(options))
-
-    def _has_flow_cache(self) -> bool:
-        return (ready := self.link.core.ready) is None or ready.flow_cache
-
     def _make_cni(self) -> CniService:
         """Open the socket for CNI plugins."""
         networks = self.containers.attachments.host.files.path(str(NETWORKS))
         return self._cni_service(Path(networks), None, None)
+
+    # --- inside ----------------------------------------------------------------------------------
+
+    async def _until_applied(self) -> None:
+        """Wait until a router has applied the present state."""
+        wanted = self.link.core.snapshot.seq
+        while True:
+            with contextlib.suppress(RouterUnavailableError):
+                if (await self.link.request_report(0)).seq >= wanted:
+                    return
+            await anyio.sleep(0.05)
+
+    def _owner_names(self) -> set[PeerName]:
+        return set(map(PeerName.from_int, self._ring_owners()))
+
+    async def _replace_weave_net(self, *replacements: Callable[[], Awaitable[None]]) -> None:
+        """Remove what Weave Net has left, once our rules and ``replacements`` are applied."""
+        from weftnet.migration.leftovers import clean_up
+
+        options, filters = self.options, self.host.settings.filters_packets
+        ours = None if options.expect_npc else [self.host.rules_applied, *replacements]
+        await clean_up(options.bridge, self.containers.bridge_ready, ours, filters=filters)
+
+    def _has_flow_cache(self) -> bool:
+        return (ready := self.link.core.ready) is None or ready.flow_cache
 
     def _cni_service(
         self,
@@ -416,9 +513,9 @@ class MeshControl(Control):
             self.host,
             self.cni_problem,
             mtu,
-            None if self.names is None else self.names.cni_settings,
+            None if self._names is None else self._names.cni_settings,
             admission,
-            None if self.names is None else self.names.attached_by_cni,
+            None if self._names is None else self._names.attached_by_cni,
             addressing,
             precondition=precondition,
             named=named,
@@ -429,23 +526,6 @@ class MeshControl(Control):
         cni = self._make_cni()
         self._held.callback(cni.close)
         await cni.run(task_status=task_status)
-
-    def _on_router(self, ready: bool) -> None:
-        if self.mesh.data_plane.streams is not None:
-            self.mesh.data_plane.streams.set_router(
-                takes_streams=self.link.core.stream_session is not None
-            )
-        if ready:
-            self.mesh.node.describe(mtu=self.bridge_mtu())
-            self.mesh.node.end_drain()
-            self._ping_queries.announce()
-            self.containers.router_started()
-            self._floods.joined.router_started()
-
-    def _on_snapshot(self, snapshot: Snapshot) -> None:
-        self.link.publish(snapshot)
-        self.containers.peers_changed(frozenset(route.dst for route in snapshot.unicast))
-        self._list_routers()
 
     def _router_answers(self) -> bool:
         """Return whether the router notifies senders of a container's host by itself.
@@ -465,17 +545,24 @@ class MeshControl(Control):
         ring = () if self.ipam is None else self.ipam.allocator.durable_ring
         return {entry.peer for entry in ring}
 
-    def _list_routers(self) -> None:
-        """Give the packet filter the addresses of the routers that trust this host's."""
-        connections = ((to.addr, to.port) for to in self.link.core.snapshot.connections)
-        paths = (
-            ()
-            if self.mesh.data_plane.paths is None
-            else self.mesh.data_plane.paths.other_ports.values()
-        )
-        self.host.set_routers([*connections, *paths])
 
+def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Problem | None:
+    """Return the problem with serving containers; None if containers can be added.
 
-def filters(options: ControlOptions) -> bool:
-    """Return whether the node may change the host's packet filter."""
-    return not options.no_packet_filter and Backend.of(os.environ) is not Backend.NONE
+    ``ipam`` is None if addresses come from elsewhere. Runtimes and the pod's readiness ask
+    every few seconds, so no view of all peers is built. See docs/protocol/cni.md#other-commands.
+    """
+    if not router_ready:
+        return Problem(Code.UNAVAILABLE, "the router is not ready", is_grave=True)
+    peers = len(mesh.peers)
+    # the pause or death of its only neighbour must not make a healthy node unready
+    connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
+    if peers > 1 and not connected:
+        return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
+    if ipam is not None:
+        if ipam.store_error is not None:
+            return Problem(Code.UNAVAILABLE, f"addresses cannot be recorded: {ipam.store_error}")
+        if (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
+            reason = f"no address can be allocated: {state.value}"
+            return Problem(Code.UNAVAILABLE, reason, is_grave=state is State.STOPPED)
+    return None

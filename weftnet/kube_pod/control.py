@@ -25,7 +25,7 @@ from weftnet.cni.service import CniService
 from weftnet.contract.features import Feature
 from weftnet.control.control import Part
 from weftnet.control.membership.mesh_service import MeshService
-from weftnet.control.mesh_control import MeshControl, filters
+from weftnet.control.mesh_control import MeshControl
 from weftnet.kube_pod.addressing.service import AnnotatedPods
 from weftnet.kube_pod.host_keys import SETTING, ClusterKeys
 from weftnet.kube_pod.node_gate import NodeGate
@@ -78,7 +78,7 @@ class KubeControl(MeshControl):
             self._gate = NodeGate(settings, mesh.node, self._store, self._kube.node_cache)
             mesh.node.restrict(self._gate)
         self._policy: PolicyPart | None = None
-        if filters(options) and not options.expect_npc:
+        if host.settings.filters_packets and not options.expect_npc:
             self._policy = PolicyPart(
                 options, self._kube, mesh, self.containers.attachments, host, self.ipam
             )

@@ -23,10 +23,10 @@ from weftnet.cni.install import plugin_directory
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.identity import parse_name
 from weftnet.control.membership.mesh_options import parse_subnets
-from weftnet.control.mesh_control import filters
 from weftnet.control.password import check_password, take_password
 from weftnet.doctor.kubernetes import service_overlap
 from weftnet.host.overlap import parse_allowed
+from weftnet.host.service import HostSettings
 from weftnet.ipam.settings import parse_ipam
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import ApiError
@@ -68,7 +68,8 @@ class Preflight:
         if self._plan.prefix is not None and not self._range:
             raise OptionError("--ipalloc-range6", "needs a range; give --ipalloc-range, too")
         self._allowed = parse_allowed(options.allow_overlap or ())
-        self._policy = filters(options) and not options.expect_npc
+        filters = HostSettings.of(options, self._plan, ()).filters_packets
+        self._policy = filters and not options.expect_npc
         self._peers = [parse_peer_text(each) for each in options.peers or ()]
         _parse_others(options, self._range)
         plugins = plugin_directory(settings.plugins)
