@@ -14,7 +14,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
 from weftnet.control.password import NO_PASSWORD
 from weftnet.host.service import HostView
 from weftnet.ipam.status import Waiting, WaitReason
-from weftnet.kube_pod.remedies import PodRemedies
+from weftnet.kube_pod.control import PodRemedies
 
 LOOP = NodeWarning(WarningCode.LAN_LOOP, "a loop", "run 'ip link delete a'", "a")
 VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), defaultdict(int), (LOOP,)))

@@ -13,7 +13,7 @@ import pytest
 
 from tests.mesh.loopback import HOST, running_nodes
 from tests.waiting import until
-from weftnet.kube_pod.peer_kinds import PeerKinds
+from weftnet.kube_pod.pod_ranges import PeerKinds
 from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge import confirmations
 from weftnet.policy.knowledge import old_nodes as module

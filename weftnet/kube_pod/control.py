@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.node_view import NodeView
+from weftnet.api.node_view import NodeView, Remedies
 from weftnet.base.errors import CniError
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
@@ -23,24 +24,79 @@ from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
 from weftnet.contract.features import Feature
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.control import Part
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl
+from weftnet.ipam.status import IpamStatus, WaitReason
 from weftnet.kube_pod.addressing.service import AnnotatedPods
 from weftnet.kube_pod.host_keys import SETTING, ClusterKeys
 from weftnet.kube_pod.node_gate import NodeGate
 from weftnet.kube_pod.policy import PolicyPart
-from weftnet.kube_pod.remedies import PodRemedies
 from weftnet.kube_pod.service import KubeService
 from weftnet.kube_pod.settings import KubeSettings
 from weftnet.kube_pod.state_guard import StateGuard
 from weftnet.kube_pod.stored_settings import StoredSettings
 from weftnet.options.node import ControlOptions
+from weftnet.options.variables import in_pod_terms
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.store import StateStore
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
+
+#: A pod has no command line to change, and its peers come from the cluster.
+_REMEDIES: Final = {
+    WarningCode.NO_PASSWORD: (
+        "set WEFT_HOST_KEYS=1 or create the Secret weave-passwd, and restart the DaemonSet"
+    ),
+    WarningCode.PASSWORD_MISMATCH: "give all nodes the same password, by the Secret weave-passwd",
+    WarningCode.OLD_PASSWORD: (
+        "when all nodes have the new one, remove the key weave-passwd-old from the Secret "
+        "weave-passwd; without that key, the old one expires three minutes after the change"
+    ),
+    WarningCode.PEER_UNREACHABLE: (
+        "check that its pod of weave-net runs and its port is open; if it is gone, delete its Node"
+    ),
+    WarningCode.NAME_COLLISION: (
+        "drain the Node whose disk is a copy, empty /var/lib/weave on its host, and reboot it"
+    ),
+    WarningCode.OWNER_UNREACHABLE: "if it never comes back, delete its Node",
+    WarningCode.CONNECTION_LIMIT: "raise CONN_LIMIT",
+    WarningCode.ADDRESSES_LOW: "delete pods and Nodes that are not needed",
+}
+#: Why a pod waits for an address without an end, and the remedy.
+_BLOCKED: Final = {
+    WaitReason.UNREACHABLE_PEER: (
+        "the addresses that they need belong to unreachable nodes",
+        "see 'weft status ipam', and delete the Nodes that never come back",
+    ),
+    WaitReason.DUPLICATE_NAME: (
+        "another host has this one's peer name",
+        _REMEDIES[WarningCode.NAME_COLLISION],
+    ),
+    WaitReason.EXHAUSTED: ("all addresses are in use", _REMEDIES[WarningCode.ADDRESSES_LOW]),
+}
+
+
+class PodRemedies(Remedies, frozen=True):
+    """The advice in warnings, for the operator of a DaemonSet."""
+
+    def adapt(self, warning: NodeWarning) -> NodeWarning:
+        """Return a warning whose remedy names variables and Secrets in place of options."""
+        return replace(warning, remedy=_REMEDIES.get(warning.code) or in_pod_terms(warning.remedy))
+
+    def blocked_allocations(self, status: IpamStatus) -> Iterator[NodeWarning]:
+        """Yield a warning for each reason why pods get no address."""
+        reasons = {each.reason for each in status.waiting}
+        for reason, (cause, remedy) in _BLOCKED.items():
+            if reason in reasons:
+                text = f"pods wait for an address: {cause}"
+                yield NodeWarning(WarningCode.ALLOCATION_BLOCKED, text, remedy)
+
+    def set_mtu(self, mtu: int) -> str:
+        """Return how to set the MTU."""
+        return f"set WEAVE_MTU to {mtu}"
 
 
 class KubeControl(MeshControl):

@@ -6,7 +6,8 @@ Source of truth: docs/design/watches.md#all-pods.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
@@ -18,14 +19,15 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import PeerName
 from weftnet.base.trigger import Trigger
 from weftnet.containers.attachments import Attachments
+from weftnet.contract.features import Feature
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.host.service import HostService
 from weftnet.ipam.mapping import cidr_of
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
-from weftnet.kube_pod.peer_kinds import PeerKinds
 from weftnet.kube_pod.service import KubeService
+from weftnet.mesh.interface import Mesh
 from weftnet.policy.knowledge.confirmations import CONFIRM_S
 from weftnet.policy.knowledge.node_records import (
     PENDING,
@@ -46,6 +48,43 @@ _PAUSE_FACTOR: Final = 100
 _PUBLISH_PAUSE_S: Final = 0.05
 #: The interval of attempts until the first record is published.
 _FIRST_RECORD_S: Final = 0.5
+
+
+class PeerKinds:
+    """The kinds of the peers at one moment; each is computed when it is first needed."""
+
+    def __init__(self, mesh: Mesh) -> None:
+        self._mesh = mesh
+
+    @cached_property
+    def old(self) -> frozenset[PeerName]:
+        """The reachable peers that are old nodes, or have not said what they are."""
+        peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
+        others = (
+            name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
+        )
+        return peers.reachable().difference(others, [peers.ourself.name])
+
+    @cached_property
+    def with_records(self) -> frozenset[PeerName]:
+        """The reachable peers that read the records of Nodes."""
+        infos = self._mesh.peer_infos().items()
+        return self._mesh.peers.reachable().intersection(name for name, each in infos if each.pods)
+
+    def outside(self, before: Iterable[int], nodes: Collection[str]) -> frozenset[int]:
+        """Return the peers that are no Nodes; one that is unreachable stays what it was.
+
+        An old router does not say what it is, but in a cluster has its Node's name as nickname.
+        """
+        infos = self._mesh.peer_infos()
+        found = {name for name, each in infos.items() if not each.node}
+        found.update(name for name in map(PeerName.from_int, before) if name not in infos)
+        for peer in filter(None, map(self._mesh.peers.get, self._mesh.old_routers())):
+            if peer.nick.lower() in nodes:
+                found.discard(peer.name)
+            elif nodes and peer.nick:
+                found.add(peer.name)
+        return frozenset(map(int, found))
 
 
 class RangeTracker:

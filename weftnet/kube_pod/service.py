@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import anyio
@@ -21,19 +21,20 @@ from weftnet.api.node_view import Observe
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.backoff import Backoff
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
 from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
+from weftnet.cni.codes import Code
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
-from weftnet.host.address_spec import parse_specs
+from weftnet.host.address_spec import AddressSpec, parse_specs
 from weftnet.host.overlap import parse_allowed
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
@@ -44,11 +45,11 @@ from weftnet.kube_api.peer_list import Member
 from weftnet.kube_api.service import ClusterService
 from weftnet.kube_pod.checks import RangeCheck, other_pod_ranges, unusable_address
 from weftnet.kube_pod.cni_files import CniFiles
-from weftnet.kube_pod.pod_network import PodNetworkSetup
 from weftnet.kube_pod.settings import KubeSettings
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import ControlOptions
+from weftnet.options.variables import in_pod_terms
 from weftnet.state.store import StateStore
 
 #: Polling interval for the host's CNI files and routes, and for the readiness of a ready pod.
@@ -72,6 +73,16 @@ _NO_EVENT: Final = (
 )
 #: These also appear for a moment while a peer's pod starts or is replaced.
 _TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE, WarningCode.KEY_REFUSED)
+
+_RETRY_FIRST_S: Final = 0.1
+_RETRY_MAX_S: Final = 2.0
+#: An ADD waits this long for a node that is starting or taking over.
+_ADMIT_S: Final = 8.0
+_NO_RING_POLL_S: Final = 0.05
+#: While the node does not serve pods, the log gives the reason at this interval.
+_LOG_INTERVAL_S: Final = 30.0
+
+Expose = Callable[[list[AddressSpec]], Awaitable[object]]
 
 
 class KubeService:
@@ -266,6 +277,93 @@ class KubeService:
             yield found
         if self._settings.checks_pod_cidr and self._range:
             yield from other_pod_ranges(own, self._range, self._plan)
+
+
+class PodNetworkSetup:
+    """The steps until a node serves pods: the bridge's address and the network list.
+
+    A kubelet calls the network ready once the list is there. So the list is written only after the
+    bridge has got an address, and if nothing else is wrong. It is never removed: without it no pod
+    could be torn down. Each step is retried until it succeeds.
+
+    ``ring_wait`` returns why the node has no IPAM ring yet, and ``problem`` what is wrong with the
+    node; both return "" for nothing.
+    """
+
+    def __init__(
+        self,
+        settings: KubeSettings,
+        files: CniFiles,
+        expose: Expose | None,
+        ring_wait: Callable[[], str],
+        problem: Callable[[], Awaitable[str]],
+    ) -> None:
+        self._settings = settings
+        self._files = files
+        self._expose = expose
+        self._ring_wait = ring_wait
+        self._problem = problem
+        #: Why pods are not served yet; "" once they are.
+        self.waits_for = "the node is starting"
+        self._has_gateway = anyio.Event()
+        self.done = anyio.Event()
+
+    async def run(self) -> None:
+        """Run all steps, however long they take."""
+        await self._retry(self._await_ring, _NO_RING_POLL_S)
+        # only the ring says whether the cluster uses the range already
+        for step in (self._problem, self._expose_bridge, self._problem):
+            await self._retry(step)
+        self._has_gateway.set()
+        await self._retry(self._write)
+        self.waits_for = ""
+        self.done.set()
+        log.info("pods are served", extra=kv(node=self._settings.node))
+
+    async def admit(self) -> None:
+        """Hold back a pod that a runtime adds by the list of an earlier run.
+
+        Raises:
+            CniError: the node does not serve pods yet; the runtime retries.
+        """
+        if not self._has_gateway.is_set():
+            with anyio.move_on_after(_ADMIT_S):
+                await self._has_gateway.wait()
+        if not self._has_gateway.is_set():
+            raise CniError(Code.TRY_AGAIN, f"pods are not served yet: {self.waits_for}")
+
+    async def _retry(self, step: Callable[[], Awaitable[str]], max_s: float = _RETRY_MAX_S) -> None:
+        """Repeat a step until it returns no reason for another attempt."""
+        backoff, logged_at = Backoff(min(_RETRY_FIRST_S, max_s), max_s), anyio.current_time()
+        while True:
+            try:
+                reason = await step()
+            except WeftError as err:
+                reason = in_pod_terms(str(err))
+            if not reason:
+                return
+            self.waits_for = reason
+            if anyio.current_time() - logged_at >= _LOG_INTERVAL_S:
+                logged_at = anyio.current_time()
+                log.warning("pods are not served yet", extra=kv(reason=reason))
+            await anyio.sleep(backoff.next_delay())
+
+    async def _await_ring(self) -> str:
+        return self._ring_wait()
+
+    async def _expose_bridge(self) -> str:
+        """Give the bridge an address, by which the host reaches pods.
+
+        Pods reach the host and the networks beyond it by the same address.
+        """
+        self.waits_for = "an address for the bridge"
+        if self._expose is not None:
+            await self._expose(list(self._settings.expose))
+        return ""
+
+    async def _write(self) -> str:
+        await anyio.to_thread.run_sync(self._files.write)
+        return ""
 
 
 class ClusterMember:

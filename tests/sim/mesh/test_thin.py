@@ -14,7 +14,7 @@ from weftnet.mesh import events
 from weftnet.mesh.connection.spanning_tree import Weight, checksum, is_outside_tree, rank
 from weftnet.mesh.dialer import FIRST_DIALS, ConfiguredPeer
 from weftnet.mesh.thin.orders import distance
-from weftnet.mesh.thin.successors import RETRY_MAX_S
+from weftnet.mesh.thin.thin_mesh import RETRY_MAX_S
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import encode_update
