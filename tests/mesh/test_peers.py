@@ -264,14 +264,14 @@ def test_the_last_free_short_id_is_found_and_then_none() -> None:
     assert table.choose(random.Random(1)) is None
 
 
-def test_in_a_large_mesh_only_neighbours_of_old_routers_replace_a_short_id() -> None:
+def test_in_a_large_mesh_only_neighbours_of_legacy_peers_replace_a_short_id() -> None:
     peers = Peers(_described(5, 0, short=100), random.Random(1))
     crowd = [Peer(PeerName.from_int(10 + n)) for n in range(peers_module.COMPETING_PEERS_MAX)]
     merge = peers.apply_update(encode_update([*crowd, _described(2, 1, 5, short=100)]))
     assert not merge.self_modified
     assert not peers.replace_lost_short_id()
     assert (peers.ourself.short_id, peers.ourself.version) == (100, 0)
-    peers.next_to_old_router = True
+    peers.next_to_legacy_peer = True
     assert peers.replace_lost_short_id()
     assert peers.short_ids.owner(peers.ourself.short_id or 0) == peers.ourself.name
     assert not peers.replace_lost_short_id()

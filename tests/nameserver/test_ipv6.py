@@ -165,11 +165,11 @@ def test_a_network_without_ipv6_sends_nothing():
 def test_the_entries_of_a_router_that_was_rolled_back_go_and_stay_away():
     ours = Router(US, ONE, has_prefix=True)
     ours.channel.on_gossip(message((WEB, NEW)), 0.0)
-    ours.channel.set_old_routers([ONE])
+    ours.channel.set_legacy_peers([ONE])
     assert ours.state() == {}
     ours.channel.on_gossip(message((WEB, NEW)), 0.0)  # of a neighbour that does not know yet
     assert (ours.state(), requests(ours)) == ({}, [])
-    ours.channel.set_old_routers([])  # it was only cut off
+    ours.channel.set_legacy_peers([])  # it was only cut off
     assert [peer for peer, _ in requests(ours)] == [ONE]
 
 

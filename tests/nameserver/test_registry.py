@@ -135,4 +135,4 @@ def test_invalid_domains(text: str) -> None:
 def test_any_text_is_a_full_name_or_none(text: str) -> None:
     domain = Domain()
     for full in (domain.of_container(text), domain.of_user(text)):
-        assert full is None or domain.holds(full)
+        assert full is None or domain.contains(full)

@@ -55,14 +55,14 @@ async def run(options: ControlOptions, kind: MakeControl) -> None:
 async def _run(options: ControlOptions, kind: MakeControl) -> None:
     with (
         anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals,
-        contextlib.ExitStack() as held,
+        contextlib.ExitStack() as resources,
     ):
         open_files.raise_limit()
-        control = kind(options, held)
+        control = kind(options, resources)
         notifier = Notifier()
         control.router_changed.connect(partial(_notify_router_state, notifier, control))
-        link_socket = _link_socket(options, held)
-        api = HttpServers(control, held)
+        link_socket = _link_socket(options, resources)
+        api = HttpServers(control, resources)
         listener = await SocketListener.from_socket(link_socket)
         parts = [
             Part(partial(control.link.serve, listener), awaited=True),

@@ -463,7 +463,7 @@ class FloodService:
             records = self._mesh.peer_infos()
             self._receivers.set_peers(records)
             lacking = (Feature.FLOODS not in each.features for each in records.values())
-            self._has_old_peers = any(lacking) or bool(self._mesh.old_routers())
+            self._has_old_peers = any(lacking) or bool(self._mesh.legacy_peers())
         if ipam is not None and (is_new or self._lists_changed):
             self._receivers.set_lists(ipam.allocator.outside.lists())
         self._records_changed = self._lists_changed = False

@@ -34,15 +34,15 @@ log = logging.getLogger(__name__)
 
 
 class HttpServers:
-    """The servers of one node. Their sockets are put on ``held``."""
+    """The servers of one node. Their sockets are put on ``resources``."""
 
-    def __init__(self, control: Control, held: contextlib.ExitStack) -> None:
+    def __init__(self, control: Control, resources: contextlib.ExitStack) -> None:
         options = control.options
         self._control = control
         self._group = parse_group(options.http_group)
-        self._api = listen_all(options.http_addr, held, group=self._group)
-        self._status = listen_all(options.status_addr, held, "--status-addr", anywhere=True)
-        self._metrics = MetricsPorts(options, held)
+        self._api = listen_all(options.http_addr, resources, group=self._group)
+        self._status = listen_all(options.status_addr, resources, "--status-addr", anywhere=True)
+        self._metrics = MetricsPorts(options, resources)
         self._api_shares, self._monitoring_shares = api_shares(), monitoring_shares()
         self._metrics_app: ASGIApp | None = None
         self._servers: list[ApiServer] = []

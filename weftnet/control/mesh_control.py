@@ -36,7 +36,8 @@ from weftnet.cni.orphans import CniAddresses
 from weftnet.cni.plugin import PodAddressing
 from weftnet.cni.readiness import Problem
 from weftnet.cni.service import CNI_SOCKET, CniService, CniSettings, NamedNetworks
-from weftnet.containers.service import ContainerService, Recovered, find_containers
+from weftnet.containers.recovery import Recovered
+from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
 from weftnet.control.control import Control, Part
@@ -85,26 +86,28 @@ _CANNOT_ALLOCATE: Final = (State.ELECTING, State.WAITING, State.UNREACHABLE, Sta
 class MeshControl(Control):
     """A node in a mesh. ``ipam`` is None without an address range.
 
-    The constructor blocks. Whatever has to be closed at the end is put on ``held``.
+    The constructor blocks. Whatever has to be closed at the end is put on ``resources``.
 
     Raises:
         ConfigError: an option or the state is invalid.
     """
 
-    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+    def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:
         allocation, plan = parse_allocation(options, in_cluster=options.kubernetes)
-        mesh, store = open_mesh(options, plan, allocation, held, self.remedies, self._send_path)
+        mesh, store = open_mesh(
+            options, plan, allocation, resources, self.remedies, self._send_path
+        )
         self._members = self._open_members(options, mesh, store)
         PasswordRecord(options.db_prefix).save(mesh.node.may_encrypt)
         super().__init__(options, mesh.data_plane.snapshot(), mesh.data_plane.handle_router_message)
-        self.plan, self.mesh, self._store, self._held = plan, mesh, store, held
+        self.plan, self.mesh, self._store, self._resources = plan, mesh, store, resources
         self._subsystems = Subsystems()
         self._router_ready = Signal[[]]()
 
         self._add_mesh()
         self._add_members()
         keeper = self._add_path_keeper()
-        found = find_containers(store, options.bridge, self._has_flow_cache, held)
+        found = find_containers(store, options.bridge, self._has_flow_cache, resources)
         stored = NetworkStore(store, options.control_socket.parent / NETWORKS_COPY)
         self.ipam = self._add_ipam(allocation, found, stored)
         networks = self._add_networks(stored, keeper)
@@ -361,6 +364,7 @@ class MeshControl(Control):
             host.set_networks(networks.enforced(), others, closed.addresses, networks.custom.absent)
 
         registry.changed.connect(attachment_changed)
+        # not earlier: each feature that another subsystem offers changes the directory
         self.mesh.signals.directory_changed.connect(networks.peers_changed)
         networks.announce_filter(host.can_isolate())
         host.filter_changed.connect(lambda: networks.announce_filter(host.can_isolate()))
@@ -495,10 +499,10 @@ class MeshControl(Control):
     ) -> CniService:
         options = self.options
         named, state, containers = None, self._store, self.containers
-        if (holds := containers.networks) is not None:
+        if (local := containers.networks) is not None:
             named = NamedNetworks(
-                CniNetworks(holds, state, networks, is_upgrade=options.adopt or not state.is_new),
-                PodmanNetworks(holds, state, containers.attachments.host.files),
+                CniNetworks(local, state, networks, is_upgrade=options.adopt or not state.is_new),
+                PodmanNetworks(local, state, containers.attachments.host.files),
                 containers.stored,
             )
         return CniService(
@@ -524,7 +528,7 @@ class MeshControl(Control):
     async def _serve_cni(self, *, task_status: TaskStatus[None]) -> None:
         """Serve CNI plugins. The socket is opened only when the services behind it run."""
         cni = self._make_cni()
-        self._held.callback(cni.close)
+        self._resources.callback(cni.close)
         await cni.run(task_status=task_status)
 
     def _router_answers(self) -> bool:

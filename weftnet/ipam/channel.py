@@ -135,7 +135,7 @@ class MeshChannel:
         mesh = self._mesh
         peers = mesh.peers.reachable() - {mesh.options.name}
         lacking = sorted(peer for peer in peers if not self._reads_deltas(peer))
-        silent = set(mesh.old_routers())
+        silent = set(mesh.legacy_peers())
         known = [peer for peer in lacking if peer in silent or mesh.peer_info(peer) is not None]
         is_few = len(known) <= _FEW_PEERS and len(lacking) * _FEW_PEERS <= len(peers)
         return known if is_few else None

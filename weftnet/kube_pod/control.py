@@ -104,13 +104,13 @@ class KubeControl(MeshControl):
 
     remedies = PodRemedies()
 
-    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+    def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:
         settings = KubeSettings.of(os.environ, options)
         self._networks = settings.networks
         self._guard = StateGuard(options, settings)
         copy = Path(f"{options.control_socket}.passwords")
         self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
-        super().__init__(options, held)
+        super().__init__(options, resources)
         mesh, host = self.mesh, self.host
         mesh.node.describe(node=settings.node[:253])
         mesh.node.offer(Feature.WITHDRAWALS)

@@ -18,11 +18,11 @@ from weftnet.state.store import StateStore
 class OutsideControl(MeshControl):
     """A node in a mesh that reads its members from a cluster's API server."""
 
-    def __init__(self, options: ControlOptions, held: contextlib.ExitStack) -> None:
+    def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:
         assert options.members_kubeconfig is not None
         self._api = Api(read_kubeconfig(options.members_kubeconfig))
         self._nodes = NodeCache(self._api, "")
-        super().__init__(options, held)
+        super().__init__(options, resources)
 
     def _open_members(
         self, options: ControlOptions, mesh: MeshService, store: StateStore

@@ -58,7 +58,7 @@ class PeerKinds:
 
     @cached_property
     def old(self) -> frozenset[PeerName]:
-        """The reachable peers that are old nodes, or have not said what they are."""
+        """The reachable Nodes that lack withdrawals, and peers that have not said what they are."""
         peers, infos = self._mesh.peers, self._mesh.peer_infos().items()
         others = (
             name for name, each in infos if Feature.WITHDRAWALS in each.features or not each.node
@@ -74,12 +74,12 @@ class PeerKinds:
     def outside(self, before: Iterable[int], nodes: Collection[str]) -> frozenset[int]:
         """Return the peers that are no Nodes; one that is unreachable stays what it was.
 
-        An old router does not say what it is, but in a cluster has its Node's name as nickname.
+        A legacy peer does not say what it is, but in a cluster has its Node's name as nickname.
         """
         infos = self._mesh.peer_infos()
         found = {name for name, each in infos.items() if not each.node}
         found.update(name for name in map(PeerName.from_int, before) if name not in infos)
-        for peer in filter(None, map(self._mesh.peers.get, self._mesh.old_routers())):
+        for peer in filter(None, map(self._mesh.peers.get, self._mesh.legacy_peers())):
             if peer.nick.lower() in nodes:
                 found.discard(peer.name)
             elif nodes and peer.nick:
@@ -237,7 +237,7 @@ class RangeTracker:
         """Return the peers' records. An owner that is down or starting keeps its last one."""
         before = self._policy.ranges.records
         records = {peer: each for peer, each in before.items() if peer in owners}
-        for name in self._mesh.old_routers():
+        for name in self._mesh.legacy_peers():
             records.pop(int(name), None)
         for name, info in self._mesh.peer_infos().items():
             if info.pods == PENDING:
@@ -254,7 +254,7 @@ class RangeTracker:
 
     def _coverage(self, records: dict[int, NodeRecord], owners: set[int]) -> Coverage:
         cache, peers = self._kube.node_cache, self._mesh.peers
-        infos, old = self._mesh.peer_infos(), set(self._mesh.old_routers())
+        infos, old = self._mesh.peer_infos(), set(self._mesh.legacy_peers())
         present = {int(each) for each in peers.reachable()}
         recorded = {
             each.node

@@ -125,7 +125,7 @@ class PolicyPart:
         """Return the state of enforcement, with the extent of audit mode and risky peers."""
         view, rules = await self.service.view(), self.service.denials.enforced.rules
         audit = audit_warnings(rules.modes, rules.namespaces)
-        old = self._mesh.old_routers() if view.policies and self._plan.prefix else []
+        old = self._mesh.legacy_peers() if view.policies and self._plan.prefix else []
         names = [
             format_peer(peer.name, peer.nick) for peer in map(self._mesh.peers.get, old) if peer
         ]
@@ -144,7 +144,7 @@ class PolicyPart:
                 raise CniError(Code.TRY_AGAIN, str(err)) from err
 
     async def admit(self, request: Request) -> None:
-        """Let a new pod start once its rules are enforced; wait briefly for old nodes.
+        """Let a new pod start once its rules are enforced; wait briefly for earlier releases.
 
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.

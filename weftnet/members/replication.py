@@ -210,7 +210,7 @@ class Replication(UnicastOnly):
         return Digest(name.octets, members.network, members.digest, members.extra_digest)
 
     def on_gossip(self, data: bytes, now: float) -> None:
-        """Handle a digest, which old routers forward to peers that are no neighbours."""
+        """Handle a digest, which legacy peers forward to peers that are no neighbours."""
         if isinstance(message := decode(data), Digest):
             self._compare(message, now)
 

@@ -308,10 +308,12 @@ class MeshCore:
             return connection.addr
         return join_host_port(host_of(connection.addr), self.options.port)
 
-    def overlay_silent(self, ident: int, now: float, *, silent: bool, held: bool = False) -> None:
+    def overlay_silent(
+        self, ident: int, now: float, *, silent: bool, held_down: bool = False
+    ) -> None:
         """Withdraw or restore an established connection; see :meth:`SilentLinks.set`."""
         if (connection := self._connections.get(ident)) is not None:
-            self._silent.set(connection, now, silent=silent, held=held)
+            self._silent.set(connection, now, silent=silent, held_down=held_down)
             if silent:
                 self._detours.link_silent(connection)
 
@@ -399,7 +401,7 @@ class MeshCore:
         else:
             self._close(connection, connection.end_of_stream(), now)
 
-    def release(self, ident: int) -> None:
+    def detach(self, ident: int) -> None:
         """Forget an inbound connection that has turned out to be a stream, before its handshake."""
         self._connections.pop(ident, None)
         self.newcomers.forget(ident)

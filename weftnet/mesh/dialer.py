@@ -415,8 +415,8 @@ class Dialer:
     def _hold_refusing(
         self, waiting: dict[str, Target], valid: set[str], refusing: set[str], now: float
     ) -> None:
-        """Take the addresses of full peers out of ``waiting``, and release all other held ones."""
-        self._release((self._held & valid) - refusing, now)
+        """Take the addresses of full peers out of ``waiting``, and unblock all other held ones."""
+        self._unblock((self._held & valid) - refusing, now)
         self._held = refusing
         for addr in refusing:
             waiting.pop(addr, None)
@@ -558,7 +558,7 @@ class Dialer:
         due = self.targets[addr].try_after
         return due is not None and due <= now
 
-    def _release(self, held: AbstractSet[str], now: float) -> None:
+    def _unblock(self, held: AbstractSet[str], now: float) -> None:
         """Schedule the targets that were held back; at once they would all compete for one slot."""
         for addr in sorted(held):
             if self._is_due(addr, now):

@@ -56,7 +56,7 @@ def subscriber_of(ip: str) -> str:
 def to_topology(addr: str) -> str:
     """Return the form of ``IP:port`` in a topology record.
 
-    Old routers dial every ``host:port`` of the topology, so an IPv6 address is written as none.
+    Legacy peers dial every ``host:port`` of the topology, so an IPv6 address is written as none.
     """
     return addr if family_of(addr) is Family.IPV4 else "/".join(split_host_port(addr))
 

@@ -114,7 +114,7 @@ class RoutesChanged(msgspec.Struct, frozen=True):
 
 
 class DirectoryChanged(msgspec.Struct, frozen=True):
-    """A change of what peers say about themselves, or of the list of old routers."""
+    """A change of what peers say about themselves, or of the list of legacy peers."""
 
 
 class NeighbourSuspected(msgspec.Struct, frozen=True):

@@ -168,12 +168,12 @@ class Mesh:
         return None if record is None else record.info
 
     def peer_infos(self) -> dict[PeerName, PeerInfo]:
-        """Return what the other peers say about themselves; old routers say nothing."""
+        """Return what the other peers say about themselves; legacy peers say nothing."""
         return {name: each.info for name, each in self._core.directory.records.items()}
 
-    def old_routers(self) -> list[PeerName]:
+    def legacy_peers(self) -> list[PeerName]:
         """List the peers that have said nothing although they were asked, for about 15 s."""
-        return self._core.directory.old_routers()
+        return self._core.directory.legacy_peers()
 
     # --- peers to dial ---------------------------------------------------------------------------
 
@@ -280,9 +280,9 @@ class Mesh:
         self._core.set_draining(self.now(), draining=False)
         self._flush()
 
-    def overlay_silent(self, conn: int, *, silent: bool, held: bool = False) -> None:
-        """Withdraw or restore a connection. ``held``: restore it if there is no other route."""
-        self._core.overlay_silent(conn, self.now(), silent=silent, held=held)
+    def overlay_silent(self, conn: int, *, silent: bool, held_down: bool = False) -> None:
+        """Withdraw or restore a connection. ``held_down``: restore it only as a last resort."""
+        self._core.overlay_silent(conn, self.now(), silent=silent, held_down=held_down)
         self._flush()
 
     def try_other_family(self, conn: int) -> None:

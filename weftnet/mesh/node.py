@@ -241,11 +241,12 @@ class MeshNode(Mesh):
                 self._receive(ident, data)
             elif reader.ticket:
                 with suppress(OSError):
-                    stream = held.enter_context(raw.dup())  # the event loop closes the original
-                self._core.release(ident)
+                    # the event loop closes the original
+                    stream = resources.enter_context(raw.dup())
+                self._core.detach(ident)
                 link.close(b"")
 
-        with ExitStack() as held:
+        with ExitStack() as resources:
             await self._serve(ident, link, receive)
             if stream is not None:
                 self.stream_arrived.emit(reader.ticket, stream)

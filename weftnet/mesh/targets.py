@@ -9,7 +9,7 @@ A *full* peer has refused a connection at its limit, and counts as full until it
 again. Each refused connection changes our own record, after which all nodes calculate their routes.
 So a full peer is not polled while other peers connect us to it.
 
-A peer may have both IPv4 and IPv6. One family *leads*: IPv4, since old routers see only such
+A peer may have both IPv4 and IPv6. One family *leads*: IPv4, since legacy peers see only such
 connections, unless our datagrams did not reach the peer by it. The other *follows*: it is dialled
 after an attempt of the leader has failed, or has had no answer for 0.3 s (as in RFC 8305). It never
 goes by its own timer alone, or a peer that comes back would be reached by either family at random.

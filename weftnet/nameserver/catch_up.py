@@ -9,7 +9,7 @@ entries, no response is larger than one router's names, and a healed partition i
 Messages wait for a route. None is repeated, since periodic gossip repairs a loss.
 
 A router that is rolled back to a release without the channel cannot delete its entries, so those of
-old routers are dropped.
+legacy peers are dropped.
 
 Source of truth: docs/protocol/dns.md#ipv6.
 """
@@ -67,7 +67,7 @@ class CatchUpChannel(NameChannel):
         """True while requests or responses wait."""
         return bool(self._to_ask or self._to_respond)
 
-    def set_old_routers(self, peers: Iterable[PeerName]) -> None:
+    def set_legacy_peers(self, peers: Iterable[PeerName]) -> None:
         """Name the peers that do not have the channel."""
         before, self._old = self._old, frozenset(peers)
         if self._old != before:

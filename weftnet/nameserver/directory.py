@@ -44,7 +44,7 @@ class Membership(msgspec.Struct, frozen=True):
     links: tuple[tuple[str, str], ...] = ()
     is_ours: bool = True
 
-    def holds(self, address: int) -> bool:
+    def contains(self, address: int) -> bool:
         """Return whether an address is in one of the subnets."""
         return any(ip_address(address) in each for each in self.subnets)
 
@@ -161,7 +161,7 @@ class Directory:
         """Return whether a client may get an entry of the tables."""
         ours = [each for each in scope.networks if each.is_ours]
         if (owner := self._owner(entry)) is None:
-            if _is_global(entry) or any(each.holds(entry.addr) for each in ours):
+            if _is_global(entry) or any(each.contains(entry.addr) for each in ours):
                 return True
         elif owner.network in self._isolated:
             return any(each.network == owner.network for each in ours)
@@ -209,10 +209,10 @@ class Directory:
             Name(name, origin, endpoint.container, address)
             for origin, endpoint in self._named.get((member.network, name), ())
             for address in map(int, endpoint.addresses)
-            if (any_subnet and not member.isolated) or member.holds(address)
+            if (any_subnet and not member.isolated) or member.contains(address)
         ]
         unowned = (each for each in self._table(name) if self._owner(each) is None)
-        return found + [each for each in unowned if member.holds(each.addr)]
+        return found + [each for each in unowned if member.contains(each.addr)]
 
     def _on_shared_subnets(self, scope: Scope, name: str) -> list[Name]:
         """Return the entries on other open networks that the client reaches without a router.
@@ -226,7 +226,7 @@ class Directory:
             entry
             for entry in self._table(name)
             if (owner := self._owner(entry)) is not None and owner.network not in self._isolated
-            if any(each.holds(entry.addr) and _covers(owner, each) for each in members)
+            if any(each.contains(entry.addr) and _covers(owner, each) for each in members)
         ]
 
     def _is_named(self, scope: Scope, name: str) -> bool:
@@ -237,7 +237,7 @@ class Directory:
             yield from table.lookup(f"{name}.{self.domain.text}")
 
     def _owner(self, entry: Name) -> Endpoint | None:
-        """Return the endpoint of an entry; old nodes and unattached owners have none."""
+        """Return the endpoint of an entry; earlier releases and unattached owners have none."""
         for origin, endpoint in self._at.get(entry.addr, ()):
             if (origin, endpoint.container) == (entry.origin, entry.container):
                 return endpoint

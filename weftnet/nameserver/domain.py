@@ -29,7 +29,7 @@ class Domain:
                 f'--dns-domain: "{text}" is not a domain; take one like "{DEFAULT_DOMAIN}"'
             )
 
-    def holds(self, full: str) -> bool:
+    def contains(self, full: str) -> bool:
         """Return whether a fully qualified name is in this domain."""
         return f".{full.lower()}".endswith(f".{self.text.lower()}")
 
@@ -39,9 +39,9 @@ class Domain:
         Only a name that ends in a dot is a full one. Others get the domain, unless they have it.
         """
         full = f"{name.rstrip('.')}."
-        if not name.endswith(".") and not self.holds(full):
+        if not name.endswith(".") and not self.contains(full):
             full += self.text
-        return _valid(full) if self.holds(full) else None
+        return _valid(full) if self.contains(full) else None
 
     def of_user(self, name: str) -> str | None:
         """Return the full name for a name that a user gives; None if it is not in this domain.
@@ -51,11 +51,11 @@ class Domain:
         full = f"{name.rstrip('.')}."
         if full.count(".") == 1:
             full += self.text
-        return _valid(full) if self.holds(full) else None
+        return _valid(full) if self.contains(full) else None
 
     def short(self, full: str) -> str:
         """Return a full name without this domain."""
-        return full[: -len(self.text) - 1] if self.holds(full) else full
+        return full[: -len(self.text) - 1] if self.contains(full) else full
 
 
 def is_hostname(full: str) -> bool:

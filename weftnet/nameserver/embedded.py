@@ -67,7 +67,7 @@ class EmbeddedDns:
     """
 
     def __init__(self, behind: DockersResolver | PodmansResolver, resolvers: Iterable[str]) -> None:
-        self._held = contextlib.ExitStack()
+        self._resources = contextlib.ExitStack()
         self._servers: list[DnsServer] = []
         try:
             behind.netns.run(partial(self._open, behind, list(resolvers)))
@@ -80,9 +80,9 @@ class EmbeddedDns:
         for family, ours in _OURS.items():
             if originals := tuple(each for each in resolvers if Family.of(each) is family):
                 server = DnsServer((ours, 0), lambda _: behind.responder, behind, behind.share)
-                self._servers.append(self._held.enter_context(server))
+                self._servers.append(self._resources.enter_context(server))
                 wanted = Redirect(originals, PORT, ours, server.ports)
-                self._held.enter_context(redirect_output(_TABLE, wanted))
+                self._resources.enter_context(redirect_output(_TABLE, wanted))
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -92,7 +92,7 @@ class EmbeddedDns:
 
     def close(self) -> None:
         """End the redirection, and close the sockets, which keep the namespace alive."""
-        self._held.close()
+        self._resources.close()
 
 
 class Share:
@@ -208,7 +208,7 @@ class DockersResolver(_RuntimeResolver):
         if entries:
             versions = {each.subnets[0].version for each in rivals if each.subnets}
             theirs = await self._addresses(DOCKERS, name_of(query), versions)
-            if not any(each.holds(address) for each in rivals for address in theirs):
+            if not any(each.contains(address) for each in rivals for address in theirs):
                 return responder.respond_with(query, entries, tcp=tcp)
         return await self._exchange(DOCKERS, query, tcp=tcp)
 

@@ -240,7 +240,8 @@ class LocalNames:
     def _listed(self, name: str, network: str) -> str | None:
         """Return a name as the table has it, on the isolated ``network`` or on none.
 
-        Old nodes give every client all names of the table, so it must not have a plain ``db``.
+        Nodes of earlier releases give every client all names of the table, so it must not have a
+        plain ``db``.
         """
         if not name.endswith("."):
             return None

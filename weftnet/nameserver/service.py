@@ -212,7 +212,7 @@ class NameService:
 
     def topology_changed(self) -> None:
         """Handle routers that have joined or left the mesh."""
-        self._ipv6.set_old_routers(self._mesh.old_routers())
+        self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
         for channel in self._channels:
             channel.topology_changed()
         if not self._is_settled():
@@ -220,7 +220,7 @@ class NameService:
 
     def directory_changed(self) -> None:
         """Handle routers that have turned out to be old ones, or no longer are."""
-        self._ipv6.set_old_routers(self._mesh.old_routers())
+        self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
 
     def keep_names_of(self, has_path: Callable[[PeerName], bool]) -> None:
         """Keep the names of a router that has left the mesh while frames still reach it."""

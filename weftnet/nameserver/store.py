@@ -1,8 +1,8 @@
 """The names of this host's containers in the state file, one setting for each owner.
 
 The value of ``names:OWNER`` is the word ``attached`` or ``other``, and a line with a full name and
-its address for each name. A line ``primary NAME``, which older releases skip, has its own name.
-Releases without IPv6 also skip a line with such an address. Older releases skip
+its address for each name. A line ``primary NAME``, which earlier releases skip, has its own name.
+Releases without IPv6 also skip a line with such an address. Earlier releases skip
 ``alias NAME ADDRESS`` too, which is a name outside of the domain, and the line ``by-endpoint``.
 """
 

@@ -119,7 +119,7 @@ class Replication(WithoutGossip):
             name: info.uid for name, info in infos.items() if Feature.NETWORKS in info.features
         }
         # a peer that frames do not reach either is silent because of a partition
-        silent = filter(mesh.routes.frame_hop, mesh.old_routers())
+        silent = filter(mesh.routes.frame_hop, mesh.legacy_peers())
         self.earlier = {*infos, *silent}.intersection(others).difference(self.capable)
         self.unknown = others.difference(self.capable, self.earlier)
         self._caught_up &= others

@@ -17,7 +17,7 @@ from weftnet.control.membership.mesh_warnings import (
     WARNINGS_MAX,
     RecentWarnings,
     SilentNeighbours,
-    old_routers,
+    legacy_peers,
 )
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, Closure
@@ -61,21 +61,21 @@ def test_a_peer_that_is_refused_at_once_is_not_taken_for_blocked_udp() -> None:
     assert list(silent.warnings(8.0)) == []
 
 
-def test_old_routers_are_named_only_in_a_large_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mesh_warnings, "OLD_ROUTER_PEERS_MAX", 2)
+def test_legacy_peers_are_named_only_in_a_large_network(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mesh_warnings, "LEGACY_PEERS_MAX", 2)
     net = Net()
     mesh = start(net, 1).mesh
     net.add(2).connect(1)
     net.run(30)
-    assert list(old_routers(mesh)) == []
+    assert list(legacy_peers(mesh)) == []
     start(net, 3, 1)
     net.run(30)
-    (warning,) = old_routers(mesh)
+    (warning,) = legacy_peers(mesh)
     assert warning.code is WarningCode.OLD_ROUTERS
     assert warning.text.endswith(f": {name_of(2)}(host2)")
     start(net, 2, 1)
     net.run(30)
-    assert list(old_routers(mesh)) == []
+    assert list(legacy_peers(mesh)) == []
 
 
 def test_rmpeer_names_the_unreachable_targets() -> None:

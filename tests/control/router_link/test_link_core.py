@@ -93,7 +93,7 @@ def test_changes_for_a_slow_router_are_merged_into_one() -> None:
 
     core, session = _connected()
     core.replace(state(5))
-    core.hold(session)
+    core.pause(session)
     assert core.replace(state(4, names[4])) == []
     assert core.replace(state(3, names[3])) == []
     assert core.replace(state(2)) == []

@@ -2,7 +2,7 @@
 
 Host ``n`` has the address ``10.0.0.n``, listens on port 6783, and is called ``ce:…:n`` by default.
 With ``families`` it may have ``2001:db8::n``, and takes part in the channel WeftPeers. Without,
-it is an old router to the others.
+it is a legacy peer to the others.
 Only the outcome of the overlay is simulated: each added connection sends heartbeats, the other end
 acknowledges the first one over TCP, and that establishes the connection.
 """

@@ -1,4 +1,4 @@
-"""The channel WeftPeers: every node learns every record, also across old routers and faults."""
+"""The channel WeftPeers: every node learns every record, also across legacy peers and faults."""
 
 from __future__ import annotations
 
@@ -70,21 +70,21 @@ def _agree(hosts: Iterable[Host]) -> bool:
     )
 
 
-def test_records_cross_old_routers_and_an_idle_network_sends_none(received: Counter[str]) -> None:
+def test_records_cross_legacy_peers_and_an_idle_network_sends_none(received: Counter[str]) -> None:
     net = Net()
     hosts = _line(net, "nonoonn")
     assert net.run_until(lambda: _agree(hosts), 30) < 8
     hosts[0].mesh.describe(prefix="fd00:32::/56", mtu=1410)
     assert net.run_until(lambda: _agree(hosts), 30) < 0.5
     net.run(SETTLED_S)
-    assert hosts[6].mesh.old_routers() == [name_of(number) for number in (2, 4, 5)]
+    assert hosts[6].mesh.legacy_peers() == [name_of(number) for number in (2, 4, 5)]
     received.clear()
     net.run(600)
     assert received["topology"]
     assert not received[CHANNEL]
 
 
-def test_a_newcomer_behind_old_routers_gets_all_records() -> None:
+def test_a_newcomer_behind_legacy_peers_gets_all_records() -> None:
     net = Net()
     hosts = _line(net, "nnnnnooo")
     net.run(SETTLED_S)
@@ -107,7 +107,7 @@ def test_a_record_goes_with_its_run() -> None:
     net.add(3, discovery=False).connect(2)  # back to an old release
     net.run(60)
     assert one.mesh.peer_infos() == {}
-    assert name_of(3) in one.mesh.old_routers()
+    assert name_of(3) in one.mesh.legacy_peers()
 
 
 @pytest.mark.parametrize("parted_s", [10, 200])
@@ -203,7 +203,7 @@ def test_the_departure_of_a_distant_old_router_is_a_change() -> None:
     one.log.clear()
     net.stop(old)
     net.run(5)
-    assert not one.mesh.old_routers()
+    assert not one.mesh.legacy_peers()
     assert one.seen(events.DirectoryChanged)
 
 
@@ -280,7 +280,7 @@ def test_a_thousand_records_come_in_one_response(received: Counter[str]) -> None
     gate.connect(1)
     net.run(2)
     far = [Peer(name_of(number), uid=number, version=1) for number in range(1000, 2000)]
-    for peer in far:  # as if all were behind an old router
+    for peer in far:  # as if all were behind a legacy peer
         peer.set_connections({gate.name: ConnectionRecord(gate.name, "", False, True)})
         gate.core.peers.set_own_connection(ConnectionRecord(peer.name, "", False, True))
     gate.core.peers.apply_update(encode_update(far))

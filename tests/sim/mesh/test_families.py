@@ -1,4 +1,4 @@
-"""Hosts with IPv4, IPv6 or both: which family a pair takes, and what old routers get to see."""
+"""Hosts with IPv4, IPv6 or both: which family a pair takes, and what legacy peers get to see."""
 
 from __future__ import annotations
 
@@ -151,7 +151,7 @@ def test_a_peer_that_refuses_is_not_dialled_in_a_tight_loop() -> None:
 
 
 def _mixed(families: Iterable[tuple[Family, ...]]) -> tuple[Net, list[Host]]:
-    """Connect hosts to the first one, which has both families; () stands for an old router."""
+    """Connect hosts to the first one, which has both families; () stands for a legacy peer."""
     net = Net()
     hosts = [net.add(n, families=each) for n, each in enumerate((BOTH, *families), 1)]
     for host in hosts[1:]:

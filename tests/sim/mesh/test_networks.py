@@ -63,7 +63,7 @@ def test_a_start_sends_one_endpoint_and_a_newcomer_gets_each_once(received, monk
     assert sum(received) < 1.3 * one_copy
 
 
-def test_records_cross_old_routers_and_come_from_a_host_that_is_down():
+def test_records_cross_legacy_peers_and_come_from_a_host_that_is_down():
     net = Net()
     first, second = start(net, 2, discovery=False)
     made = second.acquire("front")

@@ -25,7 +25,7 @@ def ring(size: int, old: tuple[int, ...] = ()) -> Net:
 def judge(host: Host, number: int, *, silent: bool = True, held: bool = False) -> None:
     connection = host.core.local.get(name_of(number))
     assert connection is not None
-    host.mesh.overlay_silent(connection.ident, silent=silent, held=held)
+    host.mesh.overlay_silent(connection.ident, silent=silent, held_down=held)
     host.net.run(0.5)
 
 

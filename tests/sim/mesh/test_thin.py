@@ -186,7 +186,7 @@ def test_a_seed_at_its_connection_limit_gets_room_again() -> None:
     _assert_quiet(net, 30)
 
 
-def test_old_routers_keep_their_connections_and_each_broadcast_arrives_once() -> None:
+def test_legacy_peers_keep_their_connections_and_each_broadcast_arrives_once() -> None:
     net, old = _thin(16), range(17, 27)
     new = _numbers(net)
     for number in old:

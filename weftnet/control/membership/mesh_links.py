@@ -160,7 +160,7 @@ class MeshLinks:
         self._links: dict[int, Link] = {}
         #: Neighbours whose connection was aborted since the last snapshot.
         self._aborted: set[PeerName] = set()
-        #: True while the router may still use what it has from the previous control.
+        #: True while the router may still use what it has from control's predecessor.
         self.young = True
         self._unicast: dict[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, frozenset[PeerName]] = {}
@@ -351,11 +351,11 @@ class MeshLinks:
     def _set_state(self, link: Link, state: LinkState) -> None:
         before, link.state = link.state, state
         if state is not before and (state.is_given_up or before.is_given_up):
-            held = state is LinkState.HELD
-            self._mesh.overlay_silent(link.conn, silent=state.is_given_up, held=held)
+            held_down = state is LinkState.HELD
+            self._mesh.overlay_silent(link.conn, silent=state.is_given_up, held_down=held_down)
 
     def restore_silent(self) -> None:
-        """Restore the silent connections after a rollback, since an old router never would."""
+        """Restore the silent connections after a rollback, since an earlier release never would."""
         for link in list(self._links.values()):
             self._set_state(link, LinkState.UNKNOWN)
 

@@ -72,7 +72,7 @@ class MeshSignals:
         self.started = Signal[[]]()
         #: Peers, routes or targets have changed; with the peers that were removed.
         self.topology_changed = Signal[[tuple[PeerName, ...]]]()
-        #: What a peer says about itself has changed, or the list of old routers.
+        #: What a peer says about itself has changed, or the list of legacy peers.
         self.directory_changed = Signal[[]]()
         #: A peer accepted this node (False), or refused it since another has its name (True).
         self.duplicate_name = Signal[[bool]]()

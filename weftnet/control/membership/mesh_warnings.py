@@ -42,8 +42,8 @@ _EACH_MAX: Final = 3
 ESTABLISHED_WITHIN_S: Final = 5.0
 #: Longest time between two connections; a peer that stays down longer has another problem.
 _EXPIRY_S: Final = 30.0
-#: Most peers that an old router can handle, since it connects to all.
-OLD_ROUTER_PEERS_MAX: Final = 200
+#: Most peers that a legacy peer can handle, since it connects to all.
+LEGACY_PEERS_MAX: Final = 200
 
 _REFUSALS: Final = (
     CloseReason.PROTOCOL_ERROR,
@@ -105,7 +105,7 @@ class MeshWarnings:
             *over_tcp(mesh, streaming),
             *self._silent.warnings(now),
             *unreached(mesh),
-            *old_routers(mesh),
+            *legacy_peers(mesh),
             *old_password(mesh),
             *other_prefixes(mesh),
             *no_relay(mesh),
@@ -361,15 +361,15 @@ def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
         )
 
 
-def old_routers(mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield a warning if the network is too large for the old routers in it."""
-    if len(mesh.peers) <= OLD_ROUTER_PEERS_MAX:
+def legacy_peers(mesh: Mesh) -> Iterator[NodeWarning]:
+    """Yield a warning if the network is too large for the legacy peers in it."""
+    if len(mesh.peers) <= LEGACY_PEERS_MAX:
         return
-    if old := [str(peer) for peer in map(mesh.peers.get, mesh.old_routers()) if peer is not None]:
+    if old := [str(peer) for peer in map(mesh.peers.get, mesh.legacy_peers()) if peer is not None]:
         yield NodeWarning(
             WarningCode.OLD_ROUTERS,
             f"the network has {len(mesh.peers)} peers, but Weave Net and Weftnet 0.2 bear only "
-            f"{OLD_ROUTER_PEERS_MAX}; these run one of them: {list_some(sorted(old))}",
+            f"{LEGACY_PEERS_MAX}; these run one of them: {list_some(sorted(old))}",
             "update those nodes",
         )
 

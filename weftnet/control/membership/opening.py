@@ -50,13 +50,13 @@ def open_mesh(
     options: ControlOptions,
     plan: AddressPlan,
     allocation: IpamSettings | None,
-    held: ExitStack,
+    resources: ExitStack,
     remedies: Remedies,
     to_router: Callable[[OpenPath | PathRefused], bool],
 ) -> tuple[MeshService, StateStore]:
     """Read the password, open or adopt the state file, choose the name, and make the service.
 
-    The state file is put on ``held``. Raises ConfigError if an option or the state is invalid.
+    The state file is put on ``resources``. Raises ConfigError if an option or the state is invalid.
     """
     password = take_password(options.password_file, os.environ, options.old_password_file)
     check_password(options, password)
@@ -78,7 +78,7 @@ def open_mesh(
         )
     elif options.adopt_db is not None:
         raise ConfigError("--adopt-db: the file is taken over only with --adopt; give both")
-    store = held.enter_context(open_state(options.db_prefix, adoption))
+    store = resources.enter_context(open_state(options.db_prefix, adoption))
     name = identity.assign_name(store, given, options.bridge, fresh)
     chosen = os.environ.get(CIPHERS_VARIABLE, "")
     ciphers, esp = chosen or offer(), bool(chosen)

@@ -116,7 +116,7 @@ class PathOffers(UnicastOnly):
         self._sent.pop(peer, None)
         number = sent.number + 1 if sent and now < sent.at + 2 * ANSWER_WAIT_S else 1
         if (info := self._mesh.peer_info(peer)) is None:
-            if peer in self._mesh.old_routers():
+            if peer in self._mesh.legacy_peers():
                 self._to_router(PathRefused(request.peer, NOT_SUPPORTED))
         elif Feature.PATHS not in info.features:
             self._to_router(PathRefused(request.peer, TURNED_OFF))

@@ -73,8 +73,8 @@ class PingService:
             await (session.ping_all() if target is None else session.ping(target))
 
     def _lacks_record(self, network: Network, target: object) -> bool:
-        """Return whether a peer to ping is so new that it would be taken for an old router."""
-        old = set(self._mesh.old_routers() if self._mesh else ())
+        """Return whether a peer to ping is so new that it would be taken for a legacy peer."""
+        old = set(self._mesh.legacy_peers() if self._mesh else ())
         unknown = network.routes.keys() - network.infos.keys() - old
         return any(target in (None, peer) and not network.answers(peer) for peer in unknown)
 

@@ -74,12 +74,15 @@ class _Waiter:
 class SocketProber:
     """Sends pings on the router's ``port``, and neighbour requests on the ``bridge``."""
 
-    def __init__(self, ourself: PeerName, port: str, bridge: str, held: ExitStack) -> None:
+    def __init__(self, ourself: PeerName, port: str, bridge: str, resources: ExitStack) -> None:
         self._ourself, self._port, self._bridge = ourself, port, bridge
         # a socket of its own, since the event loop takes a waiting timestamp for an error
-        self._sender = held.enter_context(socket.socket(socket.AF_PACKET, _KIND))
+        self._sender = resources.enter_context(socket.socket(socket.AF_PACKET, _KIND))
         self._sender.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_SENT)
-        self.receivers = (_receiver(port, _PINGS, held), _receiver(bridge, _NEIGHBOURS, held))
+        self.receivers = (
+            _receiver(port, _PINGS, resources),
+            _receiver(bridge, _NEIGHBOURS, resources),
+        )
         self._own_mac: bytes = self.receivers[1].getsockname()[4]
         self._waiters: dict[bytes, list[_Waiter]] = {}
         self._pacing = anyio.Lock()
@@ -150,10 +153,10 @@ async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterato
     Raises:
         PlatformError: a device is missing, or the process lacks CAP_NET_RAW.
     """
-    held = ExitStack()
+    resources = ExitStack()
     try:
         try:
-            prober = SocketProber(ourself, port, bridge, held)
+            prober = SocketProber(ourself, port, bridge, resources)
         except OSError as err:
             raise PlatformError(
                 "send probes on", bridge, err.strerror or "", err.errno or 0
@@ -165,11 +168,11 @@ async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterato
             tasks.cancel_scope.cancel()
     finally:
         with anyio.CancelScope(shield=True):  # closing a packet socket blocks for an RCU period
-            await anyio.to_thread.run_sync(held.close)
+            await anyio.to_thread.run_sync(resources.close)
 
 
-def _receiver(device: str, program: Sequence[Instruction], held: ExitStack) -> socket.socket:
-    sock = held.enter_context(socket.socket(socket.AF_PACKET, _KIND))
+def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack) -> socket.socket:
+    sock = resources.enter_context(socket.socket(socket.AF_PACKET, _KIND))
     socket_filter.attach(sock, program)
     sock.setsockopt(_SOL_PACKET, _IGNORE_OUTGOING, 1)
     sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_RECEIVED)

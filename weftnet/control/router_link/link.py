@@ -284,7 +284,7 @@ class LinkServer:
             connection.outgoing.append(message.data)
             connection.wake.set()
             if len(connection.outgoing) >= _SLOW_LEN:
-                self._core.hold(message.session)
+                self._core.pause(message.session)
         elif not message.may_drop:
             self._close(message.session, "does not read what it is sent", True)
 

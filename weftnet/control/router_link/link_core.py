@@ -3,7 +3,7 @@
 A *session* is one accepted connection. It has no effect until its RouterHello. From then on it is
 the session of the router, and an earlier one is closed: a restarted router must not wait until the
 connection of the old process ends. The router gets a snapshot, then one delta per change, numbered
-without a gap. While no router is connected, or it is slow (:meth:`LinkCore.hold`), changes are
+without a gap. While no router is connected, or it is slow (:meth:`LinkCore.pause`), changes are
 merged into one. Requests for reports are matched to responses by id.
 
 Bytes and commands go in, actions come out in the order in which they must be run. Nothing here uses
@@ -154,7 +154,7 @@ class LinkCore:
         self.snapshot = snapshot
         #: The state that the router was last sent; the numbers continue from there.
         self._sent = snapshot
-        self._held = False
+        self._paused = False
         self._sessions: dict[int, _Session] = {}
         self._next_session = 1
         self._next_report = 1
@@ -274,7 +274,7 @@ class LinkCore:
             # an earlier router used these keys from number 0 on, and no number may be used twice
             self.snapshot = without_keys(self.snapshot)
         self._instance = hello.instance
-        self._held = False
+        self._paused = False
         joined = RouterJoined(hello.pid, fresh, hello.echoes)
         return [*actions, self._send_snapshot(session), joined]
 
@@ -296,19 +296,19 @@ class LinkCore:
         self.snapshot = msgspec.structs.replace(state, seq=sent.seq + changed)
         return self._send_changes()
 
-    def hold(self, session: int) -> None:
+    def pause(self, session: int) -> None:
         """Stop sending changes, since the router has not read the previous ones."""
-        self._held = self._held or session == self._router
+        self._paused = self._paused or session == self._router
 
     def resume(self, session: int) -> list[Action]:
-        """Send what has changed since :meth:`hold`, and go on sending changes."""
-        if session != self._router or not self._held:
+        """Send what has changed since :meth:`pause`, and go on sending changes."""
+        if session != self._router or not self._paused:
             return []
-        self._held = False
+        self._paused = False
         return self._send_changes()
 
     def _send_changes(self) -> list[Action]:
-        if self._router is None or self._held:
+        if self._router is None or self._paused:
             return []
         sent, self._sent = self._sent, self.snapshot
         if _settings(self.snapshot) != _settings(sent):

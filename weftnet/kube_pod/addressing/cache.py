@@ -61,7 +61,7 @@ _INTERIM_S: Final = SILENCE_S + 15.0
 _INTERIM_MAX: Final = 4096
 
 
-class Hold(msgspec.Struct, frozen=True):
+class KeptAddress(msgspec.Struct, frozen=True):
     """An address that is kept for ``pod``; Weftnet 0.3 reads it after a rollback."""
 
     pod: str
@@ -81,15 +81,15 @@ class Holding(msgspec.Struct, frozen=True):
 class _Saved(msgspec.Struct, frozen=True):
     pods: dict[str, Pod] = {}
     namespaces: dict[str, Annotations] = {}
-    leases: dict[int, Hold] = {}
+    leases: dict[int, KeptAddress] = {}
     #: Unset in a file of Weftnet 0.3.
     holdings: dict[int, Holding] | msgspec.UnsetType = msgspec.UNSET
 
 
-def _read_hold(raw: msgspec.Raw) -> tuple[int, Hold] | None:
+def _read_kept(raw: msgspec.Raw) -> tuple[int, KeptAddress] | None:
     if (claim := read_claim(raw)) is None:
         return None
-    return claim.addr, Hold(claim.pod, None if claim.node else claim.since)
+    return claim.addr, KeptAddress(claim.pod, None if claim.node else claim.since)
 
 
 def _encoded(value: object) -> msgspec.Raw:
@@ -114,7 +114,7 @@ class AnnotationCache:
         self._failure: tuple[float, ApiError] | None = None
         self._namespaces = Store(store.NAMESPACES, read_namespace, journal=True)
         self._own = Store(store.pods_on(node), read_pod)
-        self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_hold, journal=True)
+        self._unreserved = Store(Source(leases.PATH, labels=UNRESERVED), _read_kept, journal=True)
         #: Set once ``skipped`` comes from the API server.
         self.synced = anyio.Event()
         #: The pods of this node, or ``reserved``, have changed.
@@ -129,7 +129,7 @@ class AnnotationCache:
         self.skipped: list[Range] = []
         self._annotated: dict[str, Annotations] = {}
         self._in_namespaces = RangeSet()
-        self._holds: dict[int, Hold] = {}
+        self._kept: dict[int, KeptAddress] = {}
         #: Ranges with Leases that the watch may not show yet, each with the end of that time.
         self._interim: dict[Range, float] = {}
         #: The file's content, in parts that are encoded when they change.
@@ -217,15 +217,15 @@ class AnnotationCache:
         return has_changed
 
     def _list_skipped(self) -> None:
-        holds = dict(self._unreserved.items.values())
-        for addr in self._holds.keys() - holds.keys():
-            if self._holds[addr].vacant_since is None:  # relabelled, or deleted by hand
+        kept = dict(self._unreserved.items.values())
+        for addr in self._kept.keys() - kept.keys():
+            if self._kept[addr].vacant_since is None:  # relabelled, or deleted by hand
                 self._interim[Range(addr, addr + 1)] = time.monotonic() + _INTERIM_S
-        self._holds = holds
-        singles = (Range(addr, addr + 1) for addr in holds)
+        self._kept = kept
+        singles = (Range(addr, addr + 1) for addr in kept)
         self.skipped = [*(one for one, _ in self.reserved), *singles, *self._interim]
-        promised = {one.start: Hold("", 0.0) for one in self._interim if one.size == 1}
-        self._parts["leases"] = _encoded(promised | holds)
+        promised = {one.start: KeptAddress("", 0.0) for one in self._interim if one.size == 1}
+        self._parts["leases"] = _encoded(promised | kept)
         self.skipped_changed.emit()
 
     def save_soon(self) -> None:

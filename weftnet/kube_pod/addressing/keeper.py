@@ -241,10 +241,10 @@ class LeaseKeeper:
     async def _inherit(self) -> None:
         """Create the vacant Leases of fixed addresses that were last used here without a Lease."""
         allocator = self._ipam.allocator
-        for addr, hold in list(self._cache.inherited.items()):
+        for addr, kept in list(self._cache.inherited.items()):
             if allocator.owns(addr) and allocator.holder(addr) is None:
-                claim = self.claim_for(addr, hold.pod, "", is_fixed=True)
-                await self.write(claim.vacated(hold.vacant_since or claim.since), None)
+                claim = self.claim_for(addr, kept.pod, "", is_fixed=True)
+                await self.write(claim.vacated(kept.vacant_since or claim.since), None)
             del self._cache.inherited[addr]
 
     def _is_current(self, claim: Claim | None, holding: Holding) -> bool:

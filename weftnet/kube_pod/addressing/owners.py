@@ -98,7 +98,7 @@ class Owners(UnicastOnly):
             while True:
                 infos = self._mesh.peer_infos().values()
                 lacking = (Feature.LEASES not in each.features for each in infos)
-                if self.is_mixed != (any(lacking) or bool(self._mesh.old_routers())):
+                if self.is_mixed != (any(lacking) or bool(self._mesh.legacy_peers())):
                     self.is_mixed = not self.is_mixed
                     self._reserve()
                 self.peers_changed.emit()

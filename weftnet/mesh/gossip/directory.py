@@ -1,11 +1,12 @@
 """The owner of the channel ``WeftPeers``: one record for each peer. Sans-IO.
 
-Old routers pass the channel's messages on but keep none, so it has only broadcasts and unicasts:
+Legacy peers pass the channel's messages on but keep none, so it has only broadcasts and unicasts:
 
 - A node broadcasts its record when that changes.
 - Broadcasts are lost while routes change. So nodes compare digests afterwards, and periodically.
 - A node that lacks many records asks the nearest peers for all, until one responds.
-- A node that lacks few asks their owners. A peer that never responds is an old router.
+- A node that lacks few asks their owners. A peer that never responds is a *legacy peer*: it
+  runs Weave Net, or a release before 0.3.0.
 
 A record counts while the topology has its peer with the same UID. Source of truth:
 docs/protocol/mesh.md#peer-information.
@@ -45,7 +46,7 @@ SPREAD_S: Final = 0.1
 #: Time for which a changed record is repeated to releases without digests. It includes a round of
 #: gossip after the read time-out of any connection that may have swallowed the broadcast.
 REPEAT_S: Final = 95.0
-#: Pauses before the requests to a peer without a record, and before it counts as an old router.
+#: Pauses before the requests to a peer without a record, and before it counts as a legacy peer.
 #: The first leaves time for its broadcasts.
 PATIENCE_S: Final = (3.0, 3.0, 6.0, 3.0)
 #: Pause after which a peer is asked once more, in case it was only unreachable for a while.
@@ -78,7 +79,7 @@ class _Missing(msgspec.Struct):
 class Directory(WithoutGossip):
     """The records of all peers. ``on_change`` is called with the time after any has changed.
 
-    The list of old routers counts as a record for that. Until :meth:`describe` is called the node
+    The list of legacy peers counts as a record for that. Until :meth:`describe` is called the node
     has no record, and only forwards the channel.
     """
 
@@ -138,7 +139,7 @@ class Directory(WithoutGossip):
         self._announce(now)
         self._on_change(now)
 
-    def old_routers(self) -> list[PeerName]:
+    def legacy_peers(self) -> list[PeerName]:
         """List the peers that have not responded to several requests for their record."""
         return sorted(name for name, each in self._missing.items() if each.is_old)
 
@@ -154,7 +155,7 @@ class Directory(WithoutGossip):
             self._on_change(now)
 
     def _match_peers(self, now: float) -> bool:
-        """Follow a change of the peers; return True if a record or an old router is gone."""
+        """Follow a change of the peers; return True if a record or a legacy peer is gone."""
         stale = [name for name, each in self.records.items() if not self._is_current(each)]
         for name in stale:
             del self.records[name]
@@ -200,13 +201,13 @@ class Directory(WithoutGossip):
             self._gossip.broadcast(CHANNEL, Blobs((self.own.encoded,)))
 
     def _note_old_neighbours(self) -> bool:
-        """Update whether an old router is our neighbour; return True if that has changed."""
+        """Update whether a legacy peer is our neighbour; return True if that has changed."""
         peers, missing = self._peers, self._missing
-        before = peers.next_to_old_router
-        peers.next_to_old_router = any(
+        before = peers.next_to_legacy_peer
+        peers.next_to_legacy_peer = any(
             missing[name].is_old for name in peers.ourself.neighbours if name in missing
         )
-        return peers.next_to_old_router != before
+        return peers.next_to_legacy_peer != before
 
     def timeout(self, now: float) -> None:
         """Send the broadcast, the digest, the responses and the requests that are due."""
@@ -274,7 +275,7 @@ class Directory(WithoutGossip):
         table[name] = record
         if table is self.records:
             self._digests.hashed.set(name, record)
-            if self._missing.pop(name, None) is not None and self._peers.next_to_old_router:
+            if self._missing.pop(name, None) is not None and self._peers.next_to_legacy_peer:
                 self._note_old_neighbours()
             self._on_change(now)
         elif len(table) > EARLY_MAX:
@@ -327,7 +328,7 @@ class Directory(WithoutGossip):
             each.due = None if each.is_old else now + PATIENCE_S[each.steps]
             self._gossip.send_unicast(CHANNEL, name, request, now)
         if self._width >= _REQUESTS_FOR_ALL_MAX:
-            self._width = 0  # so many old routers: each peer is asked for its own record
+            self._width = 0  # so many legacy peers: each peer is asked for its own record
         self._width *= 2
 
     def _due(self, now: float) -> Iterator[tuple[PeerName, _Missing]]:

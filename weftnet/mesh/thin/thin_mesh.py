@@ -79,7 +79,7 @@ class ConfiguredPeers:
         #: The peers at the addresses of the others; None for those that the topology lacks.
         self._located: dict[str, PeerName | None] = {}
 
-    def released(self, name: PeerName) -> None:
+    def given_up(self, name: PeerName) -> None:
         """Record that the connection to a peer was given up."""
         self.relayed |= {text: name for text, each in self._neighbours.items() if each == name}
 
@@ -338,7 +338,7 @@ class ThinMesh:
         not_thin = {
             name for name, each in records.items() if Feature.THIN not in each.info.features
         }
-        not_thin.update(self._directory.old_routers())
+        not_thin.update(self._directory.legacy_peers())
         choice = self._choice = self._successors.choose(not_thin, now)
         given = self._given.update(not_thin, peers_changed=peers_changed)
         near = self._peers.ourself.neighbours
@@ -368,7 +368,7 @@ class ThinMesh:
         notice = connection.close_notice
         if closure.reason is CloseReason.SURPLUS:
             if connection.peer is not None:
-                self._given.released(connection.peer.name)
+                self._given.given_up(connection.peer.name)
         elif closure.reason is not CloseReason.SILENT and not (notice and notice.silent):
             is_established = connection.state is ConnectionState.ESTABLISHED
             has_lasted = is_established and now > connection.opened_at + RESET_AFTER_S

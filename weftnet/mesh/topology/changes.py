@@ -161,8 +161,8 @@ class TopologyChanges:
             self._paused_until = now + min(PAUSE_FACTOR * cpu_s, PAUSE_MAX_S)
 
     def check_short_id(self, now: float) -> None:
-        """Replace a lost short ID, if an old router next to us needs one."""
-        if self._peers.next_to_old_router and self._peers.replace_lost_short_id():
+        """Replace a lost short ID, if a legacy peer next to us needs one."""
+        if self._peers.next_to_legacy_peer and self._peers.replace_lost_short_id():
             self.update_soon(now)
             self.recalculate_soon(now)  # the router learns short IDs with the routes
 

@@ -2,7 +2,7 @@
 
 Both ends compute the same UID for a connection, so both keep the same one of two, in whatever order
 the connections arrive. One with host keys stays before one without, and of two families IPv4 stays,
-which old routers can see.
+which legacy peers can see.
 
 Source of truth: docs/protocol/mesh.md#duplicate-connections.
 """

@@ -8,7 +8,7 @@ Rules:
 - An update is merged whole or, when any part of it is damaged, not at all.
 - Peers that no chain of connections leads to are collected, unless one of our connections refers to
   them.
-- In a large mesh we replace a lost short ID only next to an old router. With other peers the kernel
+- In a large mesh we replace a lost short ID only next to a legacy peer. With other peers the kernel
   can forward on direct paths, which need none.
 
 Short IDs are 12-bit random numbers that stand for peers in VXLAN datagrams. Several peers may claim
@@ -112,8 +112,8 @@ class Peers:
     def __init__(self, ourself: Peer, rng: random.Random) -> None:
         self.ourself = ourself
         self.short_ids = ShortIDs()
-        #: True while one of our neighbours is an old router.
-        self.next_to_old_router = False
+        #: True while one of our neighbours is a legacy peer.
+        self.next_to_legacy_peer = False
         #: Grows with every change of a connection record; routes then have to be recalculated.
         self.generation = 0
         #: Grows when a peer is added or removed, or gets another UID, nickname or short ID.
@@ -342,7 +342,7 @@ class Peers:
 
     def _reassign_short_id(self) -> bool:
         """Choose another short ID for us; return False if all are taken, or we do without."""
-        if len(self._by_name) > COMPETING_PEERS_MAX and not self.next_to_old_router:
+        if len(self._by_name) > COMPETING_PEERS_MAX and not self.next_to_legacy_peer:
             return False
         chosen = self.short_ids.choose(self._rng)
         if chosen is None:

@@ -32,25 +32,27 @@ class SilentLinks:
         self._routes = routes
         self._changes = changes
         self._out = out
-        self._held: list[Connection] = []
+        self._held_down: list[Connection] = []
 
-    def set(self, connection: Connection, now: float, *, silent: bool, held: bool = False) -> None:
-        """Withdraw or restore a connection. ``held``: it works again, but is not trusted yet."""
+    def set(
+        self, connection: Connection, now: float, *, silent: bool, held_down: bool = False
+    ) -> None:
+        """Withdraw or restore a connection. ``held_down``: it works, but is not trusted yet."""
         if connection.state is not ConnectionState.ESTABLISHED:
             return
-        self._held = [each for each in self._held if each is not connection]
+        self._held_down = [each for each in self._held_down if each is not connection]
         if connection.is_silent != silent:
             self._local.set_silent(connection, silent)
             self._changes.recalculate_soon(now)
             self._changes.update_soon(now)
-        if held:
-            self._held.append(connection)
+        if held_down:
+            self._held_down.append(connection)
             self.restore_needed(now)
 
     def restore_needed(self, now: float) -> None:
         """End the hold-down of the connections to peers that have no other route."""
-        self._held = [each for each in self._held if each.registered]
-        for each in self._held:
+        self._held_down = [each for each in self._held_down if each.registered]
+        for each in self._held_down:
             if each.peer is not None and self._routes.frame_hop(each.peer.name) is None:
                 self.set(each, now, silent=False)
                 self._changes.update_now(now)
