@@ -173,7 +173,7 @@ def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
     line: tuple[Net, list[Host]], monkeypatch: pytest.MonkeyPatch, has_old: bool, few: int
 ) -> None:
     net, hosts = line
-    monkeypatch.setattr("weftnet.ipam.channel._OLD_PEERS_MAX", few)
+    monkeypatch.setattr("weftnet.ipam.channel._FEW_PEERS", few)
     for host in hosts:
         host.mesh.describe()
     one, two, three = shells = _shells(net, hosts, mode=Mode.SEED, seeds=(hosts[0].name,))
