@@ -200,7 +200,7 @@ def test_the_arrow_test_sees_arrows(tmp_path: Path) -> None:
     assert [line.partition(": ")[2] for line in wrong_arrows("control", [source])] == [
         "control → router",
         "control → lab",
-        "control → kube",
+        "control → kube_pod",
     ]
 
 
