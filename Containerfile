@@ -6,7 +6,7 @@
 #
 # It starts whatever `weft` can do: `weft kube-node`, `weft docker-node`, `weft status`. The last stage
 # begins empty, so that neither compiler nor package manager reaches it.
-# docs/start/kubernetes.md and docs/guides/node-container.md show how it is used.
+# docs/start/kubernetes.md and docs/start/install.md#a-node-as-a-container show how it is used.
 
 # Debian 12 with apt; nothing else of it is needed.
 ARG BASE=docker.io/library/debian:12-slim

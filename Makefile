@@ -1,4 +1,4 @@
-# Every target does all of its own set-up; see docs/internals/setup.md. The second run is quick.
+# Every target does all of its own set-up; see docs/internals/testing.md#the-set-up. The second run is quick.
 .PHONY: help demo demo-kubernetes image deb rpm archive wheel install uninstall bench docs reference lint format clean clean-cache
 .PHONY: check test test-all test-rest test-kubernetes test-upstream test-package
 .PHONY: test-ci test-daily test-system test-versions test-vm test-bare

@@ -7,7 +7,7 @@ as a port, and the datapath itself. While a router still reads its end, nothing 
 ``--no-bridged-fastdp`` Weave Net has a datapath in the bridge's place, which a bridge replaces.
 These functions block on netlink; call them from a worker thread.
 
-Source of truth: docs/protocol/bridge.md#layout.
+Source of truth: docs/protocol/packet-filter.md#layout.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Creation and repair of the bridge and of its port to the router.
 
-Layout (docs/protocol/bridge.md#layout, #router-port): the Linux bridge ``weave`` has the peer name
-as its MAC. Its port ``vethwe-bridge`` is a TAP, or one end of a veth pair; a packet socket reads
-the other end, ``vethwe-pcap``. Every function is idempotent: correct settings are left alone, and
-containers and addresses stay. These functions block on netlink; call them from a worker thread.
+Layout (docs/protocol/packet-filter.md#layout, #router-port): the Linux bridge ``weave`` has the
+peer name as its MAC. Its port ``vethwe-bridge`` is a TAP, or one end of a veth pair; a packet
+socket reads the other end, ``vethwe-pcap``. Every function is idempotent: correct settings are left
+alone, and containers and addresses stay. These functions block on netlink; call them from a worker
+thread.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@
 all frames that arrive there, whatever their MAC; the kernel ignores outgoing ones, which the router
 itself has sent. Frames have a virtio-net header in both directions, and the kernel reports the VLAN
 tags that it strips.
-Ref: docs/protocol/bridge.md#router-port; docs/protocol/sleeve.md#the-bridges-port; packet(7).
+Ref: docs/protocol/packet-filter.md#router-port; docs/protocol/sleeve.md#the-bridges-port;
+packet(7).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Capture by a TAP that is a port of the bridge.
 
-A TAP keeps its properties when the router stops (docs/protocol/bridge.md#router-port), so these are
-fixed:
+A TAP keeps its properties when the router stops (docs/protocol/packet-filter.md#router-port), so
+these are fixed:
   - It has a single queue, since ``IFF_MULTI_QUEUE`` cannot change later; see
     :mod:`weftnet.capture.tap_queues`.
   - It is persistent: the port, its settings and the bridge's MTU outlive the router, and local

@@ -2,7 +2,7 @@
 
 The port itself keeps one queue. It is persistent, ``IFF_MULTI_QUEUE`` cannot change later, and
 earlier releases could not open it with that flag. So a tc filter moves its IP packets to a second
-TAP, which vanishes with the router. Ref: docs/design/workers.md#tap-queues.
+TAP, which vanishes with the router. Ref: docs/design/datapath.md#tap-queues.
 """
 
 from __future__ import annotations

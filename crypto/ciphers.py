@@ -10,7 +10,7 @@ third party can therefore neither remove an offer nor insert one. In addition, t
 cipher but secretbox is derived from the whole handshake: ends that saw different handshakes have
 different keys and cannot open each other's datagrams.
 
-Ref: docs/design/cipher.md; RFC 5869 (HKDF).
+Ref: docs/protocol/sleeve.md#ciphers; RFC 5869 (HKDF).
 """
 
 from __future__ import annotations

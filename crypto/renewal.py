@@ -12,7 +12,7 @@ initiates, so exchanges never cross, and only that end repeats messages.
 
 The TCP stream of a connection, its datagrams, and a direct path each have a :class:`Renewal`. Its
 owner passes in authenticated messages and the time, installs the keys, and only then sends the
-returned message. Source of truth: docs/protocol/key-renewal.md.
+returned message. Source of truth: docs/protocol/members.md#key-renewal.
 """
 
 from __future__ import annotations

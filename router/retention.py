@@ -15,7 +15,7 @@ first, and those of the old process are retained.
 A restarted router has nothing to retain, but its neighbours have. For RETENTION_S it uses
 each established connection at once, a second before control has the routes.
 
-Ref: docs/design/mesh.md#when-control-is-down.
+Ref: docs/protocol/mesh.md#when-control-is-down.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ async def built(commit: str, *, optimised: bool = False) -> Path:
     """Return the tree of a commit with its C module; skip the test without git or the history."""
     require(commit)
     key = f"{commit} {sys.version} {cffi.__version__}" + " optimised" * optimised
-    # no test measures an old router's speed, and optimising takes most of the build's time
+    # no test measures an earlier release's speed, and optimising takes most of the build's time
     build = partial(_build, commit, {} if optimised else {"CFLAGS": "-O0 -g0"})
     return await anyio.to_thread.run_sync(cached, "release", key, build)
 

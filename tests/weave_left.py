@@ -9,7 +9,7 @@ socket, the links of pods by the beginning of their ids, the rules of :mod:`test
 STATE_PREFIX is that router's, ROOT the host's root. IDENT holds ADDRESS as well: a pod that ended
 while nobody could be notified.
 
-Source of truth: docs/reference/host.md#names, docs/protocol/bridge.md#layout,
+Source of truth: docs/reference/host.md#names, docs/protocol/packet-filter.md#layout,
 docs/protocol/packet-filter.md#rules-of-weave-net;
 docs/protocol/addresses.md#state-file-of-weave-net.
 """

@@ -1,4 +1,4 @@
-# The user's cache of downloads and builds, which all checkouts share: docs/internals/setup.md#the-cache.
+# The user's cache of downloads and builds, which all checkouts share: docs/internals/testing.md#the-cache.
 # shellcheck shell=bash disable=SC2034
 
 cache=${WEFT_CACHE:-${XDG_CACHE_HOME:-~/.cache}/weftnet}

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Provide everything that make targets need: tools/setup.sh TARGET...
 #
-# tools/setup/needs.sh lists the targets, and docs/internals/setup.md says what the set-up may do to a machine.
+# tools/setup/needs.sh lists the targets, and docs/internals/testing.md#the-set-up says what the set-up may do to a machine.
 # It prints its whole plan before it installs anything, and goes on without what only some tests need, unless
 # WEFT_NO_SKIPS=1 is set.
 set -euo pipefail

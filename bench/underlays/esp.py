@@ -1,6 +1,7 @@
 """Encryption in the router next to ESP in the kernel, on Debian's kernel as user-mode Linux.
 
-``python -m bench.underlays.esp`` prints the medians. docs/design/cipher.md says what they show.
+``python -m bench.underlays.esp`` prints the medians. docs/protocol/sleeve.md#ciphers says what they
+show.
 """
 
 from __future__ import annotations

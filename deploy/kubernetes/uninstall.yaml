@@ -1,5 +1,5 @@
 # Removes Weftnet from every host, after the DaemonSet weave-net has been deleted. A pod is Ready
-# when its host is clean. docs/operate/uninstall.md has the steps.
+# when its host is clean. docs/operate/remove-node.md#uninstall-from-a-host has the steps.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -3,7 +3,7 @@
  *   bridge -> port of the router -[fast path]-[spread]-> TAP -[steer]-> queue
  *
  * The hook holds a stub, as in fast.bpf.c, so frames stay with the port when the router has ended.
- * Ref: docs/design/workers.md#tap-queues.
+ * Ref: docs/design/datapath.md#tap-queues.
  */
 #include "common.h"
 

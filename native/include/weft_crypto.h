@@ -1,6 +1,6 @@
 /* weft_crypto.h - keys, replay windows and the two stages that seal and open. Included by weft_native.h.
  *
- * An encrypted datagram (docs/design/cipher.md; docs/protocol/sleeve.md#encrypted-datagrams):
+ * An encrypted datagram (docs/protocol/sleeve.md#ciphers; docs/protocol/sleeve.md#encrypted-datagrams):
  *
  *     0             6                         14           30
  *    +-------------+-------------------------+------------+------------------------+
@@ -50,7 +50,8 @@ int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint
 /* Open in place. WN_OK; WN_ERR_TRUNCATED: too short; WN_ERR_RANGE: not authentic, data unchanged. */
 int wn_datagram_open(int cipher, const uint8_t key[32], int sender_dialled, uint8_t *data, size_t len);
 
-/* ---- keys in the caller's memory (docs/protocol/key-renewal.md) ------------------------------------------- */
+/* ---- keys in the caller's memory (docs/protocol/members.md#key-renewal) -------------------------------------------
+ */
 #define WN_RENEWAL_KIND_MIN 6 /* the first byte of a message; an MTU test has a lower one there */
 void wn_key_random(uint8_t key[32]);
 void wn_key_public(uint8_t out[32], const uint8_t secret[32]);

@@ -4,7 +4,7 @@
  *                                           +-> flow queues +                               +-> wn_encap -> seal, send
  *   socket -> wn_udp_recv -> open, wn_decap +               +-> wn_coalesce -> wn_port_write +
  *
- * Ref: docs/design/workers.md.
+ * Ref: docs/design/datapath.md#workers.
  */
 #ifndef WEFT_WORKERS_H
 #define WEFT_WORKERS_H

@@ -1,7 +1,8 @@
 """The keys of one forwarder: the shell between :mod:`weftnet.crypto.renewal` and the data path.
 
 The routers renew the keys of connections and of direct paths alike, by special frames. Control
-takes no part, and never learns a renewed key. Source of truth: docs/protocol/key-renewal.md.
+takes no part, and never learns a renewed key. Source of truth:
+docs/protocol/members.md#key-renewal.
 """
 
 from __future__ import annotations

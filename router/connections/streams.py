@@ -8,7 +8,7 @@ Control opens a stream and passes its socket. The stream then belongs to the nei
 connection, so frames go on while either control restarts. A connection between other addresses
 shows that a route has changed, and ends the stream.
 
-Source of truth: docs/protocol/streams.md.
+Source of truth: docs/protocol/paths.md#frames-over-tcp.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A host with both families chooses as one with IPv4 alone. Peers are dialled by I
 network must not lose 20 bytes because its hosts also have IPv6. A neighbour that is reached by IPv6
 then has a narrower path, which senders learn as they do any other.
 
-Ref: docs/protocol/bridge.md#mtu.
+Ref: docs/protocol/packet-filter.md#mtu.
 """
 
 from __future__ import annotations

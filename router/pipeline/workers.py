@@ -2,7 +2,7 @@
 
 ``native/src/workers/`` runs the stages of :mod:`weftnet.router.pipeline.stages` without Python,
 with a queue for each flow. Only events, such as heartbeats, and the errors of descriptors come
-here. Ref: docs/design/workers.md.
+here. Ref: docs/design/datapath.md#workers.
 """
 
 from __future__ import annotations

@@ -53,7 +53,7 @@ async def test_a_container_gets_an_address(tmp_path: Path) -> None:
 
 @on_a_host
 async def test_fixed_default_and_named_subnet(tmp_path: Path) -> None:
-    """Rows 100 and 500 of docs/internals/smoke-tests.md#checked-behaviour."""
+    """Rows 100 and 500 of docs/internals/testing.md#weave-nets-smoke-tests."""
     async with running(tmp_path) as node:
         with new_netns() as one:
             made = await node.attach(
@@ -124,7 +124,7 @@ async def test_manual_attach_keeps_the_runtimes_settings(tmp_path: Path) -> None
 
 @on_a_host
 async def test_a_container_started_again_has_its_address_back(tmp_path: Path) -> None:
-    """Row 310 of docs/internals/smoke-tests.md#checked-behaviour.
+    """Row 310 of docs/internals/testing.md#weave-nets-smoke-tests.
 
     Addresses that it does not ask for again are released.
     """
@@ -251,7 +251,7 @@ async def test_nested_subnets_share_an_address(tmp_path: Path) -> None:
 
 @on_a_host
 async def test_detach_removes_only_the_named_addresses(tmp_path: Path) -> None:
-    """Row 500 of docs/internals/smoke-tests.md#checked-behaviour."""
+    """Row 500 of docs/internals/testing.md#weave-nets-smoke-tests."""
     async with running(tmp_path) as node:
         path = f"/proc/self/fd/{(one := new_netns()).fileno()}"
         with one, Netns.open(path) as named:
@@ -303,7 +303,7 @@ async def test_some_addresses_of_a_namespace_that_has_no_path_any_more(tmp_path:
 
 @on_a_host
 async def test_detach_never_waits_for_consensus(tmp_path: Path) -> None:
-    """Rows 510 and 320 of docs/internals/smoke-tests.md#checked-behaviour.
+    """Rows 510 and 320 of docs/internals/testing.md#weave-nets-smoke-tests.
 
     Callers that wait for an address get an error.
     """

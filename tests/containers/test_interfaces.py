@@ -80,7 +80,7 @@ def test_hairpin(hairpin: bool) -> None:
 @in_new_netns
 @pytest.mark.parametrize("wanted", [True, False])
 def test_the_multicast_route_as_asked(wanted: bool) -> None:
-    """Row 195 of docs/internals/smoke-tests.md#checked-behaviour."""
+    """Row 195 of docs/internals/testing.md#weave-nets-smoke-tests."""
     with Wire.up() as wire:
         inner = wire.netns()
         address = (interface("10.32.0.2/12"),)
@@ -238,7 +238,7 @@ def test_legacy_names() -> None:
 
 @in_new_netns
 def test_a_reused_address_answers_at_once() -> None:
-    """Row 300 of docs/internals/smoke-tests.md#checked-behaviour.
+    """Row 300 of docs/internals/testing.md#weave-nets-smoke-tests.
 
     Neighbours learn of the new MAC before they are asked.
     """

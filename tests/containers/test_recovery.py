@@ -48,7 +48,7 @@ async def test_a_restart_keeps_everything(tmp_path: Path) -> None:
 
 @on_a_host
 async def test_containers_that_went_meanwhile_are_released(tmp_path: Path) -> None:
-    """Row 370 of docs/internals/smoke-tests.md#checked-behaviour."""
+    """Row 370 of docs/internals/testing.md#weave-nets-smoke-tests."""
     with new_netns() as one:
         async with running(tmp_path) as node:
             await node.attach("c1", one)
@@ -85,7 +85,7 @@ def lose(directory: Path) -> None:
 
 @on_a_host
 async def test_a_lost_state_file(tmp_path: Path) -> None:
-    """Row 320 of docs/internals/smoke-tests.md#checked-behaviour.
+    """Row 320 of docs/internals/testing.md#weave-nets-smoke-tests.
 
     Addresses in use are claimed back, not given away.
     """

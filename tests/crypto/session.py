@@ -15,7 +15,7 @@ The router's hot path does the same for whole batches in C (``seal.c`` and ``ope
 and tests. Never give one key to both: their nonces would repeat.
 
 Ref: docs/protocol/sleeve.md#encrypted-datagrams, docs/protocol/sleeve.md#received-datagrams,
-docs/protocol/sleeve.md#replay-window; docs/design/cipher.md.
+docs/protocol/sleeve.md#replay-window; docs/protocol/sleeve.md#ciphers.
 """
 
 from __future__ import annotations

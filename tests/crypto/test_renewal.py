@@ -1,4 +1,4 @@
-"""The exchange that renews a key. Ref: docs/protocol/key-renewal.md."""
+"""The exchange that renews a key. Ref: docs/protocol/members.md#key-renewal."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ async def check_tap_queues(first: KubeNode, second: KubeNode, servers: web.Web) 
         + await pod_namespace(node, servers.addresses[node.name])
         for node in (first, second)
     ]
-    await until(lambda: len(first.host.pids("router")) == 1, "the old router has ended")
+    await until(lambda: len(first.host.pids("router")) == 1, "the predecessor has ended")
     load_tap_queues(*first.host.pids("router"), *paths, servers.addresses[second.name])
 
 

@@ -6,7 +6,7 @@ start a router that is held to Weave Net's protocol, and at its end leave what W
 (:mod:`tests.weave_left`). Like that, the script refuses a host with the devices of another mode.
 
 Source of truth: docs/reference/cni.md#installed-files, docs/protocol/cni.md#kubernetes;
-docs/protocol/bridge.md#layout.
+docs/protocol/packet-filter.md#layout.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The opening of a stream at a real mesh port. Ref: docs/protocol/streams.md#opening-a-stream."""
+"""The opening of a stream at a real mesh port. Ref: docs/protocol/paths.md#opening-a-stream."""
 
 from __future__ import annotations
 

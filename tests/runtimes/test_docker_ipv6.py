@@ -1,6 +1,6 @@
 """Docker's networks on two hosts, of which one gets its prefix late, and the other loses IPv4.
 
-Ref: docs/guides/docker.md#ipv6, docs/protocol/docker.md#ipv6.
+Ref: docs/guides/ipv6.md#docker-and-podman, docs/protocol/docker.md#ipv6.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ SPEC: see :mod:`weftnet.host.address_spec`; none: the default subnet. A POST tha
 withdrawn when its client disconnects. 400: the request is wrong; 503: the host or the allocator
 cannot do it now.
 
-Source of truth: docs/protocol/bridge.md#exposed-addresses, docs/reference/http-api.md#rules;
+Source of truth: docs/protocol/packet-filter.md#exposed-addresses, docs/reference/http-api.md#rules;
 vectors ``http_api_samples.json``.
 """
 

@@ -1,7 +1,7 @@
 """``POST /ping``, which responds with a line of JSON for each probe and each result.
 
 It is a POST, and so only for those who may change the node, since it sends frames and opens
-direct paths. Source of truth: docs/reference/ping.md.
+direct paths. Source of truth: docs/reference/scripting.md#weft-ping.
 """
 
 from __future__ import annotations

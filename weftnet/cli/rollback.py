@@ -1,6 +1,6 @@
 """The part of ``weft hand-back`` that concerns the node's state: what is lost, and what is left.
 
-Source of truth: docs/migrate/rollback.md#hosts.
+Source of truth: docs/migrate/hosts.md#roll-back.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ that its interface has, because they are in use. The same holds for attachments 
 node that replaced it in place (:func:`recognise`).
 
 Source of truth: docs/protocol/attachments.md#records-and-recovery,
-docs/internals/smoke-tests.md#checked-behaviour (rows 310, 320, 370).
+docs/internals/testing.md#weave-nets-smoke-tests (rows 310, 320, 370).
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ FRAGMENTS_ACK: Final = 2
 MTU_ACK: Final = 3
 
 #: The sleeve's sub-tags for sending its datagrams over TCP as the last resort
-#: (docs/protocol/streams.md#messages).
+#: (docs/protocol/paths.md#stream-messages).
 STREAM_REQUEST: Final = 32
 STREAM_TICKET: Final = 33
 STREAM_LEAVE: Final = 34

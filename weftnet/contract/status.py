@@ -2,7 +2,7 @@
 
 Keys, their order and their nulls are released, so a new field goes last. It needs a default, since
 the CLI also decodes the records of older nodes. None stands for a value that is unknown or does
-not apply. Source of truth: docs/reference/status.md.
+not apply. Source of truth: docs/reference/scripting.md#status-texts.
 """
 
 from __future__ import annotations

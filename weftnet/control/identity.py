@@ -8,7 +8,7 @@ name that Weave Net gave it, by which the other peers know what it owns.
 
     SHA-256( "9oBJ0Jmip-" | machine-id file | product UUID file ), 6 bytes, as they are in the files
 
-Source of truth: docs/protocol/node.md#start-and-stop, docs/protocol/mesh.md#peer-names, vectors
+Source of truth: docs/operate/service.md#start-and-stop, docs/protocol/mesh.md#peer-names, vectors
 ``peer_names.json``.
 Ref: Weave Net 2.8.1 net/uuid.go.
 """

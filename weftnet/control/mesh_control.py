@@ -7,7 +7,7 @@ notifies those made after it by a signal.
 Each subsystem has one method ``_add_…``, which makes it if the options call for it, connects its
 signals, and registers its tasks, services and views (:mod:`weftnet.control.subsystems`).
 
-Source of truth: docs/protocol/node.md#start-and-stop.
+Source of truth: docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ one. Nothing here logs, prints or puts a password into a message.
 A node that has had a password or host keys starts with neither only with ``--no-password``.
 
 Source of truth: docs/protocol/mesh.md#session-key,
-docs/reference/commands.md#weft-launch, docs/protocol/node.md#security.
+docs/reference/commands.md#weft-launch, docs/operate/security.md.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ steps of :func:`remove`, and differ in what they :class:`Keep`.
 Kernel settings stay, since other programs may rely on them by now. Links of another bridge stay,
 and so do third-party tables and chains.
 
-Source of truth: docs/protocol/node.md#start-and-stop.
+Source of truth: docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What a node's state has that Weave Net cannot take over at a rollback.
 
-Source of truth: docs/migrate/rollback.md#hosts.
+Source of truth: docs/migrate/hosts.md#roll-back.
 """
 
 from __future__ import annotations

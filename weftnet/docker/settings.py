@@ -1,6 +1,6 @@
 """The settings of a Docker network. Each is honoured, or refused by name when it is given.
 
-Source of truth: docs/guides/docker.md#options.
+Source of truth: docs/reference/runtimes.md#docker-options.
 """
 
 from __future__ import annotations

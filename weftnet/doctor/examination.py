@@ -4,7 +4,7 @@ The checks change nothing, and need no running node. ``fail`` means that the net
 like this; ``warn`` means that it will not work well, or not for all containers. Before the first
 launch, what the launch corrects is neither. Source of truth:
 docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#tables,
-docs/internals/smoke-tests.md#checked-behaviour, docs/protocol/bridge.md#kernel-facts.
+docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md#kernel-facts.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 NetworkManager manages every link that its configuration does not exclude. systemd-networkd applies
 the first file, by name, whose [Match] fits a link, and leaves a link alone that no file fits.
 
-Source of truth: systemd.network(5), NetworkManager.conf(5); docs/protocol/bridge.md#kernel-facts.
+Source of truth: systemd.network(5), NetworkManager.conf(5);
+docs/protocol/packet-filter.md#kernel-facts.
 """
 
 from __future__ import annotations

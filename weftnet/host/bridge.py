@@ -6,8 +6,8 @@ host need: bridged frames pass iptables and ip6tables on this one bridge, spanni
 so is hairpin mode on the port to the router. Every function blocks on netlink and works in the
 network namespace of its calling thread.
 
-Source of truth: docs/protocol/bridge.md#layout, docs/reference/host.md#bridge-settings,
-docs/protocol/bridge.md#exposed-addresses.
+Source of truth: docs/protocol/packet-filter.md#layout, docs/reference/host.md#bridge-settings,
+docs/protocol/packet-filter.md#exposed-addresses.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The veth pair that joins another bridge of the host to the network's bridge.
 
-Source of truth: docs/reference/host.md#names, docs/protocol/bridge.md#joined-bridges.
+Source of truth: docs/reference/host.md#names, docs/protocol/packet-filter.md#joined-bridges.
 """
 
 from __future__ import annotations

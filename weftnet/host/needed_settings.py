@@ -5,7 +5,8 @@ whole machine, containers included, has one table of neighbours; when it is full
 cannot be reached. Conntrack entries are counted per network namespace, bridged ones for the host;
 when that table is full, packets of new connections are dropped.
 
-Source of truth: docs/reference/host.md#bridge-settings, docs/protocol/bridge.md#kernel-facts.
+Source of truth: docs/reference/host.md#bridge-settings,
+docs/protocol/packet-filter.md#kernel-facts.
 """
 
 from __future__ import annotations

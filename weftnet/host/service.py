@@ -3,7 +3,7 @@
 Call all methods on the service's own event loop. A stop changes nothing on the host, so containers
 and host stay connected without the daemon. :mod:`weftnet.control.reset` removes everything.
 
-Source of truth: docs/protocol/bridge.md#layout, #exposed-addresses,
+Source of truth: docs/protocol/packet-filter.md#layout, #exposed-addresses,
 docs/protocol/packet-filter.md#tables, #bridged-frames.
 """
 

@@ -1,6 +1,6 @@
 """The allocator's state as records for status texts, reports and metrics.
 
-Source of truth: docs/reference/status.md#ipam-status.
+Source of truth: docs/reference/scripting.md#ipam-status.
 """
 
 from __future__ import annotations

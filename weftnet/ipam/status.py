@@ -1,6 +1,6 @@
 """Plain records of the allocator's state, for status texts, reports and metrics.
 
-Source of truth: docs/reference/status.md#ipam-status.
+Source of truth: docs/reference/scripting.md#ipam-status.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The addresses of the pods that a node does not watch: its own record, and those of the others.
 
-Source of truth: docs/design/watches.md#all-pods.
+Source of truth: docs/design/cluster.md#all-pods.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ wrong namespace. Sockets opened inside stay in that namespace; any thread may us
 The path may be chosen by a user who is not root. So it is first opened with O_PATH, which has no
 effect on devices and pipes, and then for reading only if it is on nsfs.
 
-Source of truth: docs/protocol/node.md#security, docs/protocol/cni.md#environment.
+Source of truth: docs/operate/security.md, docs/protocol/cni.md#environment.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
     acceptor    ACCEPTED
 
 Each end waits for the other's part, so neither reads a byte that is meant for its router.
-Source of truth: docs/protocol/streams.md#opening-a-stream.
+Source of truth: docs/protocol/paths.md#opening-a-stream.
 """
 
 from __future__ import annotations

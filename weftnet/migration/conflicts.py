@@ -4,7 +4,7 @@ The router process refuses them as well. But ``weft launch`` starts that process
 has taken over a name, a range and the containers: nothing would be left to adopt for the next
 start.
 
-Source of truth: docs/protocol/bridge.md#layout.
+Source of truth: docs/protocol/packet-filter.md#layout.
 """
 
 from __future__ import annotations

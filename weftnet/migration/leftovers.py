@@ -15,7 +15,7 @@ Weave Net's IPsec policies select UDP by a mark, and name no request ID. Its ass
 distinguishing mark, so they are found by the pairs of hosts in those policies and in its rules.
 
 Source of truth: docs/protocol/packet-filter.md#rules-of-weave-net,
-docs/protocol/node.md#start-and-stop (names of sets).
+docs/operate/service.md#start-and-stop (names of sets).
 """
 
 from __future__ import annotations

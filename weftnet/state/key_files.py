@@ -9,7 +9,7 @@
 They are not part of the state file, so that a node on standby can read them, and an earlier release
 opens the state after a rollback.
 
-Source of truth: docs/reference/files.md#host-keys.
+Source of truth: docs/reference/host.md#host-keys.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ when it is opened; a file of a newer release is refused. IPAM's tables are read 
 :mod:`weftnet.ipam.database`, the last one by :mod:`weftnet.containers.records`. Settings with a
 common prefix are a :class:`weftnet.state.table.Table`.
 
-Source of truth: docs/protocol/node.md#start-and-stop (stored peers, restart marker),
+Source of truth: docs/operate/service.md#start-and-stop (stored peers, restart marker),
 docs/protocol/addresses.md#stored-state.
 """
 

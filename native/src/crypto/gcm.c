@@ -1,4 +1,5 @@
-/* gcm.c - AES-256-GCM for several datagrams, by Intel's IPsec-MB if available, else by OpenSSL (docs/design/cipher.md).
+/* gcm.c - AES-256-GCM for several datagrams, by Intel's IPsec-MB if available, else by OpenSSL
+ * (docs/protocol/sleeve.md#ciphers).
  *
  *     nonce (12): role byte | 0 0 0 | field (8)          additional data: the datagram's first 14 bytes
  *     subkey:     HMAC-SHA256(key, "weftnet aes-256-gcm" | role | channel | epoch (8))

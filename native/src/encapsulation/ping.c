@@ -1,4 +1,4 @@
-/* ping.c - sends, traces and answers the frames of `weft ping` (docs/protocol/ping.md).
+/* ping.c - sends, traces and answers the frames of `weft ping` (docs/protocol/echoes.md#pings).
  *
  * A ping is a unicast IPv4 packet with DF, so relays of any release apply the same size rules as to a container's. Its
  * source MAC is 0, which no bridge forwards: containers can neither send one nor receive one. Control sends requests on

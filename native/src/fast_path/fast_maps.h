@@ -75,7 +75,8 @@ struct wn_fast_settings {
     struct wn_ip host; /* the only address at which datagrams are accepted; none: all */
 };
 
-/* The frames of `weft ping`: Ethernet, IPv4, this header, WN_PING_HOPS hops, padding (docs/protocol/ping.md). */
+/* The frames of `weft ping`: Ethernet, IPv4, this header, WN_PING_HOPS hops, padding (docs/protocol/echoes.md#pings).
+ */
 #define WN_PING_MAC {0x02, 0x77, 0x65, 0x66, 0x74, 0x01}
 #define WN_PING_PROTOCOL 253
 #define WN_PING_AT 34u

@@ -7,7 +7,7 @@
  * All streams are in one epoll set, which is a source like a UDP socket. Its one reader also writes the rest of the
  * buffer. A stream exists while the datapath's read lock is held.
  *
- * Ref: docs/protocol/streams.md.
+ * Ref: docs/protocol/paths.md#frames-over-tcp.
  */
 #define _GNU_SOURCE 1
 #include <errno.h>

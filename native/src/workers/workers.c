@@ -10,7 +10,7 @@
  * are parked, or not even started, until work waits behind a long step.
  *
  * Unlike poll, epoll holds no reference to a socket, so that wn_udp_reopen finds the port free.
- * Ref: docs/design/workers.md.
+ * Ref: docs/design/datapath.md#workers.
  */
 #include "workers.h"
 

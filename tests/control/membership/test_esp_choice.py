@@ -1,4 +1,4 @@
-"""Which connections get ESP. Ref: docs/design/cipher.md#the-router-or-esp."""
+"""Which connections get ESP. Ref: docs/protocol/sleeve.md#the-router-or-esp."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def backend(request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 def oracle(records: bytes, key: bytes, field: int, *, dialled: bool) -> bytes:
-    """Build the datagram that docs/design/cipher.md describes."""
+    """Build the datagram that docs/protocol/sleeve.md#ciphers describes."""
     role = b"\x80" if dialled else b"\x00"
     wire_field = field.to_bytes(8, "big")
     epoch = (field & (1 << 63) - 1) >> 20

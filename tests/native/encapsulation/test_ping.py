@@ -1,4 +1,4 @@
-"""Pings through the data paths of three routers in a line. Ref: docs/protocol/ping.md."""
+"""Pings through the data paths of three routers in a line. Ref: docs/protocol/echoes.md#pings."""
 
 from __future__ import annotations
 

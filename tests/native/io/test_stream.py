@@ -1,4 +1,7 @@
-"""Datagrams over real TCP sockets on loopback. Ref: docs/protocol/streams.md#datagrams."""
+"""Datagrams over real TCP sockets on loopback.
+
+Ref: docs/protocol/paths.md#datagrams-on-a-stream.
+"""
 
 from __future__ import annotations
 

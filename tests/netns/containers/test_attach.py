@@ -1,6 +1,6 @@
 """Tests of containers that are attached by command to running nodes, which may restart or die.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour (rows 100, 195, 310, 500, 510).
+Ref: docs/internals/testing.md#weave-nets-smoke-tests (rows 100, 195, 310, 500, 510).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests of containers that are attached by command to running nodes.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour.
+Ref: docs/internals/testing.md#weave-nets-smoke-tests.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Containers find each other by name: real clients on three hosts, deaths, a replaced Weave Net.
 
 Source of truth: docs/guides/dns.md, docs/protocol/dns.md,
-docs/internals/smoke-tests.md#checked-behaviour (rows 200 to 295).
+docs/internals/testing.md#weave-nets-smoke-tests (rows 200 to 295).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Names with IPv6: a dual-stack host and an IPv6-only one, with an old router between them.
+"""Names with IPv6: a dual-stack host and an IPv6-only one, with a legacy peer between them.
 
-Source of truth: docs/guides/dns.md#ipv6, docs/protocol/dns.md#ipv6.
+Source of truth: docs/guides/ipv6.md#dns, docs/protocol/dns.md#ipv6.
 """
 
 from __future__ import annotations

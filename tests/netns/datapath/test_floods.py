@@ -411,7 +411,7 @@ async def test_an_old_router_relays_requests_and_gets_every_group() -> None:
                 asked = f"who has {other.ipv4}, tell {one.ipv4}"
                 return not any(asked in describe(each.data) for each in capture.packets())
 
-        await until(is_directed, "a request passes the old router by", poll_s=4.0)
+        await until(is_directed, "a request passes the legacy peer by", poll_s=4.0)
         assert await count(one.host, "directed_frames")
         assert await reaches(one, old.ipv4)
         with listening(old, "239.1.2.3") as near, listening(other, "239.1.2.3") as far:

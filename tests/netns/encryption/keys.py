@@ -139,7 +139,7 @@ def _open_secretbox(key: bytes, nonce: bytes, sealed: bytes) -> bytes | None:
 
 
 def _subkey(key: bytes, role: bytes, field: int) -> bytes:
-    """Return the subkey that docs/design/cipher.md describes."""
+    """Return the subkey that docs/protocol/sleeve.md#ciphers describes."""
     epoch = (field & (1 << 63) - 1) >> 20
     info = b"weftnet aes-256-gcm" + role + bytes([field >> 63]) + epoch.to_bytes(8, "big")
     return hmac.digest(key, info, hashlib.sha256)

@@ -1,8 +1,8 @@
 """Tests of what an eavesdropper sees of encrypted networks.
 
 Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#encryption;
-docs/protocol/sleeve.md#datagrams; docs/design/cipher.md;
-docs/internals/smoke-tests.md#checked-behaviour, row 110.
+docs/protocol/sleeve.md#datagrams; docs/protocol/sleeve.md#ciphers;
+docs/internals/testing.md#weave-nets-smoke-tests, row 110.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests of altered, repeated and forged datagrams in encrypted networks.
 
-Ref: docs/protocol/sleeve.md#datagrams; docs/design/cipher.md.
+Ref: docs/protocol/sleeve.md#datagrams; docs/protocol/sleeve.md#ciphers.
 """
 
 from __future__ import annotations

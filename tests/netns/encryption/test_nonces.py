@@ -1,7 +1,7 @@
 """Test that no nonce is used twice under one key, whichever process is killed.
 
 Ref: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#encryption;
-docs/protocol/sleeve.md#datagrams; docs/design/cipher.md.
+docs/protocol/sleeve.md#datagrams; docs/protocol/sleeve.md#ciphers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Key renewal between whole nodes, every three seconds. Ref: docs/protocol/key-renewal.md.
+"""Key renewal between whole nodes, every three seconds. Ref: docs/protocol/members.md#key-renewal.
 
 The second host has a connection to the first, and a direct path to the third.
 """

@@ -151,7 +151,7 @@ async def test_a_successor_caches_the_same_connections(pair: NetworkPair) -> Non
     pair.warm_up()
     ports = [flow.client_port for flow in network.flows.values()]
     old.kill(signal.SIGTERM)
-    pair.run_until(lambda: router not in host.pids("router"), "the old router ends")
+    pair.run_until(lambda: router not in host.pids("router"), "the predecessor ends")
     pair.run(FOLLOWS_S)
     pair.warm_up()
     assert [flow.client_port for flow in network.flows.values()] == ports, "one was broken"

@@ -1,6 +1,6 @@
 """Tests of packets on a host: exposed addresses, masquerading, filters, and their repair.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour.
+Ref: docs/internals/testing.md#weave-nets-smoke-tests.
 """
 
 from __future__ import annotations

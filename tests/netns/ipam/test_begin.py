@@ -1,6 +1,6 @@
 """Tests of the first division of the address range among running nodes.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour, rows 340, 350, 380;
+Ref: docs/internals/testing.md#weave-nets-smoke-tests, rows 340, 350, 380;
 docs/protocol/addresses.md#initialising-the-ring.
 """
 

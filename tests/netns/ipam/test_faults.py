@@ -1,6 +1,6 @@
 """Tests that no address is given twice after crashes, partitions and lost state.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour, rows 320, 335;
+Ref: docs/internals/testing.md#weave-nets-smoke-tests, rows 320, 335;
 docs/protocol/addresses.md#life-of-a-node.
 """
 

@@ -1,6 +1,6 @@
 """Tests that nodes refuse contradictory settings and full disks with a reason, and run on.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour, rows 360, 362;
+Ref: docs/internals/testing.md#weave-nets-smoke-tests, rows 360, 362;
 docs/protocol/addresses.md#donation.
 """
 

@@ -34,7 +34,7 @@ async def start(lab: Lab, families: str, password: str | None) -> list[Guest]:
     guests: dict[int, Guest] = {}
 
     async def one(host: Host) -> None:
-        if host.code:  # an old router, which only relays
+        if host.code:  # a legacy peer, which only relays
             await host.start_weft(*options[2:], peers=lab.targets(host), password=password)
             return
         start_upstream(host)

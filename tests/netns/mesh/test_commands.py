@@ -1,7 +1,7 @@
 """Tests of commands to a running node of a mesh, and of the options for its start.
 
 Ref: docs/reference/commands.md#weft-launch, docs/reference/scripting.md#output,
-docs/internals/smoke-tests.md#checked-behaviour (rows 115, 150, 175, 700);
+docs/internals/testing.md#weave-nets-smoke-tests (rows 115, 150, 175, 700);
 docs/protocol/mesh.md#dialling.
 """
 

@@ -31,7 +31,7 @@ async def _warnings(host: Host, code: str) -> list[str]:
 
 
 async def test_an_old_router_never_dials_what_an_ipv6_connection_shows() -> None:
-    """The old router's host has IPv6 too, so it would get as far as to dial."""
+    """The legacy peer's host has IPv6 too, so it would get as far as to dial."""
     code = await built(OLD_ROUTER)
     async with Lab(4, underlay=("both", "both", "ipv6", "ipv6")) as lab:
         hub, old, six, other_six = lab.hosts

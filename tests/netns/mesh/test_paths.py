@@ -1,7 +1,7 @@
 """Tests of what the mesh learns about the path to a neighbour: MTU, address, and failure.
 
 Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
-docs/protocol/sleeve.md#sending-frames; docs/internals/smoke-tests.md#checked-behaviour, rows 105,
+docs/protocol/sleeve.md#sending-frames; docs/internals/testing.md#weave-nets-smoke-tests, rows 105,
 190.
 """
 

@@ -1,4 +1,4 @@
-"""``weft ping`` between real nodes. Ref: docs/reference/ping.md."""
+"""``weft ping`` between real nodes. Ref: docs/reference/scripting.md#weft-ping."""
 
 from __future__ import annotations
 

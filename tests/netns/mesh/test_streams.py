@@ -1,4 +1,4 @@
-"""Frames over TCP between real nodes. Ref: docs/protocol/streams.md."""
+"""Frames over TCP between real nodes. Ref: docs/protocol/paths.md#frames-over-tcp."""
 
 from __future__ import annotations
 

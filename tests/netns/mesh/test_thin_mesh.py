@@ -1,4 +1,6 @@
-"""A thin mesh of real nodes, three of them of release 0.2.0. Ref: docs/guides/scale.md.
+"""A thin mesh of real nodes, three of them of release 0.2.0.
+
+Ref: docs/guides/peers.md#large-networks.
 
 ``WEFT_THIN_NODES`` is the number of nodes.
 """

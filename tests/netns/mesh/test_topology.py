@@ -1,7 +1,7 @@
 """Tests of how a mesh forms: discovery, relays, lost nodes, restarts, partitions.
 
 Ref: docs/protocol/mesh.md#connections, docs/protocol/mesh.md#dialling,
-docs/protocol/mesh.md#topology; docs/internals/smoke-tests.md#checked-behaviour, rows 101, 120.
+docs/protocol/mesh.md#topology; docs/internals/testing.md#weave-nets-smoke-tests, rows 101, 120.
 """
 
 from __future__ import annotations

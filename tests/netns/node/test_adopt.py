@@ -1,7 +1,7 @@
 """Tests of a node that replaces a Weave Net router, whose links and rules are still there.
 
 It refuses to start at first, and takes them over with ``--adopt``. Ref:
-docs/protocol/bridge.md#layout; docs/protocol/addresses.md#start.
+docs/protocol/packet-filter.md#layout; docs/protocol/addresses.md#start.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests of whole nodes: bridge, names, packet filter, reset.
 
-Ref: docs/internals/smoke-tests.md#checked-behaviour.
+Ref: docs/internals/testing.md#weave-nets-smoke-tests.
 """
 
 from __future__ import annotations

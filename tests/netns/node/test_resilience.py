@@ -1,7 +1,7 @@
 """Tests of killed processes and of changed links and bridges: traffic goes on or returns.
 
 The containers' namespaces, interfaces, addresses and bridge ports must not change. Ref:
-docs/protocol/bridge.md#layout.
+docs/protocol/packet-filter.md#layout.
 """
 
 from __future__ import annotations

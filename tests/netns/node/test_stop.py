@@ -1,4 +1,4 @@
-"""Tests of what a stopped node leaves on its host. Ref: docs/protocol/node.md#start-and-stop."""
+"""Tests of what a stopped node leaves on its host. Ref: docs/operate/service.md#start-and-stop."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 A process with threads cannot enter one, so each test runs its function in a new process.
 
-Ref: docs/guides/system-containers.md.
+Ref: docs/operate/requirements.md#system-containers.
 """
 
 from __future__ import annotations

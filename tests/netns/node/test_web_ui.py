@@ -1,6 +1,6 @@
 """The page of a real cluster: five hosts, of which one was killed, one is slow, and few addresses.
 
-With WEFT_PICTURE=docs/ui.png the test also makes the picture of docs/operate/web-ui.md.
+With WEFT_PICTURE=docs/ui.png the test also makes the picture of docs/operate/monitoring.md#web-ui.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A router's side of a stream. Ref: docs/protocol/streams.md#the-end-of-a-stream."""
+"""A router's side of a stream. Ref: docs/protocol/paths.md#the-end-of-a-stream."""
 
 from __future__ import annotations
 

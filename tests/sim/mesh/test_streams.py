@@ -1,7 +1,7 @@
 """Which connections get a stream, among real mesh cores and planners.
 
 Only the routers are simulated: a connection is up while UDP passes or it has a stream.
-Ref: docs/protocol/streams.md#when-a-stream-is-opened.
+Ref: docs/protocol/paths.md#when-a-stream-is-opened.
 """
 
 from __future__ import annotations

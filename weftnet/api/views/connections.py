@@ -1,7 +1,7 @@
 """The records of connections, paths and forwarders: control's view with the router's measurements.
 
-Source of truth: docs/reference/status.md#status-texts, docs/reference/status.md#paths, vectors
-``http_api_samples.json``.
+Source of truth: docs/reference/scripting.md#status-texts, docs/reference/scripting.md#paths,
+vectors ``http_api_samples.json``.
 """
 
 from __future__ import annotations

@@ -7,8 +7,8 @@ Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, 
 BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: the keys
 from Name on. Without a router these are empty or null.
 
-Source of truth: docs/reference/status.md#report; where its keys and the vectors differ (``Dest``,
-null for ``Targets``), the vectors win.
+Source of truth: docs/reference/scripting.md#report; where its keys and the vectors differ
+(``Dest``, null for ``Targets``), the vectors win.
 """
 
 from __future__ import annotations

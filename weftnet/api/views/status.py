@@ -1,6 +1,6 @@
 """Status texts in the form that operators know.
 
-Source of truth: docs/reference/status.md#status-texts, vectors.
+Source of truth: docs/reference/scripting.md#status-texts, vectors.
 Weave Net's lines come first, word for word; ours (Router, Warning, attributes behind ``mtu=``)
 only add to them. Text that other routers chose is escaped.
 """

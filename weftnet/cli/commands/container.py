@@ -1,6 +1,6 @@
 """Commands for a node that runs as a container of Docker: docker-node, docker-uninstall.
 
-Source of truth: docs/guides/node-container.md.
+Source of truth: docs/start/install.md#a-node-as-a-container.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Commands about this host: expose, hide, doctor.
 
 expose and hide are requests to the node's API; doctor examines the host directly. Source of truth:
-docs/protocol/bridge.md#exposed-addresses, docs/reference/scripting.md#output.
+docs/protocol/packet-filter.md#exposed-addresses, docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations

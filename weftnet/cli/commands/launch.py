@@ -1,6 +1,6 @@
 """``weft launch``, which runs a node.
 
-Source of truth: docs/reference/commands.md#weft-launch, docs/protocol/node.md#start-and-stop.
+Source of truth: docs/reference/commands.md#weft-launch, docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations

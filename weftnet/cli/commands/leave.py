@@ -1,6 +1,6 @@
 """Commands by which a host leaves the network: drain, reset, hand-back.
 
-Source of truth: docs/protocol/node.md#start-and-stop, docs/reference/scripting.md#output,
+Source of truth: docs/operate/service.md#start-and-stop, docs/reference/scripting.md#output,
 docs/protocol/addresses.md#leaving.
 """
 

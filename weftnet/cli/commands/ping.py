@@ -1,4 +1,7 @@
-"""``weft ping``, which prints what ``POST /ping`` reports. Ref: docs/reference/ping.md."""
+"""``weft ping``, which prints what ``POST /ping`` reports.
+
+Ref: docs/reference/scripting.md#weft-ping.
+"""
 
 from __future__ import annotations
 

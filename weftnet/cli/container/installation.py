@@ -1,6 +1,6 @@
 """What a node's container needs of its host, and what it installs there. Blocking.
 
-Source of truth: docs/guides/node-container.md.
+Source of truth: docs/start/install.md#a-node-as-a-container.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A dockerd that shuts down signals all containers at once. The others still need their network, and
 dockerd needs the driver when they have ended. So the node outlives them.
 
-Source of truth: docs/guides/node-container.md#reboots.
+Source of truth: docs/start/install.md#reboots.
 """
 
 from __future__ import annotations

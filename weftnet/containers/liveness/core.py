@@ -6,7 +6,7 @@ A wrong verdict gives an address to two containers. So a verdict always rests on
 has just arrived, never on a timer or on UNKNOWN, and a new attach voids all earlier observations.
 Nothing is stored: after a restart subscribers add their watches again, with new grace periods.
 
-Source of truth: docs/design/liveness.md.
+Source of truth: docs/protocol/attachments.md#container-liveness.
 """
 
 from __future__ import annotations

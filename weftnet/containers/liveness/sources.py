@@ -1,6 +1,6 @@
 """The sources that are polled: ports, network namespaces, Docker and podman, the CRI, the boot id.
 
-Source of truth: docs/design/liveness.md#sources.
+Source of truth: docs/protocol/attachments.md#sources.
 """
 
 from __future__ import annotations

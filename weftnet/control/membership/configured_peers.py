@@ -4,7 +4,7 @@ The node begins with the stored ones if it resumes or has crashed, and else with
 With a signed member list it stores which member it has met at each address, and leaves out the
 peers that are former members.
 
-Source of truth: docs/protocol/mesh.md#dialling, docs/internals/smoke-tests.md#checked-behaviour
+Source of truth: docs/protocol/mesh.md#dialling, docs/internals/testing.md#weave-nets-smoke-tests
 (row 175).
 """
 

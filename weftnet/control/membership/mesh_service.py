@@ -6,7 +6,7 @@ with one line: a peer's name that does not exist, a port in use, a name that ano
 Stored peers do not end the start, and neither do names that the resolver cannot resolve yet while
 the host boots: they are looked up again.
 
-Source of truth: docs/protocol/mesh.md#dialling, docs/protocol/node.md#start-and-stop.
+Source of truth: docs/protocol/mesh.md#dialling, docs/operate/service.md#start-and-stop.
 """
 
 from __future__ import annotations

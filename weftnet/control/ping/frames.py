@@ -5,7 +5,8 @@
     ping      kind | flags | ID (5) | number of hops | from (6) | to (6) | 20 hops | padding
     hop       from (6) | to (6) | flags
 
-Source of truth: docs/protocol/ping.md; native/src/fast_path/fast_maps.h has the same layout.
+Source of truth: docs/protocol/echoes.md#pings; native/src/fast_path/fast_maps.h has the same
+layout.
 """
 
 from __future__ import annotations

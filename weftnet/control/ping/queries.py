@@ -5,7 +5,7 @@ Gossip goes by TCP. So it tells a dead host from a dead router and from blocked 
     query     1 | ID (8)
     response  2 | ID (8) | 1 if the router responds | datagrams received from the querier (8)
 
-Source of truth: docs/protocol/ping.md#queries.
+Source of truth: docs/protocol/echoes.md#ping-queries.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The results of ``weft ping``, which are also its JSON. Ref: docs/reference/ping.md."""
+"""The results of ``weft ping``, which are also its JSON.
+
+Ref: docs/reference/scripting.md#weft-ping.
+"""
 
 from __future__ import annotations
 

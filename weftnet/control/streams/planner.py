@@ -5,7 +5,7 @@ peers that have no other route for frames between them. Then it attracts no fram
 forward. Streams that are opened at the same time may still form a cycle. Peers publish their
 streams, and all agree on the one to retire: the last in the order of the ends' names.
 
-Source of truth: docs/protocol/streams.md.
+Source of truth: docs/protocol/paths.md#frames-over-tcp.
 """
 
 from __future__ import annotations

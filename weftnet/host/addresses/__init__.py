@@ -3,5 +3,5 @@
 :mod:`.core` has the desired state and yields :mod:`.actions`, which :mod:`.reconciler` performs.
 :mod:`.networks` has the host's addresses in isolated networks.
 
-Source of truth: docs/protocol/bridge.md#exposed-addresses, docs/protocol/cni.md#gateway.
+Source of truth: docs/protocol/packet-filter.md#exposed-addresses, docs/protocol/cni.md#gateway.
 """

@@ -3,7 +3,7 @@
 The allocator's record of a number is the only stored state. An address is recorded, given rules,
 and added, in this order, and is removed in the reverse order.
 
-Source of truth: docs/protocol/bridge.md#addresses-in-named-networks.
+Source of truth: docs/protocol/packet-filter.md#addresses-in-named-networks.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What a node does without on a kernel that lacks a part of nftables. Without I/O.
 
-Source of truth: docs/guides/firewalls.md#missing-parts-of-nftables.
+Source of truth: docs/reference/host.md#missing-parts-of-nftables.
 """
 
 from __future__ import annotations

@@ -9,8 +9,8 @@ packets has to be opened separately (:mod:`weftnet.host.firewall.third_party`).
 Every rule has a different comment, by which :mod:`weftnet.linux.packet_filter.nft` checks that all
 rules exist.
 
-Source of truth: docs/protocol/bridge.md#exposed-addresses, docs/protocol/packet-filter.md#tables;
-``man 5 libnftables-json``.
+Source of truth: docs/protocol/packet-filter.md#exposed-addresses,
+docs/protocol/packet-filter.md#tables; ``man 5 libnftables-json``.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ class SeparateRings:
     timeout this node yields to it.
 
     Between two clusters neither node yields: that would join their containers into one network with
-    many duplicate addresses. An operator decides, as docs/design/ipam.md describes.
+    many duplicate addresses. An operator decides, as docs/protocol/addresses.md#design describes.
     """
 
     def __init__(self, peer: int) -> None:

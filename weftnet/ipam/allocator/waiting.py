@@ -1,6 +1,6 @@
 """Explanations of waiting requests: what each waits for, from which peer, and what helps.
 
-Source of truth: docs/reference/status.md#ipam-status.
+Source of truth: docs/reference/scripting.md#ipam-status.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A Lease is *vacant* after its pod has released the address. It then stays while the address rests,
 or for the next pod of that name if the address is the *fixed* one of a StatefulSet's pod.
 
-Source of truth: docs/design/address-leases.md.
+Source of truth: docs/design/cluster.md#leases-of-addresses.
 """
 
 from __future__ import annotations

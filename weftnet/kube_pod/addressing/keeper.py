@@ -3,7 +3,7 @@
 CNI DEL, garbage collection and recovery only free the allocation. The keeper compares allocations
 and Leases, so a crash or an outage of the API server only delays a release.
 
-Source of truth: docs/design/address-leases.md#release.
+Source of truth: docs/design/cluster.md#release.
 """
 
 from __future__ import annotations

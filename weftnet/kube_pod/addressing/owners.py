@@ -3,7 +3,7 @@
 The node that has taken the Lease queries the address's owner in the ring. The owner withholds the
 address before it responds, so no allocation falls between its response and its watch of Leases.
 
-Source of truth: docs/design/address-leases.md#leases-and-the-ring.
+Source of truth: docs/design/cluster.md#leases-and-the-ring.
 """
 
 from __future__ import annotations

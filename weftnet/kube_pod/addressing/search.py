@@ -1,6 +1,6 @@
 """The search for an annotated pod's address: take a Lease, check the ring, attach.
 
-Source of truth: docs/design/address-leases.md#taking-an-address.
+Source of truth: docs/design/cluster.md#taking-an-address.
 """
 
 from __future__ import annotations

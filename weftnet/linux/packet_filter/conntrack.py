@@ -10,7 +10,7 @@ only one address in one direction. So a large table is dumped with a few filters
 once and whole. In both cases C code selects the entries, so a kernel may ignore the filter, as
 those before 5.8 do. IPv6 addresses are never filtered: most kernels invert that comparison.
 
-Source of truth: docs/protocol/node.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
+Source of truth: docs/operate/service.md#start-and-stop; linux/netfilter/nfnetlink_conntrack.h.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ An address in a Node's part of the IPAM ring is a pod's or free, unless the Node
 otherwise. The record is the key ``pods`` of its peer information. A part of the ring whose owner
 has no record counts as no pod's.
 
-Source of truth: docs/design/watches.md#all-pods, docs/protocol/mesh.md#records-of-nodes.
+Source of truth: docs/design/cluster.md#all-pods, docs/protocol/mesh.md#records-of-nodes.
 """
 
 from __future__ import annotations

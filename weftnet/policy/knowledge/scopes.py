@@ -4,7 +4,7 @@ The address of a pod that is not watched is unattributed: it matches each rule t
 pods, and no rule that allows some. The records of the Nodes let it match a rule for all pods. A pod
 need not be watched if that gives the same verdicts as its labels.
 
-Source of truth: docs/design/watches.md#watched-pods.
+Source of truth: docs/design/cluster.md#watched-pods.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ node reads the versions of what decides about it from the API server's current s
 of its namespace, the ClusterNetworkPolicies, and the Namespace. The pod is *verified* when the
 watches have delivered the same versions. That usually happens before the kubelet starts the pod.
 
-Source of truth: docs/design/watches.md#new-pods.
+Source of truth: docs/design/cluster.md#new-pods.
 """
 
 from __future__ import annotations
