@@ -94,7 +94,7 @@ def test_line_without_discovery_relays() -> None:
     channels[1].values = frozenset({"a"})
     data = channels[1].complete()
     assert data is not None
-    first.broadcast("items", data)
+    first.gossip.broadcast("items", data)
     net.hosts[1].sync()
     net.run(1)
     for number in (2, 4, 5):
