@@ -10,6 +10,7 @@ from tests.api.views import SEEDED, member, node, seen
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.api.views.warnings import warnings
+from weftnet.contract.members import Member, MembersView, Role
 from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
 from weftnet.control.password import NO_PASSWORD
 from weftnet.host.service import HostView
@@ -76,6 +77,14 @@ def test_addresses_of_unreachable_peers_do_not_count_as_free():
     owner, low = warnings(seen(replace(nearly_full, shares=shares)))
     assert (owner.code, low.code) == ("owner-unreachable", "addresses-low")
     assert low.text.startswith("100 of 65536 addresses")
+
+
+def test_an_unreachable_owner_has_its_nickname_from_the_member_list():
+    lost = replace(SEEDED.shares[1], nick="", reachable=False)
+    members = MembersView("", True, "", (Member(str(lost.peer), "db1", "", Role.MEMBER),))
+    view = seen(replace(SEEDED, shares=(SEEDED.shares[0], lost)))
+    (warning,) = warnings(replace(view, members=members))
+    assert warning.text.startswith(f"{lost.peer}(db1) is unreachable")
 
 
 def test_a_rejected_ring_and_an_address_conflict_have_different_codes():

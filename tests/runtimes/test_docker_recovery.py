@@ -194,7 +194,9 @@ async def test_reset_removes_the_networks(docker):
     host = docker.host
     await docker("run", "-d", "--net=weave", "--name=db", *SERVER)
     places = (f"--db-prefix={host.state_prefix}", f"--control-socket={host.control_socket}")
-    await host.ask_weft("reset", "--force", *places)
+    argv = (*weft_argv(), "reset", "--force", "--http-addr", host.http_socket, *places)
+    done = await host.run(*argv, env=weft_environment(), timeout_s=120)
+    assert "These containers will lose their connection: db\n" in done.stderr
     assert "weave" not in await docker("network", "ls")
     assert await docker("ps", "--format={{.Names}}") == "db"
     assert not [*host.run_path.glob("docker/plugins/*.sock")]

@@ -11,6 +11,8 @@ from tests.waiting import SLOW_STOP
 
 #: Names and addresses that the examples use.
 ADDRESSES = {"host1": "192.0.2.1", "host2": "192.0.2.10"}
+#: The pages show what a terminal gets from these commands.
+_TABLES = ("weft status connections", "weft status dns")
 
 
 def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
@@ -19,7 +21,7 @@ def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
     def run(step: Step) -> str:
         host = next(each for each in hosts if step.host in ("", each.name))
         script = f"exec 2>&1; {step.command}"
-        if step.command == "weft status connections":  # the pages show what a terminal gets
+        if step.command in _TABLES:
             script = f"NO_COLOR=1 COLUMNS=140 script -qec '{step.command}' /dev/null </dev/null"
         if step.command.startswith("tcpdump"):  # this machine's, since the hosts have none
             network = f"--net={host.path('/proc/1/ns/net')}"

@@ -460,7 +460,9 @@ async def test_stored_neighbours_are_dialled_when_configured_peers_are_down(
         one = await mesh.start(1, 9)  # nobody is there
         await until(lambda: one.to(two))
         warnings = one.service.membership().warnings
-        assert any(f"peer {HOST.format(9)} was never reached" in each.text for each in warnings)
+        assert any(
+            f"peer {HOST.format(9)} has not responded since" in each.text for each in warnings
+        )
 
 
 async def test_a_resolver_outage_does_not_fail_the_start(

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from weftnet.api.node_view import NodeView, Remedies
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.members import MembersView
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
@@ -39,7 +40,7 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
     found += _faulty_links(view)
     if view.ipam is not None:
-        of_ipam = _ipam(view.ipam, view.remedies)
+        of_ipam = _ipam(view.ipam, view.members, view.remedies)
         found += (replace(each, text=with_addresses(view.plan, each.text)) for each in of_ipam)
     for part in (view.host, view.containers, view.names, view.policy):
         if part is not None:
@@ -101,14 +102,14 @@ def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
         )
 
 
-def _ipam(view: IpamView, remedies: Remedies) -> Iterator[NodeWarning]:
+def _ipam(view: IpamView, members: MembersView | None, remedies: Remedies) -> Iterator[NodeWarning]:
     if view.store_error is not None:
         text = f"addresses cannot be recorded: {view.store_error}"
         yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text)
     yield from (NodeWarning(WarningCode.RING_REJECTED, text) for text in view.status.refusals)
     yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
     yield from remedies.blocked_allocations(view.status)
-    yield from _unreachable_owners(view.status)
+    yield from _unreachable_owners(view.status, members)
     yield from _low(view.status)
     if (tokens := len(view.status.entries)) >= RING_LARGE:
         text = f"the IPAM ring has {tokens} tokens, and nodes refuse one of more than {ENTRIES_MAX}"
@@ -123,12 +124,16 @@ def _ipam(view: IpamView, remedies: Remedies) -> Iterator[NodeWarning]:
         )
 
 
-def _unreachable_owners(known: IpamStatus) -> Iterator[NodeWarning]:
+def _unreachable_owners(known: IpamStatus, members: MembersView | None) -> Iterator[NodeWarning]:
     lost = [share for share in known.shares if not share.reachable]
+    listed = () if members is None else members.members
     for share in lost[:_OWNERS_MAX]:
+        # the ring is stored without nicknames, so after a restart only the member list has them
+        name = str(share.peer)
+        nick = share.nick or next((each.nick_name for each in listed if each.name == name), "")
         yield NodeWarning(
             WarningCode.OWNER_UNREACHABLE,
-            f"{format_peer(share.peer, share.nick)} is unreachable; its {share.ip_count} addresses "
+            f"{format_peer(share.peer, nick)} is unreachable; its {share.ip_count} addresses "
             "cannot be allocated",
             f"if it never comes back, run 'weft rmpeer {share.peer}'",
             str(share.peer),

@@ -166,8 +166,12 @@ def reset(
     membership = Membership(db_prefix)
     if last_admin := membership.last_admin():
         node.warn(last_admin)
-    if not yes and _has_terminal():
-        _confirm(http_addr, always=bool(last_admin))
+    if names := _attached(http_addr):
+        _eprint(f"These containers will lose their connection: {list_some(names, _NAMES_MAX)}")
+        _eprint("If this host joins a network later, create or attach them again.")
+    asks = (names or last_admin) and not yes and _has_terminal()
+    if asks and not typer.confirm("Remove this host from the network?", err=True):
+        raise ConfigError("reset: nothing was done")
     bridge = weave_bridge or running_bridge(http_addr) or last_bridge(db_prefix)
     handed_over = _hand_over(http_addr, force or _is_absent(db_prefix, bridge or DEFAULT_BRIDGE))
     try:
@@ -308,20 +312,13 @@ def _confirm_losses(node: Removal, losses: list[str]) -> None:
         raise ConfigError("hand-back: nothing was done")
 
 
-def _confirm(http_addr: str, *, always: bool) -> None:
-    """List the containers that would lose their connection, and ask the user to confirm.
-
-    Raises:
-        ConfigError: the user declines.
-    """
+def _attached(http_addr: str) -> list[str]:
+    """Return the names of the containers that are attached, or will be at their next start."""
     rows = []
     with suppress(WeftError):  # only a running node knows them
         found = client.call_json(http_addr, "GET", "/attach")
         rows = found["Attachments"] + [row for row in found.get("Stopped", ()) if row["Lasting"]]
-    if names := [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]:
-        _eprint(f"These containers will lose their connection: {list_some(names, _NAMES_MAX)}")
-    if (names or always) and not typer.confirm("Remove this host from the network?", err=True):
-        raise ConfigError("reset: nothing was done")
+    return [row["Label"] or row["Container"][:_ID_SHOWN_LEN] for row in rows]
 
 
 def _eprint(line: str) -> None:

@@ -64,7 +64,7 @@ Examples:
 """
 
 _REVOKE = """
-Shut hosts out of the network, at once and for good. Run it on an admin.
+Shut hosts out of the network, at once. Run it on an admin.
 
 HOST is a nickname, a peer name or the beginning of a key, as in weft members. The command fails if
 some members have not confirmed within 5 s; they learn of the revocation when they connect again.

@@ -343,10 +343,10 @@ def over_tcp(mesh: Mesh, links: Sequence[Link]) -> Iterator[NodeWarning]:
 
 
 def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
-    """Yield warnings about configured peers that were never reached, or not for a long time."""
+    """Yield warnings about configured peers, unreachable since the start or for a long time."""
     found = mesh.unreachable_peers()
     for each in found[:_EACH_MAX]:
-        what = "is unreachable" if each.was_reached else "was never reached"
+        what = "is unreachable" if each.was_reached else "has not responded since this node started"
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
             f"peer {each.text} {what} ({each.last_error})",
