@@ -246,9 +246,9 @@ def metrics() -> Iterator[str]:
             ),
         )
     yield (
-        "In `weave_connections`, `type` is `sleeve`, `fastdp` or `unknown`, and `encryption` is "
-        "`yes` or empty. Both values of `encryption` are present for each state and type that "
-        'occurs. `weave_ips` has only `state="local-used"`.'
+        "In `weave_connections`, `type` is `sleeve`, `fastdp`, `tcp` or `unknown`, and "
+        "`encryption` is `yes` or empty. Both values of `encryption` are present for each state "
+        'and type that occurs. `weave_ips` has only `state="local-used"`.'
     )
     yield from _counters()
 

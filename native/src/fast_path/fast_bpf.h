@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 8e11fa2827d4bb0a181a68be05821cadd1167b5b947bf99cf5b82c5196d2bbbd */
+/* SHA-256 of the source: 41f206b6bc7daa941181359a6e3089e92254221d7b694c48a1b39b4d4afed7bd */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

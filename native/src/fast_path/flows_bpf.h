@@ -1,5 +1,5 @@
 /* flows_bpf.h - made from native/bpf/flows.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 3ec4251ea21fe2f2ce69b6225b820f783b8468a3c30f77acb2db481288573c1b */
+/* SHA-256 of the source: 296246e7c6785da4c49e46f6cfff75c4fad54aa0695ade02a2efada327bba149 */
 #ifndef WN_FLOWS_BPF_H
 #define WN_FLOWS_BPF_H
 

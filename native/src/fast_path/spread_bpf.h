@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 854c2dbb6bdabcf108d4b21c687768e70d4f5e9549d64e98cf8d87f6910dc9fb */
+/* SHA-256 of the source: dd93a15df0c593649adfe97e54d006ce99f69863b41a8be982074fa1c2d7dac5 */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 
