@@ -28,7 +28,7 @@ FORMS = {
     "upper": TOKEN.upper(),
     "capitalised": TOKEN.capitalize(),
     "cut": TOKEN[:70],
-    "stub": TOKEN[:18],
+    "first characters": TOKEN[:18],
     "headless": TOKEN[3:],
     "mistyped": f"{TOKEN[:7]}0{TOKEN[8:]}",
     "quoted": f"\u201c{TOKEN}\u201d",

@@ -58,7 +58,7 @@ encrypted, and anybody who reaches the port can join.
 
 More examples:
   weft launch --detach --password-file /etc/weft/password 192.0.2.10
-  weft launch --detach --join-file /root/token
+  weft launch --detach --join-file token
   weft launch --static /etc/weft/peers.toml
   weft launch --resume --standby
 """
