@@ -192,7 +192,12 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
         (refused,) = re.findall(r"^weft_fdb_full_total (.+)$", metrics, re.MULTILINE)
         return float(refused) > 0
 
+    async def drained() -> bool:
+        """A ping queues behind the forged frames, of which 100,000 may still be in the socket."""
+        return (await one.ping(other, count=1)).ok
+
     await until(full, "the FDB is full", poll_s=0.2)
+    await until(drained, "the router has read all forged frames")
     report = await victim.report()
     assert report["Router"]["MACsTotal"] == FDB_CAPACITY
     assert (await one.ping(other, count=20)).lost == 0
