@@ -8,6 +8,7 @@ Ref: native/include/weft_datapath.h.
 from __future__ import annotations
 
 import ipaddress
+import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Final
@@ -19,6 +20,8 @@ from weftnet.native import ffi, lib
 
 VNET_LEN: Final = 10
 _MAPPED: Final = bytes(10) + b"\xff\xff"
+#: ``wn_fdb_entry``. Reading its fields one by one through cffi is far slower.
+_FDB_ENTRY: Final = struct.Struct("6sHI")
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -259,11 +262,8 @@ class Datapath:
         entries = ffi.new("wn_fdb_entry[]", max(most, 1))
         total = ffi.new("size_t *")
         count = lib.wn_datapath_fdb_dump(self.c, entries, most, total)
-        found = [
-            (bytes(entries[i].mac), int(entries[i].peer), int(entries[i].last_seen_s))
-            for i in range(count)
-        ]
-        return found, int(total[0])
+        packed = ffi.buffer(entries, count * _FDB_ENTRY.size)
+        return list(_FDB_ENTRY.iter_unpack(packed)), int(total[0])
 
     def fill_fdb(self, entries: Iterable[tuple[bytes, int]], now_s: int) -> None:
         """Add entries (MAC, peer index) to the FDB; for benchmarks and tests."""
