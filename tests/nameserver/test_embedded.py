@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 import socket
+import subprocess
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 
 import anyio
 import anyio.to_thread
@@ -20,8 +22,14 @@ from weftnet.base.errors import PlatformError
 from weftnet.linux import link_requests as req
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.embedded import DOCKERS, DockersResolver, EmbeddedDns, Share
-from weftnet.nameserver.responder import Responder
+from weftnet.nameserver.embedded import (
+    DOCKERS,
+    DockersResolver,
+    EmbeddedDns,
+    PodmansResolver,
+    Share,
+)
+from weftnet.nameserver.responder import Responder, error_response
 from weftnet.nameserver.server import DnsServer
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio]
@@ -36,18 +44,18 @@ def netns():
         yield made
 
 
-async def resolve(netns, transport, name):
-    query = partial(transport, dns.message.make_query(name, "A"), DOCKERS, timeout=20)
+async def resolve(netns, transport, name, server=DOCKERS):
+    query = partial(transport, dns.message.make_query(name, "A"), server, timeout=20)
     response = await anyio.to_thread.run_sync(netns.run, query)
     return [each.address for records in response.answer for each in records] or response.rcode()
 
 
-def embedded(netns):
+def embedded(netns, server=DOCKERS):
     (described := anyio.Event()).set()
-    behind = DockersResolver(
-        netns, scoped("10.40.1.0/24"), Share(Clients(1024), "10.40.1.9"), described
-    )
-    return closing(EmbeddedDns(behind, [DOCKERS]))
+    common = netns, scoped("10.40.1.0/24"), Share(Clients(1024), "10.40.1.9")
+    if server == DOCKERS:
+        return closing(EmbeddedDns(DockersResolver(*common, described), [server]))
+    return closing(EmbeddedDns(PodmansResolver(*common, [server], None), [server]))
 
 
 @BOTH
@@ -67,6 +75,36 @@ async def test_our_names_come_first_for_as_long_as_the_server_lasts(netns, trans
                     inner.cancel_scope.cancel()
             assert await resolve(netns, transport, "db") == ["172.18.0.2"]
             outer.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("server", [DOCKERS, "10.88.0.1", "fd88::1"])
+async def test_a_client_may_get_the_source_port_of_a_forwarded_query(netns, server):
+    """That query's conntrack entry outlives its socket, and must not lead to the runtime."""
+    names = tables({"db": ["172.18.0.2"], "near": ["172.18.0.3"]})
+    local = Responder(names, DOMAIN, 1, random.Random(1))
+
+    class Aardvark:
+        def begin(self, *_):
+            return False
+
+        async def forward(self, query, *_, **__):
+            return error_response(query, dns.rcode.NXDOMAIN)
+
+    netns.run(lambda: subprocess.run(["ip", "address", "add", server, "dev", "lo"], check=True))
+    with (
+        netns.run(
+            lambda: DnsServer((server, 53), lambda _: local, Aardvark(), Clients(1024))
+        ) as runtimes,
+        embedded(netns, server) as ours,
+    ):
+        netns.run(lambda: Path("/proc/sys/net/ipv4/ip_local_port_range").write_text("2000 2003"))
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(runtimes.run)
+            tasks.start_soon(ours.run)
+            for _ in range(30):
+                assert await resolve(netns, dns.query.udp, "near", server) == ["172.18.0.3"]
+                assert await resolve(netns, dns.query.udp, "db", server) == ["10.40.1.2"]
+            tasks.cancel_scope.cancel()
 
 
 @BOTH

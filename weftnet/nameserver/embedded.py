@@ -31,7 +31,7 @@ from weftnet.base.ip import Family
 from weftnet.base.readiness import wait_readable
 from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter.redirect import EXEMPT_MARK, Redirect, redirect_output
+from weftnet.linux.packet_filter.redirect import ALIAS_PORT, EXEMPT_MARK, Redirect, redirect_output
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.responder import (
@@ -152,7 +152,7 @@ class _RuntimeResolver:
 
     async def _by_udp(self, server: str, query: bytes) -> bytes:
         with self._socket(server, socket.SOCK_DGRAM) as sock:
-            sock.connect((server, PORT))
+            self._connect(sock, server)
             sock.send(query)
             await wait_readable(sock.fileno())
             return sock.recv(TCP_LEN_MAX)
@@ -160,7 +160,7 @@ class _RuntimeResolver:
     async def _by_tcp(self, server: str, query: bytes) -> bytes:
         with self._socket(server, socket.SOCK_STREAM) as sock:
             with contextlib.suppress(BlockingIOError):
-                sock.connect((server, PORT))
+                self._connect(sock, server)
             await anyio.wait_writable(sock)
             sock.getpeername()  # raises if the connection was refused
             async with await SocketStream.from_socket(sock) as stream:
@@ -178,6 +178,10 @@ class _RuntimeResolver:
             sock.close()
             raise
         return sock
+
+    def _connect(self, sock: socket.socket, server: str) -> None:
+        """Connect with addresses and ports that no query of a client has."""
+        sock.connect((server, ALIAS_PORT))
 
 
 class DockersResolver(_RuntimeResolver):
@@ -211,6 +215,11 @@ class DockersResolver(_RuntimeResolver):
             if not any(each.contains(address) for each in rivals for address in theirs):
                 return responder.respond_with(query, entries, tcp=tcp)
         return await self._exchange(DOCKERS, query, tcp=tcp)
+
+    def _connect(self, sock: socket.socket, server: str) -> None:
+        """Use another source address, since the alias would pre-empt Docker's own DNAT."""
+        sock.bind((_OURS[Family.IPV4], 0))
+        sock.connect((server, PORT))
 
 
 class PodmansResolver(_RuntimeResolver):

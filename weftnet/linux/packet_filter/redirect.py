@@ -47,6 +47,8 @@ from weftnet.linux.packet_filter.nft_netlink import (
 
 #: :func:`redirect_output` leaves the packets of sockets with this mark alone.
 EXEMPT_MARK: Final = 0x77650035
+#: What such a socket sends to this port is translated to the redirected port.
+ALIAS_PORT: Final = 65053
 #: Before the published ports of runtimes (-100) and of the node: the first translation wins.
 _BEFORE_DNAT: Final = -102
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
@@ -71,22 +73,33 @@ class Redirect(msgspec.Struct, frozen=True):
 def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
     """Redirect the own packets of this thread's namespace, until the returned socket is closed.
 
+    A conntrack entry outlives its socket, and applies to the next socket with the same addresses
+    and ports, marked or not. So an exempt socket needs a source address of its own, or ALIAS_PORT.
+
     Raises:
         OSError: the kernel refused, or the table exists.
     """
     family = Family.of(wanted.target)
-    rules = [
-        rule(
-            "output",
-            _port_is(protocol, _DESTINATION_PORT, wanted.port),
-            match(NETWORK_HEADER, _DESTINATION[family], EQUAL, pack(address)),
-            meta(META_MARK) + compare(NOT_EQUAL, EXEMPT_MARK.to_bytes(4, sys.byteorder)),
-            _constant(2, pack(wanted.target)),
-            _dnat(family, port, number(3, 2)),
-        )
-        for address in wanted.addresses
-        for protocol, port in zip(_CHECKSUM, wanted.ports, strict=True)
-    ]
+    mark = EXEMPT_MARK.to_bytes(4, sys.byteorder)
+    rules = []
+    for address in wanted.addresses:
+        to_address = match(NETWORK_HEADER, _DESTINATION[family], EQUAL, pack(address))
+        for protocol, port in zip(_CHECKSUM, wanted.ports, strict=True):
+            rules += [
+                rule(
+                    "output",
+                    _port_is(protocol, _DESTINATION_PORT, wanted.port) + to_address,
+                    meta(META_MARK) + compare(NOT_EQUAL, mark),
+                    _constant(2, pack(wanted.target)),
+                    _dnat(family, port, number(3, 2)),
+                ),
+                rule(
+                    "output",
+                    _port_is(protocol, _DESTINATION_PORT, ALIAS_PORT) + to_address,
+                    meta(META_MARK) + compare(EQUAL, mark),
+                    _dnat(family, wanted.port),
+                ),
+            ]
     chain = base_chain("output", "nat", HOOK_OUTPUT, _BEFORE_DNAT)
     return owned_table(table, [chain, *rules], family)
 
