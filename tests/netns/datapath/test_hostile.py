@@ -193,7 +193,7 @@ async def test_more_forged_addresses_than_the_fdb_takes(lab: Lab) -> None:
         return float(refused) > 0
 
     async def drained() -> bool:
-        """A ping queues behind the forged frames, of which 100,000 may still be in the socket."""
+        """Send a ping, which queues behind the forged frames that are still in the socket."""
         return (await one.ping(other, count=1)).ok
 
     await until(full, "the FDB is full", poll_s=0.2)
