@@ -1,7 +1,7 @@
 """The command ``python -m bench [PART]...``, which runs benchmarks and prints their results.
 
 ``bench/parts.py`` lists the parts. Without a name all of them run. Only those that ran are printed;
-``summary.json`` also has the last results of the others.
+``summary.json`` also has the last results of the others. A part that fails does not stop the rest.
 
 Exit codes: 0 if everything was measured, even if goals are missed; 1 if a measurement failed.
 """
@@ -19,7 +19,7 @@ import msgspec
 from bench import environment, report
 from bench.environment import BUSY_PERCENT, RESULTS
 from bench.figures import Benchmark, BenchmarkFile, Figures
-from bench.parts import PARTS
+from bench.parts import PARTS, Part
 from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult
 from weftnet.base.errors import ConfigError, WeftError
@@ -62,6 +62,19 @@ def _benchmarks(results: Mapping[str, Any]) -> list[Benchmark]:
     return stages.benchmarks if stages is not None else []
 
 
+def _measure(part: Part) -> bool:
+    """Run a part and keep its result; print the reason and return False if it fails."""
+    print(f"{part.name}: {part.about}", flush=True)
+    run = environment.Run.begin()
+    try:
+        part.keep(RESULTS, part.run(), run)
+    except WeftError as err:
+        node_logs = getattr(err, "__notes__", [])
+        print(f"{part.name} failed: {err}", *node_logs, sep="\n", file=sys.stderr)
+        return False
+    return True
+
+
 def main(parts: list[str]) -> None:
     """Measure ``parts``, and report them.
 
@@ -81,10 +94,7 @@ def main(parts: list[str]) -> None:
     chosen = [part for part in PARTS.values() if not parts or part.name in parts]
     for part in chosen:
         part.forget(RESULTS)
-    for part in chosen:
-        print(f"{part.name}: {part.about}", flush=True)
-        run = environment.Run.begin()
-        part.keep(RESULTS, part.run(), run)
+    failed = [part.name for part in chosen if not _measure(part)]
     results = {name: part.read(RESULTS) for name, part in PARTS.items()}
     system: SystemResult | None = results["system"]
     flat = summary(_figures(results), system, results["ciphers"])
@@ -103,6 +113,8 @@ def main(parts: list[str]) -> None:
     )
     written = ["summary.json", *(picture.name for picture in pictures)]
     print(f"{time.monotonic() - start:.0f} s; bench/results: {', '.join(written)}")
+    if failed:
+        raise WeftError(f"not measured: {', '.join(failed)}; the reasons are above the results")
 
 
 if __name__ == "__main__":

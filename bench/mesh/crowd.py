@@ -3,16 +3,17 @@
     python -m bench.mesh.crowd NODE_NAME NODE_IP PEERS PASSWORD_FILE {part|complete|thin}
 
 The program runs in the node's network namespace. Each neighbour has its own address there, on the
-loopback device. It connects to the node over TCP with the password, answers and sends heartbeats,
-echoes and MTU probes when our routers would, and gossips as often as in a real mesh in which
-nothing changes. The neighbours do not know each other. PEERS includes the node.
+loopback device. It connects to the node over TCP with the password, answers MTU tests, exchanges
+heartbeats and echoes as our idle nodes do, and gossips as often as in a real mesh in which nothing
+changes. The neighbours do not know each other. PEERS includes the node.
 
 In a full mesh they send ``part`` of the topology, as our routers do, or the ``complete`` one, as
 Weave Net's do. In a ``thin`` mesh most peers exist only in the gossip, which has IPAM's ring too.
 There the first SIGUSR1 adds DNS names, and each further one changes a record.
 
 The program prints ``ready`` on standard error once the node has been sent all, and the number of
-bytes sent so far on standard output twice a second. It runs until it is killed.
+bytes sent so far on standard output twice a second. It runs until it is killed, or until the node
+closes a connection.
 
 Source of truth: docs/protocol/mesh.md#handshake, docs/protocol/mesh.md#messages,
 docs/protocol/mesh.md#sending-gossip; docs/protocol/sleeve.md#datagrams,
@@ -42,6 +43,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.timers import last_tick
 from weftnet.contract.features import Feature
 from weftnet.ipam.options import CHANNEL as RING
+from weftnet.mesh.connection.connection import HEARTBEAT_S
 from weftnet.mesh.connection.features import Features
 from weftnet.mesh.connection.framing import frame
 from weftnet.mesh.connection.intro import Intro, IntroDone
@@ -55,7 +57,6 @@ from weftnet.mesh.topology.topology import CHANNEL, encode_update
 from weftnet.router.connections.forwarder import FAST_HEARTBEAT_S, SLOW_HEARTBEAT_S, TICK_S
 
 _HEARTBEAT_LEN: Final = 22
-_PROBE_LEN: Final = 1390
 _FRAG_TEST_LEN: Final = 60001
 _HEARTBEAT_ACK, _FRAGMENTS_ACK, _MTU_ACK = 1, 2, 3
 _ETH_LEN: Final = 14
@@ -67,10 +68,7 @@ _ECHO_THIN_S, _ECHO_FULL_S = 0.5, 30.0
 
 
 class Neighbour:
-    """A neighbour that only keeps its connection to the node alive.
-
-    It acknowledges a probe every 10 s, so like our nodes it needs no heartbeats over TCP.
-    """
+    """A neighbour that only keeps its connection to the node alive."""
 
     def __init__(self, number: int, mesh: PreparedMesh, password: bytes, echo_s: float) -> None:
         self.number = number
@@ -84,6 +82,7 @@ class Neighbour:
         self._done: IntroDone | None = None
         self._uid = 0
         self._reported = False
+        self._sent_at = anyio.current_time()
         self._session: SleeveSession | None = None
         self._out: SocketStream | None = None
         self._sending = anyio.Lock()
@@ -91,7 +90,11 @@ class Neighbour:
         self.established = anyio.Event()
 
     async def run(self) -> None:
-        """Connect to the node and serve the connection until the node closes it."""
+        """Connect to the node and serve the connection.
+
+        Raises:
+            ConnectionError: the node has closed the connection.
+        """
         own, peer = self._address, self._record
         extra: dict[str, str] = dict.fromkeys((Feature.ECHO, Feature.OVERLAP), "true")
         features = Features(
@@ -116,8 +119,9 @@ class Neighbour:
             tasks.start_soon(self._receive_datagrams, udp)
             tasks.start_soon(self._heartbeats, udp)
             tasks.start_soon(self._request_echoes, udp)
+            tasks.start_soon(self._tcp_heartbeats)
             await self._receive_messages(stream)
-            tasks.cancel_scope.cancel()
+            raise ConnectionError(f"the node has closed its connection to {own}")
 
     async def send(self, message: bytes) -> None:
         """Send a message over TCP."""
@@ -125,6 +129,7 @@ class Neighbour:
             async with self._sending:
                 data = frame(self._done.sealer.seal(message))
                 self.bytes_sent += len(data)
+                self._sent_at = anyio.current_time()
                 await self._out.send(data)
 
     async def gossip(self, channel: str, data: bytes) -> None:
@@ -149,12 +154,17 @@ class Neighbour:
             except (anyio.EndOfStream, anyio.BrokenResourceError):
                 return
 
+    async def _tcp_heartbeats(self) -> None:
+        while True:
+            await anyio.sleep_until(self._sent_at + HEARTBEAT_S)
+            if anyio.current_time() >= self._sent_at + HEARTBEAT_S:
+                await self.send(bytes((Tag.HEARTBEAT,)))
+
     async def _heartbeats(self, udp: UDPSocket) -> None:
         heartbeat = bytes(_ETH_LEN) + self._uid.to_bytes(8, "big")
         while True:
             await self._send_special(udp, heartbeat)
             if self.established.is_set():
-                await self._send_special(udp, bytes(_PROBE_LEN))
                 now = time.time()
                 # a loop's timer may fire a little early
                 await anyio.sleep(last_tick(now + SLOW_HEARTBEAT_S + 0.01, TICK_S) - now)

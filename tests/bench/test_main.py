@@ -13,16 +13,21 @@ from bench.cluster.run import ClusterResult
 from bench.environment import Run
 from bench.parts import PARTS
 from tests.bench.samples import cipher_result
+from weftnet.base.errors import WeftError
 
 
-def test_a_partial_run_prints_only_what_it_measured_and_keeps_the_rest(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+@pytest.fixture(autouse=True)
+def _cluster_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     result = ClusterResult(60.0, 0.5, 85.0, 1.5)
     monkeypatch.setitem(PARTS, "cluster", replace(PARTS["cluster"], run=lambda: result))
     monkeypatch.setattr(command, "RESULTS", tmp_path)
     monkeypatch.setattr(command.report, "plot", lambda *_: [])  # matplotlib is only for make bench
     monkeypatch.setenv("PATH", "/usr/bin")
+
+
+def test_a_partial_run_prints_only_what_it_measured_and_keeps_the_rest(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     PARTS["ciphers"].keep(tmp_path, cipher_result(), Run.begin())
     command.main(["cluster"])
     printed = capsys.readouterr().out
@@ -31,3 +36,18 @@ def test_a_partial_run_prints_only_what_it_measured_and_keeps_the_rest(
     assert "VXLAN" not in printed
     kept = json.loads((tmp_path / "summary.json").read_text())
     assert {"nodes_1000_rss_mb", "gcm_tcp1_over_wireguard_go"} <= kept.keys()
+
+
+def test_a_failed_part_is_reported_with_its_logs_and_the_later_parts_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def fail() -> None:
+        error = WeftError("no neighbour")
+        error.add_note("the log of h1 ends: read timeout")
+        raise error
+
+    monkeypatch.setitem(PARTS, "mesh", replace(PARTS["mesh"], run=fail))
+    with pytest.raises(WeftError, match="not measured: mesh;"):
+        command.main(["mesh", "cluster"])
+    assert "mesh failed: no neighbour\nthe log of h1 ends: read timeout" in capsys.readouterr().err
+    assert "nodes_1000_rss_mb" in json.loads((tmp_path / "summary.json").read_text())

@@ -1,0 +1,19 @@
+"""The simulated neighbours of the mesh benchmark, around a real node."""
+
+from __future__ import annotations
+
+import pytest
+
+from bench.mesh import node_cost
+from weftnet.mesh.connection.connection import READ_TIMEOUT_S
+from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
+
+
+@pytest.mark.anyio
+@pytest.mark.netns
+@pytest.mark.daily
+@pytest.mark.timeout(400)
+async def test_idle_neighbours_stay_connected_past_the_read_timeout() -> None:
+    assert node_cost.INTERVALS * GOSSIP_INTERVAL_S > READ_TIMEOUT_S
+    (full,), (thin,) = await node_cost.measure(["part", "300"])  # raises if a neighbour is lost
+    assert (full.peers, thin.peers) == (100, 300)
