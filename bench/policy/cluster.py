@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import re
 from ipaddress import IPv4Address
 from types import SimpleNamespace
 from typing import Any, Final
@@ -26,6 +27,7 @@ SPACES: Final = 100
 #: Pods on the host that is measured.
 LOCAL: Final = 50
 _PATIENCE_S: Final = 120.0
+_NOT_STALE: Final = re.compile(r"^weft_policy_stale_seconds 0(\.0)?$", re.MULTILINE)
 #: Pods that exist only in the API are at the end of the range, far from the real ones.
 _LAST_ADDRESS: Final = IPv4Address("10.47.255.250")
 
@@ -62,11 +64,17 @@ def relabel(cluster: Cluster, number: int) -> None:
 
 
 async def enforced(host: Host, count: int) -> float:
-    """Wait until a node has so many policies; return the seconds that this took."""
+    """Wait until a node has so many policies and is not stale; return the seconds that this took.
+
+    A node enforces a new policy while it still lists the pods that the policy selects. It reports
+    that list as staleness only after :data:`weftnet.policy.knowledge.api_cache.LIST_S`.
+    """
 
     async def done() -> bool:
         try:
-            return len(json.loads(await http_get(host, "/policy"))) == count
+            if len(json.loads(await http_get(host, "/policy"))) != count:
+                return False
+            return _NOT_STALE.search(await http_get(host, "/metrics")) is not None
         except httpx.TransportError:  # it starts, or has much to do
             return False
 

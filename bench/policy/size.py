@@ -34,6 +34,7 @@ from tests.netns.support import http_get
 from weftnet.base.errors import WeftError
 from weftnet.lab.lab import Lab
 from weftnet.linux.packet_filter.nft_events import NftEvents
+from weftnet.policy.knowledge.api_cache import LIST_S
 
 RULE_COUNT: Final = 8000
 POD_COUNT: Final = 150_000
@@ -126,7 +127,8 @@ async def _many_pods(cluster: Cluster, lab: Lab, result: SizeResult) -> None:
     first, *others = policies()
     attach(cluster, lab, host, pod(0))  # a node watches only the peers of its own pods
     cluster.api.collections[POLICIES].put(first)
-    await enforced(host, 1)  # the first list of all pods may take longer than a CNI call waits
+    await anyio.sleep(2 * LIST_S)  # by then a list of all pods that is under way shows
+    await enforced(host, 1)
     for number in range(1, LOCAL):
         attach(cluster, lab, host, pod(number))
     for policy in others:
