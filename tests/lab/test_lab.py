@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import resource
 import socket
 import time
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
+from pathlib import Path
 
 import anyio
 import anyio.lowlevel
@@ -13,8 +16,10 @@ import anyio.to_thread
 import pytest
 from scapy.layers.inet import ICMP, IP
 
+from tests.waiting import until
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.lab.lab import Lab
+from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 from weftnet.lab.process import CommandError
 
 pytestmark = [
@@ -39,6 +44,34 @@ async def test_five_nodes_are_built_quickly() -> None:
         assert len(lab.containers) == 10
         for other in lab.hosts[1:]:
             await lab.hosts[0].run("ping", "-c1", "-W1", other.address)
+
+
+async def test_a_closed_lab_keeps_the_output_of_its_programs_but_no_descriptor() -> None:
+    def output_files() -> int:
+        targets = (os.path.realpath(each) for each in Path("/proc/self/fd").iterdir())
+        return sum("memfd:lab-" in each for each in targets)
+
+    before = output_files()
+    async with Lab(1) as lab:
+        program = lab.hosts[0].spawn("sh", "-c", "echo out; echo err >&2; sleep 60")
+        await until(lambda: program.stderr() != "", "the program has written")
+        assert output_files() == before + 2
+    assert output_files() == before
+    assert (program.stdout(), program.stderr()) == ("out\n", "err\n")
+
+
+async def test_a_lab_works_with_descriptors_beyond_the_limit_of_select() -> None:
+    with ExitStack() as stack:
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
+        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+        for _ in range(1024):
+            stack.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+        async with Lab(1, containers=2) as lab:
+            host = lab.hosts[0]
+            await lab.start_weft()
+            with NumberedTraffic(host.containers, [BROADCAST]) as traffic:
+                await until(lambda: traffic.is_arriving(0), "the broadcasts arrive")
 
 
 async def test_an_error_in_a_lab_carries_the_logs_of_its_nodes() -> None:

@@ -68,16 +68,18 @@ def _serve(link: socket.socket) -> None:
         link.send(f"error {err}".encode())
         return
     link.send(b"ready")
-    sources: list[socket.socket | int] = [link, wake_read]
+    sources = select.poll()  # the link keeps the lab's descriptor number, which may pass FD_SETSIZE
+    sources.register(link, select.POLLIN)
+    sources.register(wake_read, select.POLLIN)
     os.chdir("/")
     while True:
-        readable, _, _ = select.select(sources, [], [])
+        readable = dict(sources.poll())
         if wake_read in readable:
             os.read(wake_read, 4096)
             with suppress(ChildProcessError):
                 while os.waitpid(-1, os.WNOHANG)[0] != 0:
                     pass
-        if link in readable:
+        if link.fileno() in readable:
             request = link.recv(64)
             if not request:
                 return

@@ -60,6 +60,8 @@ class Namespaces:
         self._fds: list[int] = []
         self._children: list[subprocess.Popen[bytes]] = []
         self._prefixes: dict[Namespace, Sequence[str]] = {}
+        #: Called by :meth:`close` once all processes have ended.
+        self.at_close: set[Callable[[], None]] = set()
         self._closed = False
         self._link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._link.settimeout(_GUARDIAN_TIMEOUT_S)
@@ -278,6 +280,8 @@ class Namespaces:
             for process in ending:
                 process.wait()
         self._worker.shutdown()
+        while self.at_close:
+            self.at_close.pop()()
         for fd in self._fds:
             os.close(fd)
         self._fds.clear()

@@ -149,10 +149,13 @@ class NumberedTraffic:
                     each.sendto(_DATAGRAM.pack(sender, index, number), (destination, _PORT))
 
     def _receive_until(self, end: float) -> None:
+        receivers = {each.fileno(): index for index, each in enumerate(self._sockets)}
+        sockets = select.poll()
+        for fd in receivers:
+            sockets.register(fd, select.POLLIN)
         while True:
-            readable, _, _ = select.select(self._sockets, [], [], max(0, end - time.monotonic()))
-            for each in readable:
-                self._receive(self._sockets.index(each))
+            for fd, _ in sockets.poll(1000 * max(0, end - time.monotonic())):
+                self._receive(receivers[fd])
             if time.monotonic() >= end:
                 return
 

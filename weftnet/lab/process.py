@@ -40,7 +40,8 @@ class Completed:
 class Process:
     """A running program and its process group, which end with the lab at the latest.
 
-    With ``log``, its standard error goes to that new file, which stays.
+    With ``log``, its standard error goes to that new file, which stays. The output can still be
+    read after the lab's end.
 
     Raises:
         PlatformError: the program cannot be started.
@@ -58,6 +59,9 @@ class Process:
     ) -> None:
         self.argv = tuple(argv)
         self._where = namespace.name
+        self._at_lab_close = namespaces.at_close
+        #: Standard output and standard error, once the lab has ended.
+        self._kept: tuple[str, str] | None = None
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL
         self._err = memfd_create("lab-stderr") if log is None else os.open(log, flags, 0o644)
         self._out = memfd_create("lab-stdout")
@@ -69,12 +73,11 @@ class Process:
                 namespace, argv, stdin=source, stdout=self._out, stderr=self._err, env=env
             )
         except BaseException:
-            os.close(self._out)
-            os.close(self._err)
-            self._out = self._err = -1
+            self._close_files()
             raise
         finally:
             os.close(source)
+        self._at_lab_close.add(self._keep_output)
 
     @property
     def pid(self) -> int:
@@ -88,11 +91,11 @@ class Process:
 
     def stdout(self) -> str:
         """Return the program's standard output so far."""
-        return _text(self._out)
+        return _text(self._out) if self._kept is None else self._kept[0]
 
     def stderr(self) -> str:
         """Return the program's standard error so far."""
-        return _text(self._err)
+        return _text(self._err) if self._kept is None else self._kept[1]
 
     async def wait(self, timeout_s: float | None = None) -> int:
         """Wait for the exit and return the exit status.
@@ -142,6 +145,15 @@ class Process:
         """Kill the group if it runs and drop the captured output."""
         self.kill_group()
         self._popen.wait()
+        self._at_lab_close.discard(self._keep_output)
+        self._kept = None
+        self._close_files()
+
+    def _keep_output(self) -> None:
+        self._kept = self.stdout(), self.stderr()
+        self._close_files()
+
+    def _close_files(self) -> None:
         for fd in (self._out, self._err):
             if fd >= 0:
                 os.close(fd)
