@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import sys
 import time
+import traceback
 from collections.abc import Mapping
 from typing import Any
 
@@ -71,6 +72,9 @@ def _measure(part: Part) -> bool:
     except WeftError as err:
         node_logs = getattr(err, "__notes__", [])
         print(f"{part.name} failed: {err}", *node_logs, sep="\n", file=sys.stderr)
+        return False
+    except Exception:  # noqa: BLE001 - the other parts take over an hour
+        print(f"{part.name} failed:", traceback.format_exc(), file=sys.stderr)
         return False
     return True
 

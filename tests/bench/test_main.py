@@ -38,16 +38,17 @@ def test_a_partial_run_prints_only_what_it_measured_and_keeps_the_rest(
     assert {"nodes_1000_rss_mb", "gcm_tcp1_over_wireguard_go"} <= kept.keys()
 
 
+@pytest.mark.parametrize("kind", [WeftError, AssertionError])
 def test_a_failed_part_is_reported_with_its_logs_and_the_later_parts_run(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+    tmp_path, monkeypatch, capsys, kind
+):
     def fail() -> None:
-        error = WeftError("no neighbour")
+        error = kind("no neighbour")
         error.add_note("the log of h1 ends: read timeout")
         raise error
 
     monkeypatch.setitem(PARTS, "mesh", replace(PARTS["mesh"], run=fail))
     with pytest.raises(WeftError, match="not measured: mesh;"):
         command.main(["mesh", "cluster"])
-    assert "mesh failed: no neighbour\nthe log of h1 ends: read timeout" in capsys.readouterr().err
+    assert ": no neighbour\nthe log of h1 ends: read timeout" in capsys.readouterr().err
     assert "nodes_1000_rss_mb" in json.loads((tmp_path / "summary.json").read_text())
