@@ -73,7 +73,7 @@ def _measure(part: Part) -> bool:
         node_logs = getattr(err, "__notes__", [])
         print(f"{part.name} failed: {err}", *node_logs, sep="\n", file=sys.stderr)
         return False
-    except Exception:  # noqa: BLE001 - the other parts take over an hour
+    except Exception:  # noqa: BLE001 - a bug in one part must not stop the others
         print(f"{part.name} failed:", traceback.format_exc(), file=sys.stderr)
         return False
     return True
