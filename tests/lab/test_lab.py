@@ -19,6 +19,7 @@ from scapy.layers.inet import ICMP, IP
 from tests.waiting import until
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.lab.lab import Lab
+from weftnet.lab.node import LOGS_VARIABLE
 from weftnet.lab.numbered import BROADCAST, NumberedTraffic
 from weftnet.lab.process import CommandError
 
@@ -46,11 +47,15 @@ async def test_five_nodes_are_built_quickly() -> None:
             await lab.hosts[0].run("ping", "-c1", "-W1", other.address)
 
 
-async def test_a_closed_lab_keeps_the_output_of_its_programs_but_no_descriptor() -> None:
+@pytest.mark.parametrize("has_logs", [False, True])
+async def test_a_closed_lab_keeps_the_output_of_its_programs_but_no_descriptor(
+    has_logs, tmp_path, monkeypatch
+) -> None:
     def output_files() -> int:
-        targets = (os.path.realpath(each) for each in Path("/proc/self/fd").iterdir())
-        return sum("memfd:lab-" in each for each in targets)
+        targets = (Path(os.path.realpath(each)) for each in Path("/proc/self/fd").iterdir())
+        return sum("memfd:lab-" in each.name or tmp_path in each.parents for each in targets)
 
+    monkeypatch.setenv(LOGS_VARIABLE, str(tmp_path) if has_logs else "")
     before = output_files()
     async with Lab(1) as lab:
         program = lab.hosts[0].spawn("sh", "-c", "echo out; echo err >&2; sleep 60")
