@@ -91,5 +91,6 @@ class Control:
         )
         tables = self._rounds.run(ApiChanges(*changes), {}, state)
         transact(tables.replace() if self.tables is None else tables.changes(self.tables))
-        tables.commit()
+        for *_, live in tables.changed_sets():
+            live.commit()
         self._objects, self.tables = objects, tables

@@ -32,7 +32,15 @@ from weftnet.linux.packet_filter.nft_elements import (
 from weftnet.linux.packet_filter.nft_events import FAMILIES, NftEvents, TableChange, read_generation
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.own_changes import GENERATIONS, OwnChanges
-from weftnet.policy.kernel.layout import BRIDGED, NAME, OPTIONAL, ROUTED, Tables, reduced
+from weftnet.policy.kernel.layout import (
+    BRIDGED,
+    NAME,
+    OPTIONAL,
+    ROUTED,
+    ChangedSet,
+    Tables,
+    reduced,
+)
 from weftnet.policy.kernel.tables import Table
 
 log = logging.getLogger(__name__)
@@ -201,14 +209,16 @@ class Enforcer:
     async def _replace_or_change(self) -> None:
         wanted, present, self._present = self._wanted, self._present, None
         assert wanted is not None
+        changed = wanted.changed_sets()
         if (
             present is None
             or present.is_empty != wanted.is_empty
-            or not await self._change(present, wanted)
+            or not await self._change(present, wanted, changed)
         ):
             optional = OPTIONAL | {Part.INET} if wanted.is_empty else OPTIONAL
             await self._missing.attempt(partial(self._transact, wanted.replace), optional)
-        wanted.commit()
+        for *_, live in changed:
+            live.commit()
         self._present = wanted
 
     async def _transact(self, commands: Callable[[], list[nft.Command]]) -> None:
@@ -217,10 +227,10 @@ class Enforcer:
             await anyio.to_thread.run_sync(lambda: reduced(commands(), missing))
         )
 
-    async def _change(self, present: Tables, wanted: Tables) -> bool:
+    async def _change(self, present: Tables, wanted: Tables, changed: list[ChangedSet]) -> bool:
         """Change only what differs; return False if the kernel's tables are not ``present``."""
         try:
-            elements = _element_changes(wanted) if wanted is present else None
+            elements = _element_changes(changed) if wanted is present else None
             if elements is None or self._writer is None:
                 await self._transact(partial(wanted.changes, present))
             elif elements := [each for each in elements if not self._lacks(each.family)]:
@@ -238,16 +248,15 @@ class Enforcer:
         self.problem = problem
 
 
-def _element_changes(tables: Tables) -> list[ElementChange] | None:
-    """Return the changes of all live sets; None if they are too many for one datagram."""
-    changed = [(table, *each) for table in tables.both for each in table.changed_sets()]
+def _element_changes(changed: list[ChangedSet]) -> list[ElementChange] | None:
+    """Return the changes of live sets; None if they are too many for one datagram."""
     if sum(len(live.deleted) + len(live.added) for *_, live in changed) > ELEMENTS_MAX:
         return None
     return [
         ElementChange(
-            table.family, NAME, name, [*map(kind.pack, live.deleted)], [*map(kind.pack, live.added)]
+            family, NAME, name, [*map(kind.pack, live.deleted)], [*map(kind.pack, live.added)]
         )
-        for table, name, kind, live in changed
+        for family, name, kind, live in changed
     ]
 
 

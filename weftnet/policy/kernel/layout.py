@@ -46,6 +46,7 @@ from weftnet.policy.kernel.tables import (
     Chain,
     LiveSet,
     Set,
+    SetOf,
     Table,
     name_in,
 )
@@ -99,6 +100,8 @@ _IGMP: Final[list[Command]] = [
 _Rule = list[Command]
 #: The first chain for each address or port.
 Entries = Mapping[Traffic, Mapping[str, str]]
+#: A live set with its table's family, its name and its type.
+ChangedSet = tuple[str, str, SetOf, LiveSet]
 
 
 class Tables(msgspec.Struct, frozen=True):
@@ -142,10 +145,14 @@ class Tables(msgspec.Struct, frozen=True):
             return self.replace()
         return [*self.routed.changes(before.routed), *self.bridged.changes(before.bridged)]
 
-    def commit(self) -> None:
-        """Record that the kernel has the current elements of all live sets."""
-        for _, _, live in (*self.routed.changed_sets(), *self.bridged.changed_sets()):
-            live.commit()
+    def changed_sets(self) -> list[ChangedSet]:
+        """Return the live sets with changes that the kernel does not have yet."""
+        return [
+            (table.family, name, kind, each)
+            for table in self.both
+            for name, (kind, each) in table.sets.items()
+            if isinstance(each, LiveSet) and (each.added or each.deleted)
+        ]
 
 
 def reduced(commands: list[Command], missing: Collection[Part]) -> list[Command]:

@@ -172,14 +172,6 @@ class Table(msgspec.Struct, frozen=True):
         """Return a transaction that turns the table ``before`` into this one."""
         return [*self._additions(before), *self._verdicts(before), *self._removals(before)]
 
-    def changed_sets(self) -> list[tuple[str, SetOf, LiveSet]]:
-        """Return the live sets with changes that the kernel does not have yet."""
-        return [
-            (name, kind, each)
-            for name, (kind, each) in self.sets.items()
-            if isinstance(each, LiveSet) and (each.added or each.deleted)
-        ]
-
     def _additions(self, before: Table) -> Iterator[Command]:
         for name in sorted(self.counters - before.counters):
             yield self._command("add", "counter", name)
