@@ -191,6 +191,36 @@ async def test_watches_follow_the_policies() -> None:
 
 @pytest.mark.slow
 @in_netns
+async def test_a_node_reviews_its_own_pods_only_if_a_change_concerns_them() -> None:
+    with serving() as api:
+        async with running(api) as node:
+            policies, reviews = node.service, []
+            policies.set_attached([LOCAL, Attached("vethwepl7", ("10.32.0.7",))])
+            node.pod("a", *LOCAL.addresses)
+            node.pod("adopted", "10.32.0.7", node="own")
+            node.pod("b", OTHER)
+            node.pod("stale", "10.32.0.7")
+            node.policy("p", podSelector={}, ingress=[{"from": [{"podSelector": {}}]}])
+            await until(lambda: len(policies.rounds.known_pods()) == 4, "the pods are listed")
+            await until(lambda: not policies.rounds.is_partial, "the list is complete")
+            await policies.next_round()
+            policies.own.changed.connect(lambda: reviews.append(policies.own.addresses().pods))
+
+            async def remove(key: str) -> None:
+                api.collections[PODS].remove(key)
+                await until(lambda: key not in policies.rounds.known_pods(), "the pod is gone")
+                await policies.next_round()
+
+            await remove("x/b")
+            assert reviews == []
+            await remove("x/stale")
+            assert reviews.pop() == {*LOCAL.addresses, "10.32.0.7"}
+            await remove("x/adopted")
+            assert reviews.pop() == {*LOCAL.addresses}
+
+
+@pytest.mark.slow
+@in_netns
 async def test_a_slow_list_holds_up_no_denial_and_only_the_pod_that_needs_it() -> None:
     plain = Attached("vethwepl2", ("10.32.0.2",), "x/plain", "uid-plain")
     with serving() as api, pytest.MonkeyPatch.context() as patch:

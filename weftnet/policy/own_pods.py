@@ -69,9 +69,13 @@ class OwnPods:
                 self._with_range_rule.add(key)
             if policy is not None and (names := unbound_ports(policy)):
                 self._unbound_ports[key] = names
-        keys = {*api.pods, *(pod.pod for each in claims.values() for pod in each)}
-        is_gone = None in api.pods.values()
-        if api.policies or is_gone or not keys.isdisjoint(self._cache.own):
+        own, changed = self._cache.own, self._rounds.changed
+        if (
+            api.has_own
+            or changed is None
+            or any(pod.pod in own for each in claims.values() for pod in each)
+            or any(not changed.isdisjoint(each.pod.addresses) for each in own.values())
+        ):
             self.changed.emit()
 
     @property

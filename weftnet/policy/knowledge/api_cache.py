@@ -164,6 +164,7 @@ class ApiChanges(msgspec.Struct, frozen=True):
     """Changed objects by their names, None for a deleted one; ``policies`` has both kinds.
 
     ``is_partial`` says that pods may be missing which the policies of this node's pods select.
+    ``has_own`` says that some of the changed pods are or were on this Node.
     """
 
     pods: Mapping[str, KnownPod | None] = {}
@@ -171,6 +172,7 @@ class ApiChanges(msgspec.Struct, frozen=True):
     policies: Mapping[str, Policy | None] = {}
     nodes: Mapping[str, Node | None] = {}
     is_partial: bool = False
+    has_own: bool = False
 
 
 class ApiCache:
@@ -205,6 +207,7 @@ class ApiCache:
         self._wake = Trigger()
         self._was_known = saved is not None
         self._has_given_nodes = False
+        self._has_own_changes = False
         verified: set[PodRef] = set()
         if saved is not None:
             self._namespaces.replace_items(saved.namespaces)
@@ -278,6 +281,7 @@ class ApiCache:
         self._pods.collect(pods, anyio.current_time())
         if pods is self._pods.own:
             self._is_planned = False
+            self._has_own_changes = True
             self.verifier.pods_changed()
         elif pods is self._pods.stores.get(CLUSTER) and len(self._pods.needed) > 1:
             self._is_planned = False
@@ -410,6 +414,7 @@ class ApiCache:
     def take_changes(self) -> ApiChanges:
         """Return the objects that have changed since the last call."""
         is_partial = self._is_partial
+        has_own, self._has_own_changes = self._has_own_changes, False
         nodes: dict[str, Node | None] = {}
         if self._nodes_selected.is_set():
             nodes = self._nodes.take_changes() | (
@@ -422,6 +427,7 @@ class ApiCache:
             self._policies.take_changes() | self._cluster_policies.take_changes(),
             nodes,
             is_partial,
+            has_own,
         )
 
     def snapshot(self) -> ClusterSnapshot:
