@@ -27,13 +27,18 @@ SPACES: Final = 100
 #: Pods on the host that is measured.
 LOCAL: Final = 50
 _PATIENCE_S: Final = 120.0
+#: The interval of kube-apiserver. With dozens of watches, a shorter one would show as CPU time.
+_BOOKMARKS_S: Final = 60.0
 _NOT_STALE: Final = re.compile(r"^weft_policy_stale_seconds 0(\.0)?$", re.MULTILINE)
 #: Pods that exist only in the API are at the end of the range, far from the real ones.
 _LAST_ADDRESS: Final = IPv4Address("10.47.255.250")
 
 
 def fill(cluster: Cluster, pod_count: int) -> None:
-    """Put the namespaces and the pods into the API."""
+    """Put the namespaces and the pods into the API, which sends bookmarks once a minute."""
+    cluster.api.bookmarks_s = _BOOKMARKS_S
+    for each in cluster.api.collections.values():
+        each.bookmarks_s = _BOOKMARKS_S
     for number in range(SPACES):
         meta = {"name": f"space-{number}", "labels": {"team": f"t{number % 10}"}}
         cluster.api.collections[NAMESPACES].put({"metadata": meta})

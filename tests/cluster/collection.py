@@ -7,6 +7,7 @@ import copy
 import gzip
 import json
 import re
+import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from typing import Any
 
@@ -51,6 +52,7 @@ class Collection:
         self.revision = revision
         self.changes: list[tuple[int, str, Object, Object | None]] = []
         self.generation = 0
+        self.bookmarks_s = 1.0
         #: While true, watches hold their changes back.
         self.lags = False
         #: While true, lists get no response.
@@ -124,9 +126,8 @@ class Collection:
     async def _stream(
         self, since: int, generation: int, selects: Callable[[Object], bool]
     ) -> AsyncIterator[bytes]:
-        for tick in range(1 << 30):
-            if generation != self.generation:
-                return
+        marked_at = time.monotonic()
+        while generation == self.generation:
             at = len(self.changes)
             while at and self.changes[at - 1][0] > since:
                 at -= 1
@@ -136,7 +137,8 @@ class Collection:
                     yield json.dumps({"type": kind, "object": shape}).encode() + b"\n"
                 elif before is not None and selects(before):
                     yield json.dumps({"type": "DELETED", "object": shape}).encode() + b"\n"
-            if tick % 200 == 199:
+            if (now := time.monotonic()) - marked_at > self.bookmarks_s:
+                marked_at = now
                 mark = {"metadata": {"resourceVersion": str(since)}}
                 yield json.dumps({"type": "BOOKMARK", "object": mark}).encode() + b"\n"
             await asyncio.sleep(_POLL_S)
