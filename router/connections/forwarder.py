@@ -7,10 +7,10 @@
 The end that accepted the TCP connection learns the neighbour's UDP address from its first
 heartbeat.
 
-Heartbeats go every half second until the neighbour has acknowledged one over TCP, then every ten
-seconds. Only a heartbeat with the connection's UID may change an address, be acknowledged, or count
-as a sign of life. The first one is acknowledged. If fast heartbeats go on, the neighbour has
-missed the acknowledgement, and it is repeated.
+Heartbeats go every half second, at first more often, until the neighbour has acknowledged one over
+TCP, then every ten seconds. Only a heartbeat with the connection's UID may change an address, be
+acknowledged, or count as a sign of life. The first one is acknowledged. If fast heartbeats go on,
+the neighbour has missed the acknowledgement, and it is repeated.
 
 A slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP gives the
 round-trip time. This probe and the repeated test of fragments wait until long frames are sent, as
@@ -49,6 +49,8 @@ from weftnet.options.common import DEFAULT_PORT
 from weftnet.router.connections.path_mtu import PACKET_MAX, PathMtu, too_small
 
 FAST_HEARTBEAT_S: Final = 0.5
+#: The first heartbeat often arrives before the neighbour's router knows the connection.
+FIRST_RETRY_S: Final = FAST_HEARTBEAT_S / 8
 SLOW_HEARTBEAT_S: Final = scaled(10.0)
 #: Slow heartbeats fall on ticks of this length, so that many connections share a wake-up.
 TICK_S: Final = SLOW_HEARTBEAT_S / 5
@@ -396,7 +398,8 @@ class Forwarder:
         if is_established or (self.standby and not self.on_stream):
             self._heartbeat_at = self._next_slow_heartbeat(now)
         else:
-            self._heartbeat_at = now + FAST_HEARTBEAT_S
+            age_s = now - self._began_at  # so the interval doubles with each heartbeat
+            self._heartbeat_at = now + min(max(age_s, FIRST_RETRY_S), FAST_HEARTBEAT_S)
         if is_established and self.addr and not self.on_stream:
             self._actions.append(ReadKernelMtu())
             self._probe_if_used(now)

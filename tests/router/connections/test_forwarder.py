@@ -101,9 +101,10 @@ def test_a_heartbeat_of_another_connection_is_ignored(make: object) -> None:
 # --- address known, not acknowledged ---
 
 
-def test_the_dialler_beats_twice_a_second_until_it_is_acknowledged() -> None:
+def test_the_dialler_beats_quickly_then_twice_a_second_until_it_is_acknowledged() -> None:
     forwarder = _dialler()
-    assert _passed(forwarder, 2.0) == [(at / 2, HEARTBEAT) for at in range(5)]
+    assert _passed(forwarder, 0.4) == [(at, HEARTBEAT) for at in (0, 1 / 16, 1 / 8, 1 / 4)]
+    assert _passed(forwarder, 2.0) == [(at / 2, HEARTBEAT) for at in range(1, 5)]
     assert FAST_HEARTBEAT_S == 0.5
     forwarder.control(HEARTBEAT_ACK, b"", 2.1)
     assert forwarder.take_actions() == [Established(), FRAG_TEST, PROBE]
