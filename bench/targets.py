@@ -166,6 +166,7 @@ GOALS = (
         at_least=False,
         digits=4,
     ),
+    Goal("debian_udp_50m_lost_host", "the same from host to host", at_least=False, digits=4),
     Goal(
         "allocs_per_s_1",
         "durable address allocations, 1 caller",
