@@ -398,7 +398,7 @@ class Forwarder:
         if is_established or (self.standby and not self.on_stream):
             self._heartbeat_at = self._next_slow_heartbeat(now)
         else:
-            age_s = now - self._began_at  # so the interval doubles with each heartbeat
+            age_s = now - self._began_at  # waiting this long doubles the interval each time
             self._heartbeat_at = now + min(max(age_s, FIRST_RETRY_S), FAST_HEARTBEAT_S)
         if is_established and self.addr and not self.on_stream:
             self._actions.append(ReadKernelMtu())

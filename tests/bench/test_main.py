@@ -50,5 +50,7 @@ def test_a_failed_part_is_reported_with_its_logs_and_the_later_parts_run(
     monkeypatch.setitem(PARTS, "mesh", replace(PARTS["mesh"], run=fail))
     with pytest.raises(WeftError, match="not measured: mesh;"):
         command.main(["mesh", "cluster"])
-    assert ": no neighbour\nthe log of h1 ends: read timeout" in capsys.readouterr().err
+    report = capsys.readouterr().err.partition("mesh failed")[2]
+    assert ": no neighbour\nthe log of h1 ends: read timeout" in report
+    assert ("Traceback" in report) is (kind is not WeftError)
     assert "nodes_1000_rss_mb" in json.loads((tmp_path / "summary.json").read_text())

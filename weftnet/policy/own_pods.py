@@ -74,6 +74,7 @@ class OwnPods:
             api.has_own
             or changed is None
             or any(pod.pod in own for each in claims.values() for pod in each)
+            # another pod has got or left an address that the API shows for an own pod
             or any(not changed.isdisjoint(each.pod.addresses) for each in own.values())
         ):
             self.changed.emit()
