@@ -97,21 +97,27 @@ class Traffic:
         return [network.collect(window) for network in self.networks]
 
     def warm_up(self) -> None:
-        """Wait until all messages arrive, and the first network caches each flow on its hosts."""
+        """Wait until all messages arrive, none by sleeve, and the first network caches each flow.
+
+        A new router floods frames for a host's bridge by sleeve until that host's next ARP probe,
+        which comes at another random time in each network.
+        """
         limit = time.monotonic() + self._timeout_s
         never_cached: list[str] | None = None
         while True:
             self.cached.count_uncached()
-            broken = {plan for outcome in self.observe() for plan in find_broken(outcome)}
+            outcomes = self.observe()
+            broken = {plan for outcome in outcomes for plan in find_broken(outcome)}
+            by_sleeve = {plan for outcome in outcomes for plan in _find_sleeved(outcome)}
             uncached = self.find_uncached()
             if self._is_slow and never_cached is not None:
                 uncached = [each for each in uncached if each in never_cached]
             never_cached = uncached
-            if not broken and not uncached:
+            if not (broken or by_sleeve or uncached):
                 return
             assert time.monotonic() < limit, (
-                f"broken: {sorted(map(str, broken))}; not cached: {uncached}; "
-                f"{[host.alarms() for host in self.cached.lab.hosts]}"
+                f"broken: {sorted(map(str, broken))}; by sleeve: {sorted(map(str, by_sleeve))}; "
+                f"not cached: {uncached}; {[host.alarms() for host in self.cached.lab.hosts]}"
             )
             self.reopen(
                 plan for plan in self.cached.flows if plan in broken and plan.protocol == "tcp"
@@ -206,6 +212,15 @@ def _ahead_of_others() -> Iterator[None]:
 def find_broken(outcome: Outcome) -> set[Plan]:
     """Return the flows of which a message is missing."""
     return {plan for (plan, _), arrivals in outcome.items() if arrivals.count != MESSAGES}
+
+
+def _find_sleeved(outcome: Outcome) -> set[Plan]:
+    """Return the flows of which a router has sent a message by sleeve."""
+    return {
+        plan
+        for (plan, _), arrivals in outcome.items()
+        if any(each.endswith("ports 6783 > 6783") for each in arrivals.headers)
+    }
 
 
 @asynccontextmanager

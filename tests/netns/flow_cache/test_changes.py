@@ -184,11 +184,4 @@ def _forget_path_mtus(pair: NetworkPair) -> None:
 
     pair.run_until(is_wide_again, "the routers find the wider path")
     pair.reopen(PLANS)
-
-    def is_all_vxlan() -> bool:
-        # the neighbour learns of the wider path from the next heartbeat
-        arrivals = (each for outcome in pair.observe() for each in outcome.values())
-        return not any("> 6783" in header for each in arrivals for header in each.headers)
-
-    pair.run_until(is_all_vxlan, "long packets take the fast path again")
-    pair.warm_up()
+    pair.warm_up()  # the neighbour learns of the wider path from the next heartbeat

@@ -105,12 +105,14 @@ async def test_each_ending_leaves_the_same_entry(pair: NetworkPair) -> None:
 
 
 async def test_accounting_counts_each_packet(pair: NetworkPair) -> None:
-    with pair.changed(Sysctl("h1", {f"{_SETTINGS}acct": 1})):
-        pair.reopen([LOCAL_UDP])
-        pair.compare()
-        cached, plain = (each.find_conntrack("h1", LOCAL_UDP) for each in pair.networks)
-        cache = (await pair.cached.hosts["h1"].report())["FlowCache"]
-    pair.reopen([LOCAL_UDP])
+    try:
+        with pair.changed(Sysctl("h1", {f"{_SETTINGS}acct": 1})):
+            pair.reopen([LOCAL_UDP])
+            pair.compare()
+            cached, plain = (each.find_conntrack("h1", LOCAL_UDP) for each in pair.networks)
+            cache = (await pair.cached.hosts["h1"].report())["FlowCache"]
+    finally:
+        pair.reopen([LOCAL_UDP])  # a connection with counters is never cached
     assert " packets=" in cached
     assert cached.split()[5:] == plain.split()[5:]
     assert "nf_conntrack_acct" in cache["Reason"]
