@@ -113,6 +113,7 @@ def test_a_host_is_reset(tmp_path: Path) -> None:
         done = weft("reset", *options)
         assert done.returncode == 1
         assert done.stderr.startswith("weft: reset: addresses were handed over; now stop the node")
+        assert "another --control-socket" in done.stderr
         until_sync(lambda: _share(one, "host1") == 65536, "the range at the heir")
         two.signal(signal.SIGTERM)
         two.wait()

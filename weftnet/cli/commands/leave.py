@@ -44,6 +44,8 @@ _ID_SHOWN_LEN: Final = 12
 #: Owners of the bridge's own addresses, which do not prevent a drain.
 _OF_BRIDGE: Final = ("weave:expose", "weave:network")
 _WEAVE_NET_PORT: Final = 6783
+#: Why a node still has its state file open after the command has tried to stop it.
+_NOT_STOPPED: Final = "weft launch did not start it, or gave it another --control-socket"
 
 _DRAIN = """
 Hand this node's addresses over to a peer, and stop allocating. The node keeps running, and stays
@@ -199,8 +201,7 @@ def reset(
     except StateInUseError as err:
         done = "addresses were handed over; now " if handed_over else ""
         raise ConfigError(
-            f"reset: {done}stop the node, which weft launch did not start, and run "
-            "weft reset --force"
+            f"reset: {done}stop the node and run weft reset --force; {_NOT_STOPPED}"
         ) from err
     if kubernetes:
         node.remove_pod_files(HostFiles(), plugin_directory(plugin_dir), config_dir)
@@ -273,7 +274,7 @@ def hand_back(
         with nullcontext() if kubernetes else rollback.returning(is_running=is_running):
             node.remove_state(bridge)
     except StateInUseError as err:
-        raise ConfigError("hand-back: stop the node, which weft launch did not start") from err
+        raise ConfigError(f"hand-back: stop the node; {_NOT_STOPPED}") from err
     for directory in PLUGIN_DIRECTORIES if plugin_dir is None else (plugin_dir,):
         node.remove_plugins(Path(files.path(str(directory))), Path(files.path(str(config_dir))))
     keep = Keep.WEAVE_NET if kubernetes else Keep.WEAVE_NET | Keep.CONTAINERS
