@@ -314,6 +314,8 @@ class Host(Machine):
     async def weft_command(self, *arguments: str, check: bool = True) -> str:
         """Run a short ``weft`` command on this host and return its output.
 
+        It is not given the socket of the node's HTTP API; :meth:`ask_weft` adds that.
+
         Raises:
             CommandError: the command fails.
         """
