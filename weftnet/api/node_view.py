@@ -141,6 +141,8 @@ class NodeView(msgspec.Struct, frozen=True):
     plan: AddressPlan = IPV4_ONLY
     remedies: Remedies = Remedies()
     http_warnings: tuple[NodeWarning, ...] = ()
+    #: The last error of each background task that has no warning of its own, by the task's name.
+    failing_tasks: dict[str, str] = {}
 
     @property
     def is_ready(self) -> bool:

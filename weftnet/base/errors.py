@@ -10,6 +10,13 @@ from __future__ import annotations
 from errno import EACCES, EPERM
 
 
+def first_error(raised: BaseException) -> BaseException:
+    """Return the error itself, or the innermost first error of nested groups."""
+    while isinstance(raised, BaseExceptionGroup):
+        raised = raised.exceptions[0]
+    return raised
+
+
 class WeftError(Exception):
     """Base class of all errors that this program raises on purpose.
 

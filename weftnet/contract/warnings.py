@@ -46,6 +46,7 @@ class WarningCode(StrEnum):
     RIVAL_ROOT_KEY = "rival-root-key", _WARNING
     RECORDS_LAPSED = "records-lapsed", _WARNING
     MEMBER_REPLACED = "member-replaced", _WARNING
+    MEMBER_LIST_LARGE = "member-list-large", _WARNING
 
     # Passwords
     NO_PASSWORD = "no-password", _INFO
@@ -104,6 +105,7 @@ class WarningCode(StrEnum):
     HTTP_CLIENT_LIMITED = "http-client-limited", _WARNING
     LAN_LOOP = "lan-loop", _ERROR
     PORT_CHANGED = "port-changed", _WARNING
+    TASK_FAILING = "task-failing", _WARNING
 
     # Containers
     DOCKER_DRIVER = "docker-driver", _ERROR

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from weftnet.api.node_view import Membership, NodeView, Remedies
+from weftnet.base.reconciler import failing_tasks
 from weftnet.base.signals import Signal
 from weftnet.base.version import VERSION
 from weftnet.contract.ipc import RouterReport, Snapshot
@@ -96,4 +97,5 @@ class Control(abc.ABC):
             report=report,
             now_s=time.time(),
             remedies=self.remedies,
+            failing_tasks=failing_tasks(),
         )

@@ -21,7 +21,7 @@ import anyio
 import anyio.to_thread
 from anyio.abc import SocketListener
 
-from weftnet.base.errors import WeftError
+from weftnet.base.errors import WeftError, first_error
 from weftnet.base.sdnotify import Notifier
 from weftnet.control.control import Control, Part
 from weftnet.control.http_servers import HttpServers
@@ -49,7 +49,7 @@ async def run(options: ControlOptions, kind: MakeControl) -> None:
         ours, others = group.split(WeftError)
         if ours is None or others is not None:
             raise
-        raise _first(ours) from None
+        raise first_error(ours) from None
 
 
 async def _run(options: ControlOptions, kind: MakeControl) -> None:
@@ -110,13 +110,3 @@ def _link_socket(options: ControlOptions, sockets: contextlib.ExitStack) -> sock
     sockets.callback(listener.remove)
     RunLock(options.control_socket).mark()
     return listener.socket
-
-
-def _first(group: BaseExceptionGroup[WeftError]) -> WeftError:
-    """Return the innermost first error of nested groups."""
-    error: BaseException = group
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    if not isinstance(error, WeftError):
-        raise AssertionError("the group was split by this type")
-    return error

@@ -39,6 +39,7 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
     found = [*view.membership.warnings, *view.http_warnings, *_narrow_peers(view)]
     found += _faulty_links(view)
+    found += _failing_tasks(view)
     if view.ipam is not None:
         of_ipam = _ipam(view.ipam, view.members, view.remedies)
         found += (replace(each, text=with_addresses(view.plan, each.text)) for each in of_ipam)
@@ -100,6 +101,12 @@ def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
             f"the links to these peers fall silent again and again: {list_some(flapping)}",
             "look for packet loss with 'weft ping -c 100 PEER', and for overload of those hosts",
         )
+
+
+def _failing_tasks(view: NodeView) -> Iterator[NodeWarning]:
+    for task, error in view.failing_tasks.items():
+        text = f"the node cannot {task}: {error}"
+        yield NodeWarning(WarningCode.TASK_FAILING, text, "it keeps trying", task)
 
 
 def _ipam(view: IpamView, members: MembersView | None, remedies: Remedies) -> Iterator[NodeWarning]:
