@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-from anyio.to_thread import run_sync
 from msgspec.structs import replace
 
 from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.cni import fields
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.config import (
@@ -139,7 +139,9 @@ class CniNetworks:
     async def _forget(self, name: str) -> None:
         if name in self._inherited:
             self._inherited.remove(name)
-            await run_sync(self._state.set_setting, _INHERITED, " ".join(sorted(self._inherited)))
+            await run_in_thread(
+                self._state.set_setting, _INHERITED, " ".join(sorted(self._inherited))
+            )
 
     # --- ADD -------------------------------------------------------------------------------------
 

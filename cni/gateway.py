@@ -24,7 +24,6 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Network
 from typing import Final, Protocol, TypeVar
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 

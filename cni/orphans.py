@@ -21,11 +21,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-import anyio
-import anyio.to_thread
-
 from weftnet.base.errors import ConfigError, NotHeldError, RemoteProtocolError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_record import CniRecord, published_ports
 from weftnet.cni.config import BUILT_IN_IPAM
 from weftnet.cni.hostlocal.config import DEFAULT_DIRECTORY
@@ -203,8 +201,8 @@ class CniAddresses:
         Raises:
             ConfigError: the state file cannot be read or written.
         """
-        await anyio.to_thread.run_sync(self._release_standalone)
-        stored = await anyio.to_thread.run_sync(self._state.setting, _BOOT_SETTING)
+        await run_in_thread(self._release_standalone)
+        stored = await run_in_thread(self._state.setting, _BOOT_SETTING)
         if boot_state(stored) is State.GONE:
             if addresses is None:
                 return  # left to the next run in which this node allocates addresses
@@ -217,7 +215,7 @@ class CniAddresses:
                     fields = kv(file=f"{record.key}.ipam", err=err)
                     log.warning("cannot release address", extra=fields)
         if stored != boot_id():
-            await anyio.to_thread.run_sync(self._store_boot)
+            await run_in_thread(self._store_boot)
 
     def _store_boot(self) -> None:
         self._state.set_setting(_BOOT_SETTING, boot_id())

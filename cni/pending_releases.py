@@ -16,14 +16,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.request import REQUEST_LEN_MAX, Request, decode_request, encode_request
 
 log = logging.getLogger(__name__)
@@ -79,12 +78,12 @@ class PendingReleases:
 
     async def entries(self) -> list[PendingRelease]:
         """Return all pending releases, oldest first."""
-        return await anyio.to_thread.run_sync(self._read, self._names())
+        return await run_in_thread(self._read, self._names())
 
     async def of_container(self, container_id: str) -> list[PendingRelease]:
         """Return the pending releases of a container; if it has none, only list the directory."""
         names = [name for name in self._names() if name.partition("@")[0] == container_id]
-        return await anyio.to_thread.run_sync(self._read, names) if names else []
+        return await run_in_thread(self._read, names) if names else []
 
     def _names(self) -> list[str]:
         try:
@@ -115,7 +114,7 @@ class PendingReleases:
         Raises:
             OSError: the release could not be written.
         """
-        await anyio.to_thread.run_sync(self._write, file_name(request), encode_request(request))
+        await run_in_thread(self._write, file_name(request), encode_request(request))
 
     def _write(self, name: str, body: bytes) -> None:
         self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -123,4 +122,4 @@ class PendingReleases:
 
     async def done(self, entry: PendingRelease) -> None:
         """Remove a completed release; without fsync, since repeating it does no harm."""
-        await anyio.to_thread.run_sync(lambda: entry.path.unlink(missing_ok=True))
+        await run_in_thread(lambda: entry.path.unlink(missing_ok=True))

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus, UNIXSocketStream
 
@@ -34,6 +33,7 @@ from weftnet.base.errors import (
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
 from weftnet.cni.gateway import Bridges, Gateways
@@ -102,7 +102,7 @@ class NamedNetworks(msgspec.Struct, frozen=True):
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Work until cancelled; the task counts as started when calls can be served."""
-        await anyio.to_thread.run_sync(self.cni.load, self.stored)
+        await run_in_thread(self.cni.load, self.stored)
         task_status.started()
         async with anyio.create_task_group() as tasks:
             await tasks.start(self.podman.run)  # first, since its files have all settings

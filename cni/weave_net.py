@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import CniError, NetlinkError, WeftError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.cni_record import CniRecord, compose, expected_state
 from weftnet.cni.codes import Code, invalid, unsupported
@@ -318,7 +318,7 @@ class WeaveNet:
             if call.base.ipam_type in HOST_LOCAL_TYPES
             else "",
         )
-        may_get_qdisc = self._networks is not None and await anyio.to_thread.run_sync(
+        may_get_qdisc = self._networks is not None and await run_in_thread(
             may_add_qdisc, self._networks, call.base.name
         )
         return await self._attachments.attach(

@@ -18,11 +18,11 @@ from typing import Final
 
 import anyio
 import anyio.from_thread
-import anyio.to_thread
 
 from weftnet.base.errors import PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.capture.bridge import (
     BridgeLayout,
@@ -142,8 +142,8 @@ class BridgeRepair:
 
     async def _repair(self) -> None:
         try:
-            changed = await anyio.to_thread.run_sync(self._repair_blocking)
-            changed += await anyio.to_thread.run_sync(self._repair_more)
+            changed = await run_in_thread(self._repair_blocking)
+            changed += await run_in_thread(self._repair_more)
         except PlatformError as err:
             log.error("bridge cannot be repaired; trying again", extra=kv(err=str(err)))
             await anyio.sleep(_RETRY_S)

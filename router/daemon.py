@@ -23,12 +23,12 @@ from functools import partial
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv, setup
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import is_standby, report_unready, wait_for_activation
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.capture.device import FramePort
@@ -200,7 +200,7 @@ class Router:
             WeftError: the host cannot be used with these settings.
         """
         try:
-            await anyio.to_thread.run_sync(self._prepare_host)
+            await run_in_thread(self._prepare_host)
             async with anyio.create_task_group() as tasks:
                 if (handover := self._handover) is not None:
                     self._esp_manager.take_over(handover.data.state.connections)
@@ -259,11 +259,11 @@ class Router:
 
     async def _open(self) -> Running:
         """Set up the bridge, and open the port and the fast path."""
-        mtu = await anyio.to_thread.run_sync(self._mtu)
+        mtu = await run_in_thread(self._mtu)
         layout = self._desired_layout(_bridge_mac(self._table.name), mtu)
         port: FramePort
         if self._handover is None:
-            port = await anyio.to_thread.run_sync(open_port, layout, self._settings.buffer_bytes)
+            port = await run_in_thread(open_port, layout, self._settings.buffer_bytes)
         else:  # BridgeRepair checks the rest of the layout
             port = TapPort(HandedTap(self._handover.tap), layout.port, self._handover.data.joins)
         self._datapath.set_port_mtu(min(mtu, layout.port_mtu))
@@ -295,7 +295,7 @@ class Router:
         while not self._table.sealed:
             await self._snapshot_applied.wait()
         with suppress(PlatformError):  # the bridge's repair tries again, and reports it
-            await running.lower_mtu(await anyio.to_thread.run_sync(self._mtu))
+            await running.lower_mtu(await run_in_thread(self._mtu))
 
     def _router_only(self) -> str:
         """Return why the kernel must forward no frame; "" if it may."""
@@ -324,13 +324,13 @@ class Router:
         if reason := self._router_only():
             return without(reason)
         if table.sealed and esp_manager.ipsec is None:
-            await anyio.to_thread.run_sync(partial(esp_manager.open, remove_old=upcalls is None))
+            await run_in_thread(partial(esp_manager.open, remove_old=upcalls is None))
             if esp_manager.ipsec is None and not table.may_be_clear:
                 reason = "the network is encrypted, and the kernel has no IPsec"
                 return without(reason, lacks_ipsec=True)
         port_mtu = min(layout.mtu, layout.port_mtu)
         try:
-            kernel = await anyio.to_thread.run_sync(
+            kernel = await run_in_thread(
                 KernelPath.open, table, esp_manager, layout.port, port_mtu, host, upcalls
             )
         except PlatformError as err:

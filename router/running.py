@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
 
@@ -20,6 +19,7 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.errors import CaptureError, LocalProtocolError
 from weftnet.base.log import kv
 from weftnet.base.sdnotify import Notifier
+from weftnet.base.threads import run_in_thread
 from weftnet.capture.bridge import BridgeLayout, ensure_bridge
 from weftnet.capture.device import FramePort
 from weftnet.contract.ipc import BridgeRepaired, RouterReady, ToControl
@@ -222,11 +222,11 @@ class Running:
 
     async def close(self, *, to_successor: bool) -> None:
         """End flow cache and TAP queues; fast path and port too, unless a successor has them."""
-        await anyio.to_thread.run_sync(partial(self.flow_cache.close, to_successor=to_successor))
+        await run_in_thread(partial(self.flow_cache.close, to_successor=to_successor))
         if self._workers is not None:
-            await anyio.to_thread.run_sync(partial(self._workers.close, to_successor=to_successor))
+            await run_in_thread(partial(self._workers.close, to_successor=to_successor))
         if not to_successor:
-            await anyio.to_thread.run_sync(self._fast.close)
+            await run_in_thread(self._fast.close)
             self.port.close()
 
     def set_bridge_mac(self, mac: str) -> None:
@@ -250,7 +250,7 @@ class Running:
             self._fast.kernel.port_mtu = port_mtu
             self._fast.kernel.run_programs()
         self.announce()
-        await anyio.to_thread.run_sync(ensure_bridge, layout)
+        await run_in_thread(ensure_bridge, layout)
 
     def announce(self) -> None:
         """Notify control and systemd that the router forwards."""

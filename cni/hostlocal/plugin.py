@@ -10,10 +10,10 @@ from ipaddress import ip_interface
 from typing import Final, TypeVar
 
 import anyio
-import anyio.to_thread
 from msgspec.structs import replace
 
 from weftnet.base.errors import CniError
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.codes import Code
 from weftnet.cni.config import valid_attachments
 from weftnet.cni.fields import Address, Interface
@@ -65,7 +65,7 @@ class HostLocal:
         return replace(call, base=replace(call.base, raw={**call.base.raw, "ipam": ipam}))
 
     async def _run(self, command: Callable[[Call], _T], call: Call) -> _T:
-        return await anyio.to_thread.run_sync(command, self._seen(call), limiter=self._threads)
+        return await run_in_thread(command, self._seen(call), limiter=self._threads)
 
     async def add(self, call: Call) -> Result:
         """Allocate one address from each range set."""

@@ -18,11 +18,11 @@ from typing import Any, Final
 import anyio
 import msgspec
 from anyio.abc import TaskStatus
-from anyio.to_thread import run_sync
 from msgspec.structs import replace
 
 from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import CONFIG_LEN_MAX, decode_object
@@ -134,7 +134,7 @@ class PodmanNetworks:
         return self.references.isolated_at(subnet)
 
     async def _find_directories(self, variables: Mapping[str, str]) -> None:
-        self._directories |= await run_sync(configured_directories, self._files, variables)
+        self._directories |= await run_in_thread(configured_directories, self._files, variables)
 
     def _expect(self, name: str) -> None:
         self._note_deletions()
@@ -187,7 +187,7 @@ class PodmanNetworks:
         self._note_deletions()
         self._watch.watch(self._paths())
         missed = set(self._missed)
-        listings = await run_sync(self._list, sorted(self._directories))
+        listings = await run_in_thread(self._list, sorted(self._directories))
         readable = {name for name, directory in self._seen.items() if directory in listings}
         for name in sorted(readable | missed):
             if not _may_have(listings.values(), name):
@@ -199,7 +199,7 @@ class PodmanNetworks:
                     await self._acquire(parse_network(listing.ours[name], self.references.mapping))
                 except (CniError, ConfigError) as err:  # its next container reports this, too
                     log.warning("network not recorded", extra=kv(name=name, err=err))
-                await run_sync(self._stored.put, name, directory)
+                await run_in_thread(self._stored.put, name, directory)
                 self._seen[name] = directory
                 self._expected.discard(name)
                 self._missed.discard(name)
@@ -210,11 +210,11 @@ class PodmanNetworks:
         self._expected.discard(name)
         self._missed.discard(name)
         if name in self._seen:
-            await run_sync(self._stored.delete, name)
+            await run_in_thread(self._stored.delete, name)
             del self._seen[name]
 
     async def _refuse_removal(self, name: str) -> None:
-        listings = await run_sync(self._list, sorted(self._directories))
+        listings = await run_in_thread(self._list, sorted(self._directories))
         if any(name in listing.ours for listing in listings.values()):
             raise ConfigError(f"podman has the network \"{name}\"; run 'podman network rm {name}'")
 

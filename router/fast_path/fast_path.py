@@ -32,6 +32,7 @@ from weftnet.base.ip import Family, pack
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timers import TimerTask
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
@@ -396,7 +397,7 @@ class FastPath:
         while manager.ipsec is None:
             await self._esp_wanted.wait()
             await anyio.sleep(backoff.next_delay())
-            await anyio.to_thread.run_sync(partial(manager.open, remove_old=False))
+            await run_in_thread(partial(manager.open, remove_old=False))
             self.offer()
         await manager.watch(self.check_esp)
 

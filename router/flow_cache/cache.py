@@ -19,12 +19,12 @@ from typing import Final
 
 import anyio
 import anyio.lowlevel
-import anyio.to_thread
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import FlowCacheReport
 from weftnet.linux import tc
@@ -95,7 +95,7 @@ class FlowCache:
             active, self._active = self._active, None
             if active is not None:
                 with anyio.CancelScope(shield=True):
-                    await anyio.to_thread.run_sync(partial(active.close, to_successor=False))
+                    await run_in_thread(partial(active.close, to_successor=False))
 
     def restart(self, fast: FastPath) -> None:
         """Begin again with a fast path that was opened later, whose maps the programs share."""
@@ -108,7 +108,7 @@ class FlowCache:
         while True:
             try:
                 with anyio.CancelScope(shield=True):  # what is open must reach close()
-                    maps = await anyio.to_thread.run_sync(self._load)
+                    maps = await run_in_thread(self._load)
                     self._active = _Active(
                         maps, self._fast, self._bridge, self._port, self._vxlan_port
                     )
@@ -123,7 +123,7 @@ class FlowCache:
     async def _step_aside(self) -> None:
         log.info("no flow cache", extra=kv(reason=self.reason))
         with suppress(PlatformError):
-            await anyio.to_thread.run_sync(remove_leftovers, self._bridge, self._vxlan_port)
+            await run_in_thread(remove_leftovers, self._bridge, self._vxlan_port)
 
     def _load(self) -> FlowMaps:
         # containers of one host need no fast path
@@ -263,7 +263,7 @@ class _Active:
             update = partial(self.devices.update, links=self._links, filters=self._filters)
             self._links = self._filters = self._routes = False
             try:
-                await anyio.to_thread.run_sync(update, neighbours)
+                await run_in_thread(update, neighbours)
             except PlatformError as err:
                 log.warning("flow cache: devices not read", extra=kv(err=str(err)))
                 self._links = self._filters = self._routes = True

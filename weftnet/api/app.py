@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from urllib.parse import quote
 
 import anyio
-import anyio.to_thread
 import msgspec
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
@@ -51,6 +50,7 @@ from weftnet.api.views import report, status
 from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
+from weftnet.base.threads import run_in_thread
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
 
@@ -268,7 +268,7 @@ def _report_handler(observe: Observe) -> Endpoint:
         template = Template(formats[0])
         data = report.for_template(await observe(MACS_MAX))
         try:
-            return text_response(await anyio.to_thread.run_sync(template.render, data))
+            return text_response(await run_in_thread(template.render, data))
         except RenderError as err:  # Weave Net gives the client no more detail
             raise RenderError("error during template execution") from err
 

@@ -22,7 +22,6 @@ from collections.abc import Mapping
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from starlette.datastructures import Headers
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import PlainTextResponse
@@ -30,6 +29,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from weftnet.api.caller import caller_in
 from weftnet.api.views.printable import printable
+from weftnet.base.threads import run_in_thread
 
 BODY_LEN_MAX: Final = 64 * 1024
 BODY_TIMEOUT_S: Final = 10.0
@@ -81,7 +81,7 @@ class Guard:
         if self._group is None:
             return False
         # the list of users may be on a remote server, which takes time
-        return self._group in await anyio.to_thread.run_sync(_groups_of, caller.user)
+        return self._group in await run_in_thread(_groups_of, caller.user)
 
 
 async def may_change(request: Request) -> bool:

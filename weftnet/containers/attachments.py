@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Final
 
 import anyio
 import anyio.lowlevel
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 

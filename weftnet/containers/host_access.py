@@ -7,8 +7,8 @@ from functools import partial
 from typing import Final, ParamSpec, TypeVar
 
 import anyio
-import anyio.to_thread
 
+from weftnet.base.threads import run_in_thread
 from weftnet.containers.interfaces import Attacher
 from weftnet.host.files import HostFiles
 
@@ -36,4 +36,4 @@ class HostAccess:
         At most :data:`CONCURRENCY` such functions run at the same time.
         """
         call = partial(function, *args, **kwargs)
-        return await anyio.to_thread.run_sync(call, limiter=self._limiter)
+        return await run_in_thread(call, limiter=self._limiter)

@@ -18,11 +18,11 @@ from functools import partial
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import SocketListener
 
 from weftnet.base.errors import WeftError, first_error
 from weftnet.base.sdnotify import Notifier
+from weftnet.base.threads import run_in_thread
 from weftnet.control.control import Control, Part
 from weftnet.control.http_servers import HttpServers
 from weftnet.control.run_lock import RunLock
@@ -91,7 +91,7 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
                     await part.stop()
             tasks.cancel_scope.cancel()
         if control.link.core.ready is None:  # weft launch stops the router first
-            await anyio.to_thread.run_sync(delete_flows, options.port)
+            await run_in_thread(delete_flows, options.port)
         control.stopped()
 
 

@@ -32,7 +32,6 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.api.node_view import FloodsView
@@ -40,6 +39,7 @@ from weftnet.base.address_plan import PREFIX_BITS, AddressPlan
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import NAME_LEN, PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
@@ -167,7 +167,7 @@ class JoinedGroups:
             records = [
                 each for each in self._attachments.registry.records if each.bridge == self._bridge
             ]
-            found = await anyio.to_thread.run_sync(self._read, records, self._other_ports())
+            found = await run_in_thread(self._read, records, self._other_ports())
             if not self._outdated.is_set():
                 self._listed = found
                 self._on_change()

@@ -18,9 +18,9 @@ from functools import partial
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import NetlinkError, PlatformError
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
 from weftnet.linux import network_addresses, openvswitch
@@ -67,8 +67,8 @@ async def remove(bridge: str, keep: Keep = Keep.NOTHING) -> list[str]:
     """Remove what a node has created for a bridge, like :func:`clean` but on an event loop."""
     # links before rules: without its rules, Weave Net's datapath would forward frames unencrypted
     steps: list[Callable[[], Awaitable[list[str]]]] = [
-        partial(anyio.to_thread.run_sync, _remove_flow_filters, bridge),
-        partial(anyio.to_thread.run_sync, _remove_links, bridge, keep),
+        partial(run_in_thread, _remove_flow_filters, bridge),
+        partial(run_in_thread, _remove_links, bridge, keep),
         partial(remove_rules, bridge, keep_zone=Keep.ZONE in keep),
     ]
     if bridge == DEFAULT_BRIDGE and Keep.WEAVE_NET not in keep:  # its rules do not name a bridge

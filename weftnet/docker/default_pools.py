@@ -15,11 +15,10 @@ from contextlib import suppress
 from ipaddress import IPv6Network, ip_network
 from typing import Final
 
-from anyio.to_thread import run_sync
-
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Network
 from weftnet.base.resolv_conf import parse_resolver
+from weftnet.base.threads import run_in_thread
 from weftnet.docker.engine import DefaultPool, Engine, Info
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import host_routes
@@ -51,7 +50,11 @@ class DefaultPools:
         found = {each for each in subnets if any(pool.has(each) for pool in pools)}
         major = info.server_version.partition(".")[0]
         if major.isdecimal() and int(major) >= _FIRST_FREE_FROM:
-            taken = [*await self._engine.subnets(), *await run_sync(self._reserved), *self._recent]
+            taken = [
+                *await self._engine.subnets(),
+                *await run_in_thread(self._reserved),
+                *self._recent,
+            ]
             found = {one for one in found if one.version == 6 or is_first_free(one, pools, taken)}
         self._recent.extend(each for each in found if each not in self._recent)
         return found

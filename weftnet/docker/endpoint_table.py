@@ -13,9 +13,9 @@ from ipaddress import IPv4Address, IPv6Address, IPv6Interface
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
+from weftnet.base.threads import run_in_thread
 from weftnet.containers.records import Attachment
 from weftnet.docker.messages import EndpointOptions, PortBinding
 from weftnet.docker.ports import Forward
@@ -170,7 +170,7 @@ class EndpointTable:
         async with self._lock:
             for port in list(self._unsaved):
                 setup = self._setup_of(port)
-                await anyio.to_thread.run_sync(self._write, port, setup)
+                await run_in_thread(self._write, port, setup)
                 if self._setup_of(port) == setup:
                     self._unsaved.discard(port)
 

@@ -19,12 +19,12 @@ from typing import Any, Final, TypeVar
 from urllib.parse import quote
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import WeftError
 from weftnet.base.http_request import Response
 from weftnet.base.ip import Network
+from weftnet.base.threads import run_in_thread
 from weftnet.containers.runtimes.api_client import request
 from weftnet.containers.runtimes.description import Description, read_description
 from weftnet.docker.messages import DRIVERS
@@ -229,7 +229,7 @@ class Engine:
     async def _in_thread(self, call: Callable[[], _T], *, waits: bool) -> _T:
         """Run a call; those that may wait for a container's start leave threads to the others."""
         limiter = self._waiting if waits else None
-        return await anyio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=limiter)
+        return await run_in_thread(call, abandon_on_cancel=True, limiter=limiter)
 
     def _create(self, spec: NetworkSpec) -> None:
         # before API 1.44, Docker makes a second network of the same name unless asked to check

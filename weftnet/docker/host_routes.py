@@ -15,10 +15,10 @@ from ipaddress import IPv6Address, IPv6Interface, IPv6Network
 from typing import Final
 
 import anyio
-from anyio.to_thread import run_sync
 
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.host.service import HostService
 from weftnet.linux.addresses import list_addresses
@@ -47,7 +47,7 @@ class HostRoutes:
 
     async def next_hop(self) -> IPv6Address | None:
         """Make the host forward IPv6, and return its link-local address; None if it cannot."""
-        return await run_sync(self._next_hop) if self._host.settings.filters_packets else None
+        return await run_in_thread(self._next_hop) if self._host.settings.filters_packets else None
 
     async def reconcile(self) -> None:
         """Add and delete routes; a route follows the rules that close its subnet to others."""
@@ -57,7 +57,7 @@ class HostRoutes:
                     self._host.add_outbound(each.network for each in new)
                     await self.apply_rules()
                 self._applied = None
-                await run_sync(self._set_routes, wanted)
+                await run_in_thread(self._set_routes, wanted)
                 self._applied = wanted
 
     async def apply_rules(self) -> None:

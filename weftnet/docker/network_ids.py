@@ -15,11 +15,11 @@ from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base import ip
 from weftnet.base.errors import ConfigError, NoAddressError, WeftError
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -236,7 +236,7 @@ class Networks:
         for info in listed:
             await self.learn(info)
         if self._is_unlisted:
-            await anyio.to_thread.run_sync(self._state.forget_setting, _UNLISTED)
+            await run_in_thread(self._state.forget_setting, _UNLISTED)
             self._is_unlisted = False
         for ident in settled - {each.id for each in listed}:
             await self._forget(ident)
@@ -332,12 +332,12 @@ class Networks:
                 )
 
     async def _store(self, ident: str, network: Network) -> None:
-        await anyio.to_thread.run_sync(self._stored.put, ident, network)
+        await run_in_thread(self._stored.put, ident, network)
         self._known[ident] = network
 
     async def _forget(self, ident: str) -> None:
         async with self._writing:
             if ident in self._known:
-                await anyio.to_thread.run_sync(self._stored.delete, ident)
+                await run_in_thread(self._stored.delete, ident)
                 del self._known[ident]
                 self._refusals.pop(ident, None)

@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Family, Network
+from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract import flow_cache
 from weftnet.contract.docker import DriverView
@@ -141,7 +141,7 @@ async def _is_before_launch(options: DoctorOptions) -> bool:
     if options.node is not None:
         return False
     try:
-        if await anyio.to_thread.run_sync(bridges.read, options.bridge) is None:
+        if await run_in_thread(bridges.read, options.bridge) is None:
             return True
         return await nft.list_table(Family.IPV4.nft, ruleset.table_name(options.bridge)) is None
     except PlatformError:  # another check reports it
@@ -234,7 +234,7 @@ def _kernel_tables() -> Iterator[Check]:
 
 async def _bridge(options: DoctorOptions) -> list[Check]:
     name = options.bridge
-    state = await anyio.to_thread.run_sync(bridges.read, name)
+    state = await run_in_thread(bridges.read, name)
     if state is None:
         return [Check("bridge", OK, f"there is no {name} yet; the router makes it")]
     if state.kind != "bridge":
@@ -322,7 +322,7 @@ async def _predecessor(_: DoctorOptions) -> list[Check]:
     Its bridge and the links of its containers stay in use.
     """
     name = "predecessor"
-    found = await anyio.to_thread.run_sync(bridges.predecessor)
+    found = await run_in_thread(bridges.predecessor)
     remedy = "stop Weave Net, then weft launch --adopt, once; containers stay attached"
     left = [PORT] if found.pair and found.other_end != PACKET_END else []
     left += [FAST_DATAPATH] if found.datapath else []
@@ -392,7 +392,7 @@ async def _table(bridge: str, family: Family) -> Check:
 async def _forward_policy(options: DoctorOptions) -> list[Check]:
     """Check what others drop, for the node's bridge and for those that it gave a gateway."""
     name = "forward policy"
-    given = await anyio.to_thread.run_sync(_bridges_with_gateway)
+    given = await run_in_thread(_bridges_with_gateway)
     with_ipv6 = Family.IPV6 in options.plan.families
     backend = third_party.Backend.of(os.environ)
     found: dict[third_party.Blocker, None] = {}
@@ -403,7 +403,7 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
             detail = f"it has {bridge} in its zone {zone}, which may refuse traffic"
             remedy = firewalld.command(bridge, "change")
             found[third_party.Blocker("firewalld", detail, remedy, Scope.PARTIAL)] = None
-    if with_ipv6 and (state := await anyio.to_thread.run_sync(bridges.read, options.bridge)):
+    if with_ipv6 and (state := await run_in_thread(bridges.read, options.bridge)):
         is_exposed = Family.IPV6 in map(Family.of, state.addresses)
         found |= dict.fromkeys(() if is_exposed else await reverse_path.find_filters())
     if not found:
@@ -419,7 +419,7 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
 
 async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:
     """Describe the network on a bridge; a running node knows its range best."""
-    state = await anyio.to_thread.run_sync(bridges.read, bridge)
+    state = await run_in_thread(bridges.read, bridge)
     networks = [each.network for each in state.addresses] if state else []
     if bridge == options.bridge:
         running = ((options.node or {}).get("IPAM") or {}).get("Range")
@@ -457,7 +457,7 @@ async def _weave_net(_: DoctorOptions) -> list[Check]:
 
 
 async def _overlap(options: DoctorOptions) -> list[Check]:
-    routes = await anyio.to_thread.run_sync(third_party_routes, options.bridge)
+    routes = await run_in_thread(third_party_routes, options.bridge)
     checks = []
     for range_ in options.plan.ranges(options.range_):
         try:

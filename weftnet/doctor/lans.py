@@ -8,9 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-import anyio.to_thread
-
 from weftnet.base.ip import Family
+from weftnet.base.threads import run_in_thread
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.host.firewall import advertisements, bridge_table, direct_access, ruleset
@@ -34,7 +33,7 @@ async def examine_lans(overlay: Overlay, reported: Sequence[NodeWarning] | None)
     """
     bridge = overlay.bridge
     ports = BridgePorts(bridge)
-    await anyio.to_thread.run_sync(ports.refresh, None)
+    await run_in_thread(ports.refresh, None)
     if not ports.index:
         return []
     lans = [each for each in ports.ports.values() if each.role is not Role.GUEST]

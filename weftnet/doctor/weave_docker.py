@@ -14,10 +14,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.http_request import RequestError, ServerDownError, request
+from weftnet.base.threads import run_in_thread
 from weftnet.doctor.check import OK, WARN, Check
 from weftnet.host.files import HostFiles
 from weftnet.options.node import ControlOptions
@@ -189,5 +189,5 @@ def find_dependents(options: ControlOptions) -> list[str]:
 
 async def log_dependents(options: ControlOptions) -> None:
     """Log the findings. The start must not wait for this: at boot, Docker waits for the node."""
-    for line in await anyio.to_thread.run_sync(find_dependents, options, abandon_on_cancel=True):
+    for line in await run_in_thread(find_dependents, options, abandon_on_cancel=True):
         log.warning(line)

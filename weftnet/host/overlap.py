@@ -14,10 +14,10 @@ from ipaddress import IPv4Address, IPv4Interface, ip_network
 from typing import Final
 
 import msgspec
-from anyio.to_thread import run_sync
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Interface, Network
+from weftnet.base.threads import run_in_thread
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
 from weftnet.linux.links import all_links
@@ -132,7 +132,7 @@ async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network])
         OverlapError: it overlaps.
         NetlinkError: netlink failed.
     """
-    if route := find_overlap(subnet, await run_sync(third_party_routes, bridge), allowed):
+    if route := find_overlap(subnet, await run_in_thread(third_party_routes, bridge), allowed):
         by = f" by {route.device}" if route.device else ""
         raise OverlapError(
             f"the subnet {subnet} overlaps this host's route to {route.network}{by}",

@@ -18,7 +18,6 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
@@ -27,6 +26,7 @@ from weftnet.base.errors import ConfigError, NetlinkError, NftError, PlatformErr
 from weftnet.base.ip import Family, Interface, Network
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.networks import NamedNetwork
@@ -517,9 +517,9 @@ class HostService:
         try:
             table = ruleset.table_name(self.settings.bridge)
             ports = BridgePorts(self.settings.bridge)
-            await anyio.to_thread.run_sync(ports.refresh, None)
+            await run_in_thread(ports.refresh, None)
             self._other_ports = list(ports.ports.values())
-            state = await anyio.to_thread.run_sync(bridges.read, self.settings.bridge)
+            state = await run_in_thread(bridges.read, self.settings.bridge)
             present = () if state is None else state.addresses
             plain: list[str] = []
             for family in {Family.IPV4, *map(Family.of, present)}:
@@ -537,7 +537,7 @@ class HostService:
         while True:
             timeout_s = _CHECK_MAX_S
             try:
-                self.addresses.set_bridge(await anyio.to_thread.run_sync(self._repair_bridge))
+                self.addresses.set_bridge(await run_in_thread(self._repair_bridge))
                 if links_changed:
                     self.links_changed.emit()
                     links_changed = False
@@ -592,7 +592,7 @@ class HostService:
 
     async def _refuse_advertisements(self) -> None:
         try:
-            await anyio.to_thread.run_sync(bridges.refuse_advertisements_by, self._stacked)
+            await run_in_thread(bridges.refuse_advertisements_by, self._stacked)
         except NetlinkError as err:
             log.warning("router advertisements not refused", extra=kv(err=str(err)))
 

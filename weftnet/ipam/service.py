@@ -32,7 +32,6 @@ from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
@@ -49,6 +48,7 @@ from weftnet.base.errors import (
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import events
@@ -574,7 +574,7 @@ class IpamService:
         change = self.allocator.take_change()
         if change is not None:
             try:
-                await anyio.to_thread.run_sync(self._store.commit, change, limiter=self._threads)
+                await run_in_thread(self._store.commit, change, limiter=self._threads)
             except WeftError as err:
                 self._not_stored(str(err))
             except BaseException:

@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
@@ -28,6 +27,7 @@ from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute, free_ranges, is_allowed, third_party_routes
 from weftnet.ipam.status import IpamStatus
@@ -132,10 +132,10 @@ class RangeCheck:
             return
         now = anyio.current_time()
         try:
-            tables = await anyio.to_thread.run_sync(self._read_tables)
+            tables = await run_in_thread(self._read_tables)
             if tables != self._tables or now - self._listed_at > _RELIST_S:
                 self._tables, self._listed_at = tables, now
-                self._routes = await anyio.to_thread.run_sync(third_party_routes, self._bridge)
+                self._routes = await run_in_thread(third_party_routes, self._bridge)
         except (OSError, PlatformError) as err:
             log.debug("cannot read routes", extra=kv(err=err))
 

@@ -13,13 +13,13 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
 from weftnet.contract.members import Member, MembersView, Role
@@ -212,7 +212,7 @@ class ClusterKeys:
                 self._urgent.clear()
                 try:
                     cached = self.roster.cached
-                    await anyio.to_thread.run_sync(_write, self._store, cached)
+                    await run_in_thread(_write, self._store, cached)
                 except ConfigError:  # a full disk is reported elsewhere
                     self._unstored.set()
                     await anyio.sleep(_POLL_S)

@@ -25,7 +25,6 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
@@ -34,6 +33,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -259,7 +259,7 @@ class NodeGate:
             await self._wants_saving.wait()
             if (known := self._rule.known) != self._stored:
                 try:
-                    await anyio.to_thread.run_sync(_write, self._store, known)
+                    await run_in_thread(_write, self._store, known)
                     self._stored = known
                 except ConfigError:  # a full disk is reported elsewhere
                     self._wants_saving.set()

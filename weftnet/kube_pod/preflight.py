@@ -14,11 +14,11 @@ from ipaddress import IPv4Network
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.api.http_addr import parse_group, parse_http_addrs
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ConfigError, OptionError
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.install import plugin_directory
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.identity import parse_name
@@ -123,7 +123,7 @@ class Preflight:
         running = await read_report(options.http_addr)
         was_encrypted = running is not None and running.router.encryption
         try:
-            await anyio.to_thread.run_sync(self._files.check)
+            await run_in_thread(self._files.check)
             check_password(options, self._password, was_encrypted=was_encrypted)
         except ConfigError as err:
             return in_pod_terms(str(err))

@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.api.node_view import Observe
@@ -27,6 +26,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.cni.codes import Code
 from weftnet.cni.install import plugin_directory
@@ -156,7 +156,7 @@ class KubeService:
             await self._setup.run()
             while True:
                 await anyio.sleep(_POLL_S)
-                await anyio.to_thread.run_sync(self._files.repair)
+                await run_in_thread(self._files.repair)
                 await self._range_check.refresh()
 
     async def admit(self) -> None:
@@ -362,7 +362,7 @@ class PodNetworkSetup:
         return ""
 
     async def _write(self) -> str:
-        await anyio.to_thread.run_sync(self._files.write)
+        await run_in_thread(self._files.write)
         return ""
 
 
@@ -424,7 +424,7 @@ class ClusterMember:
     async def store_members(self, members: list[Member]) -> None:
         """Store the members for the next run. Raises ConfigError."""
         text = msgspec.json.encode(members).decode()
-        await anyio.to_thread.run_sync(self._store.set_setting, _MEMBERS, text)
+        await run_in_thread(self._store.set_setting, _MEMBERS, text)
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""

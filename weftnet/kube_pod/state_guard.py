@@ -25,13 +25,13 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.files import sync_directory
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.cni import install
 from weftnet.cni.readiness import LastReady
 from weftnet.cni.service import CNI_SOCKET
@@ -161,7 +161,7 @@ class StateGuard:
                 verdict = await check_owner(self._api, self._settings.node, stored)
                 owner = stored if verdict.foreign and stored else verdict.owner
                 if (record := _Record(owner, verdict.foreign)) != self._record:
-                    await anyio.to_thread.run_sync(_save, store, record)
+                    await run_in_thread(_save, store, record)
                     self._record = record
             except (ApiError, ConfigError) as err:
                 self._problem = str(err)

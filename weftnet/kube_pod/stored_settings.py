@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
@@ -26,6 +25,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.password import OLD_VARIABLE, VARIABLE, Password, take_password
@@ -120,7 +120,7 @@ class StoredSettings:
         """Follow the volumes until cancelled."""
         while self._box is not None or _SETTINGS_DIR in self._environ:
             await anyio.sleep(_POLL_S)
-            if password := await anyio.to_thread.run_sync(self.check, time.monotonic()):
+            if password := await run_in_thread(self.check, time.monotonic()):
                 log.info("passwords changed", extra=kv(accepts_old=password.old is not None))
                 change_password(password)
 

@@ -13,12 +13,12 @@ from ipaddress import ip_address, ip_network
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.contract.members import (
     TOKEN_SHOWN_LEN,
     Invite,
@@ -219,8 +219,8 @@ class MemberCommands:
     async def _found(self, keyless: Keyless) -> str:
         """Make a root key and a list with this host as its admin; return the key's file."""
         files, options, root = self._service.files, self._mesh.options, PrivateKey.generate()
-        key = await anyio.to_thread.run_sync(storage.load_key, files)
-        await anyio.to_thread.run_sync(key_files.write, files.root(root.public), root.to_pem())
+        key = await run_in_thread(storage.load_key, files)
+        await run_in_thread(key_files.write, files.root(root.public), root.to_pem())
         admin = Host.of(options.name, options.nick, key.public)
         history, roster = self._service.history, self._service.roster
         history = history if roster is None else history.with_network(roster.list.network)
@@ -385,7 +385,7 @@ class MemberCommands:
                 "--root-key FILE' on any member, then 'weft invite' there, and its command here"
             )
         path = self._service.files.root(self._roster.list.network)
-        content = pem.encode() if pem else await anyio.to_thread.run_sync(key_files.read, path)
+        content = pem.encode() if pem else await run_in_thread(key_files.read, path)
         if content is None:
             raise ConfigError(
                 f"the root key is not on this host; give its file, {path.name}, with --root-key. "

@@ -16,11 +16,11 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import ConfigError, NotAMemberError, RemoteProtocolError
 from weftnet.base.ip import join_host_port, split_host_port
 from weftnet.base.text import list_some
+from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.crypto.host_key import PrivateKey
 from weftnet.members import storage
@@ -258,7 +258,7 @@ class JoinClient:
                 response = await self._ask(session)
                 if response.needs_new_key and not self._has_new_key:
                     self._has_new_key = True
-                    self._key = await anyio.to_thread.run_sync(storage.make_next_key, self._files)
+                    self._key = await run_in_thread(storage.make_next_key, self._files)
                     return
                 if response.refusal:
                     raise ConfigError(f"--join: {response.refusal}")
@@ -276,7 +276,7 @@ class JoinClient:
         # an inviter of release 0.4 admits the host at once, and has no settings
         response = await session.ask(request(nick=self._host.nick, is_dry_run=True))
         if response.is_dry_run:
-            await anyio.to_thread.run_sync(self._check, response.settings)
+            await run_in_thread(self._check, response.settings)
             return await session.ask(request(nick=self._host.nick))
         return response
 

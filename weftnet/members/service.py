@@ -19,11 +19,11 @@ from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple, Protocol
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import ConfigError, RemoteProtocolError, StartRefusedError
 from weftnet.base.log import UNLIMITED, kv
 from weftnet.base.names import PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined, MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -193,7 +193,7 @@ class MemberService:
 
     async def replace(self, stored: Stored) -> None:
         """Store another key or another network's list, and use it. Raises ConfigError."""
-        await anyio.to_thread.run_sync(storage.save_with_key, self.files, stored)
+        await run_in_thread(storage.save_with_key, self.files, stored)
         self._write_error = ""
         self._use(stored)
 
@@ -228,7 +228,7 @@ class MemberService:
                     await self._note(token)
                 return Joined(applied=False)
             async with self.lock:
-                key = await anyio.to_thread.run_sync(storage.load_joining_key, self.files)
+                key = await run_in_thread(storage.load_joining_key, self.files)
             mesh = self.node.mesh
             routes = Routes(peers, mesh.host, mesh.divert, self._through_mesh(token.peer))
             client = JoinClient(token, host, self.files, routes, self.node.check)
@@ -359,7 +359,7 @@ class MemberService:
         self._unstored.set()
 
     async def _save(self, state: Stored) -> None:
-        await anyio.to_thread.run_sync(storage.save, self.files, state)
+        await run_in_thread(storage.save, self.files, state)
         self.invitations, self.history = state.invitations, state.history
         self._stored, self._write_error = state.members, ""
 
@@ -387,7 +387,7 @@ class MemberService:
     async def _store(self) -> MemberList | None:
         """Store a changed list, ended tokens, or the first list that a peer sent; return that."""
         if self.roster is None and self._offered is not None:
-            key = await anyio.to_thread.run_sync(storage.load_key, self.files)
+            key = await run_in_thread(storage.load_key, self.files)
             await self.replace(Stored(key, self._offered))
             log.info("the network has begun to use host keys")
         self._offered = None

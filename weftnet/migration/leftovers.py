@@ -30,10 +30,10 @@ from contextlib import closing, suppress
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import NetlinkError, NftError, PlatformError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.host.firewall.ruleset import LOCAL_SET
 from weftnet.linux import netlink as nl
@@ -268,7 +268,7 @@ async def find_rules() -> list[str]:
     """
     found = [f"rules in {tool}" for tool, _ in await _tools_with_rules()]
     found += [f"rules in table ip {table}, by nft" for table in await _moved_tables()]
-    return found + [f"ipset {name}" for name in await anyio.to_thread.run_sync(_sets)]
+    return found + [f"ipset {name}" for name in await run_in_thread(_sets)]
 
 
 async def may_have_rules() -> bool:
@@ -282,7 +282,7 @@ async def may_have_rules() -> bool:
 async def remove_rules(bridge: str) -> list[str]:
     """Remove Weave Net's rules and ipsets; describe them. Raises as :func:`find_rules`."""
     removed = await _remove_chains(bridge, CHAIN_PREFIX)
-    return removed + [f"ipset {name}" for name in await anyio.to_thread.run_sync(_remove_sets)]
+    return removed + [f"ipset {name}" for name in await run_in_thread(_remove_sets)]
 
 
 async def _remove_chains(bridge: str, prefix: str) -> list[str]:
@@ -392,7 +392,7 @@ async def remove_ipsec(bridge: str, *, with_rules: bool = True) -> list[str]:
     """
     pairs = await _ipsec_pairs() if with_rules else set()
     removed = await _remove_chains(bridge, IPSEC_PREFIX) if with_rules else []
-    return removed + await anyio.to_thread.run_sync(_remove_state, pairs)
+    return removed + await run_in_thread(_remove_state, pairs)
 
 
 def _remove_state(pairs: Set[frozenset[str]]) -> list[str]:

@@ -16,12 +16,12 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
 
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -176,7 +176,7 @@ class Listeners:
         """Report new servers on port 53. The kernel has no event, so queries trigger a check."""
         while await self._queried.wait() and self._redirects:
             with suppress(OSError):
-                others = await anyio.to_thread.run_sync(udp_listeners, PORT)
+                others = await run_in_thread(udp_listeners, PORT)
                 if others.keys() != self._is_published.keys():
                     on_change()
             await anyio.sleep(_CHECK_S)
@@ -196,7 +196,7 @@ class Listeners:
     async def _redirect(
         self, hosts: list[str], own: Collection[str], tasks: TaskGroup
     ) -> dict[Address, OSError]:
-        taken = await anyio.to_thread.run_sync(self._taken) if hosts else set()
+        taken = await run_in_thread(self._taken) if hosts else set()
         errors: dict[Address, OSError] = {}
         served: dict[Address, list[str]] = {}
         for host in hosts:
@@ -211,7 +211,7 @@ class Listeners:
             Redirect(tuple(each), PORT, address[0], self._running[address].server.ports)
             for address, each in served.items()
         ]
-        await anyio.to_thread.run_sync(self._apply, redirects)
+        await run_in_thread(self._apply, redirects)
         self._keep_only(served)
         return errors
 

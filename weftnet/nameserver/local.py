@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
 
@@ -18,6 +17,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.linux.devices import index_of
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain, is_hostname
@@ -107,7 +107,7 @@ class LocalNames:
         """Return whether a container runs; None if that is unknown."""
         if ident in self._host.attached():
             return True
-        return await anyio.to_thread.run_sync(self._host.runs, ident)
+        return await run_in_thread(self._host.runs, ident)
 
     async def name_container(self, ident: str, names: Iterable[str]) -> None:
         """Give an attached container these names, of which the first is its own."""
@@ -194,7 +194,7 @@ class LocalNames:
 
     async def _decide(self, ident: str) -> None:
         """Find the names of a container for which none were given."""
-        names = await anyio.to_thread.run_sync(self._host.names_of, ident)
+        names = await run_in_thread(self._host.names_of, ident)
         self._undecided.discard(ident)
         if ident not in self._registry:
             await self.name_container(ident, names)
@@ -210,7 +210,7 @@ class LocalNames:
         async with self._saving:
             changes = self._registry.take_changes()
             try:
-                await anyio.to_thread.run_sync(self._store.save, changes)
+                await run_in_thread(self._store.save, changes)
             except ConfigError:
                 self._registry.mark_unsaved(changes)
                 raise

@@ -17,7 +17,6 @@ from ipaddress import ip_address
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup
 from msgspec.structs import replace
@@ -26,6 +25,7 @@ from weftnet.base.errors import ConfigError, NetlinkError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description, Joined
@@ -277,7 +277,7 @@ class NamespaceServers:
             async with anyio.create_task_group() as tasks, contextlib.AsyncExitStack() as server:
                 tasks.start_soon(_relay, events, space.changed)
                 while await space.changed.wait():
-                    gateways, has_outbound = await anyio.to_thread.run_sync(
+                    gateways, has_outbound = await run_in_thread(
                         lambda: (_gateways(netns, bridge), netns.run(_has_default_route))
                     )
                     space.joined = [Joined("", (each,), not has_outbound) for each in gateways]
@@ -317,18 +317,18 @@ class NamespaceServers:
 async def _serving(
     space: _Namespace, behind: DockersResolver | PodmansResolver, resolvers: list[str]
 ) -> AsyncIterator[None]:
-    server = await anyio.to_thread.run_sync(EmbeddedDns, behind, resolvers)
+    server = await run_in_thread(EmbeddedDns, behind, resolvers)
     try:
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(server.run)
             space.served.set()
             if space.is_running:  # a client that keeps its socket would keep its earlier server
-                await anyio.to_thread.run_sync(behind.netns.run, partial(delete_flows, PORT))
+                await run_in_thread(behind.netns.run, partial(delete_flows, PORT))
             yield
             tasks.cancel_scope.cancel()
     finally:
         with anyio.CancelScope(shield=True):
-            await anyio.to_thread.run_sync(server.close)
+            await run_in_thread(server.close)
 
 
 def _reason(error: BaseException) -> str:

@@ -25,13 +25,13 @@ from ipaddress import IPv4Interface, IPv4Network
 from typing import Any, Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.ip import Family, Interface, Network, join_host_port
 from weftnet.base.names import PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -373,9 +373,7 @@ class NameService:
         """Find the addresses from which containers of ``weft attach`` query Docker's bridge."""
         read = self.namespaces.bridged_addresses
         found = {
-            each: self._bridged[each]
-            if each in self._bridged
-            else await anyio.to_thread.run_sync(read, each)
+            each: self._bridged[each] if each in self._bridged else await run_in_thread(read, each)
             for each in self._scopes.records()
             if not each.memo
             and not is_of_docker_driver(each)
@@ -392,7 +390,7 @@ class NameService:
             channel.topology_changed()
         self._clients.links_changed()
         bridges = self._settings.bridges
-        found = await anyio.to_thread.run_sync(partial(addresses_of, bridges))
+        found = await run_in_thread(partial(addresses_of, bridges))
         exposed = found.get(bridges[0], [])
         await self.local.sync({int(address) for address in exposed}, tasks)
         has_prefix = self._settings.plan.prefix is not None
@@ -404,7 +402,7 @@ class NameService:
             ]
             for name in bridges
         ]
-        marked = await anyio.to_thread.run_sync(network_addresses.read, bridges[0])
+        marked = await run_in_thread(network_addresses.read, bridges[0])
         self._on_networks = [str(each.ip) for each in sorted(marked, key=int)]
         default = [
             (host, PORT) for hosts in (*self._on_bridges, self._on_networks) for host in hosts

@@ -11,13 +11,13 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import AllocationError, ConfigError
 from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.features import Feature
 from weftnet.contract.networks import DEFAULT_NETWORK, Endpoint, NamedNetwork, NetworkRequest
@@ -365,7 +365,7 @@ class NetworkService:
         if self._store is not None and (changes or self._is_unsaved()):
             records, table.unsaved = table.unsaved, {}
             try:
-                await anyio.to_thread.run_sync(self._store.save, changes, records, earlier)
+                await run_in_thread(self._store.save, changes, records, earlier)
             except BaseException:
                 table.unsaved = records | table.unsaved
                 raise

@@ -23,12 +23,12 @@ from typing import Final, Protocol
 
 import anyio
 import anyio.from_thread
-import anyio.to_thread
 from msgspec.structs import replace
 
 from weftnet.base.errors import NetlinkError, WeftError
 from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.linux import tcp_abort
 from weftnet.linux.addresses import host_addresses
@@ -226,7 +226,7 @@ class Revoker:
             if self._awaits_addresses:
                 self.notify(None)
             try:
-                cpu_s = await anyio.to_thread.run_sync(self._timed_sweep, changed)
+                cpu_s = await run_in_thread(self._timed_sweep, changed)
             except NetlinkError as err:
                 log.warning("cannot end denied connections, will retry", extra=kv(err=str(err)))
                 self.notify(None)

@@ -22,7 +22,6 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from anyio.abc import TaskStatus
 
@@ -30,6 +29,7 @@ from weftnet.base.errors import NetlinkError, NftError, WeftError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.warnings import NodeWarning
 from weftnet.host import bridge as bridges
@@ -522,7 +522,7 @@ class PolicyService:
         while True:
             await self._enforcer.probe_missing()
             try:
-                found = await anyio.to_thread.run_sync(bridges.read, self._settings.bridge)
+                found = await run_in_thread(bridges.read, self._settings.bridge)
             except NetlinkError as err:
                 log.debug("cannot read the bridge", extra=kv(err=str(err)))
                 found = None

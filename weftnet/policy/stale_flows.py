@@ -18,10 +18,10 @@ from functools import partial
 from typing import Final, TypeVar
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.ip import unpack
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.linux.packet_filter.conntrack import delete_address_flows, flow_addresses
 from weftnet.policy.knowledge.pod_addresses import PodRef
@@ -183,4 +183,4 @@ async def _timed(work: Callable[[], _T]) -> tuple[_T, float]:
         begun_s = time.thread_time()
         return work(), time.thread_time() - begun_s
 
-    return await anyio.to_thread.run_sync(run)
+    return await run_in_thread(run)

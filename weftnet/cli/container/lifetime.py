@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import WeftError
+from weftnet.base.threads import run_in_thread
 from weftnet.cli import client
 from weftnet.cli.container.installation import HOST, REMOVE, RETIRED
 from weftnet.cli.launch.supervisor import Child
@@ -47,7 +47,7 @@ async def run(arguments: Sequence[str]) -> int:
                     break
                 if node is not None:
                     node.signal(signum)
-            await anyio.to_thread.run_sync(_outlive_containers, abandon_on_cancel=True)
+            await run_in_thread(_outlive_containers, abandon_on_cancel=True)
             tasks.cancel_scope.cancel()
         if node is None:
             return 0

@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import ConfigError, PlatformError, WeftError
 from weftnet.base.files import exists
+from weftnet.base.threads import run_in_thread
 from weftnet.containers.liveness.core import Observation, Rule, State
 from weftnet.containers.liveness.service import Liveness, Source, Subscriber
 from weftnet.containers.liveness.sources import inspect
@@ -115,7 +115,7 @@ class OriginWatch:
 
     async def observe(self, origin: Origin, ident: str) -> Observation:
         """Run :meth:`Origin.observe` in a thread."""
-        return await anyio.to_thread.run_sync(
+        return await run_in_thread(
             origin.observe, self._files, ident, abandon_on_cancel=True, limiter=self._limiter
         )
 

@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import ConfigError, NetlinkError
 from weftnet.base.files import exists
 from weftnet.base.importing import code_directory
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.inventory import marked_keys, restore_names
 from weftnet.containers.liveness.core import Observation, Rule, State
@@ -99,7 +99,7 @@ def namespaces(files: HostFiles, watched: Mapping[str, tuple[str, str, str]]) ->
 
     async def query(keys: list[str]) -> dict[str, Observation]:
         asked = {key: watched[key] for key in keys if key in watched}
-        return await anyio.to_thread.run_sync(
+        return await run_in_thread(
             lambda: {key: observe(*netns) for key, netns in asked.items()}, limiter=limiter
         )
 
@@ -141,7 +141,7 @@ def runtimes(
         if is_attached(ident):
             return {ident: presence(True)}
         asked = candidates.setdefault(ident, list(sockets))
-        state, owner = await anyio.to_thread.run_sync(
+        state, owner = await run_in_thread(
             _locate, tuple(asked), ident, abandon_on_cancel=True, limiter=limiter
         )
         if owner is not None:

@@ -24,12 +24,12 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import SocketStream
 
 from weftnet.base import http_request
 from weftnet.base.http_request import Connection, Response, ServerDownError
 from weftnet.base.node_container import in_container
+from weftnet.base.threads import run_in_thread
 
 #: Time in which systemd notices that a daemon has ended.
 _SETTLE_S: Final = 1.0
@@ -104,7 +104,7 @@ class Activation:
 
 async def open_stream(socket: Path) -> SocketStream:
     """Open a connection for a runtime's events. Raises StoppedError or OSError."""
-    await anyio.to_thread.run_sync(Activation(socket).require_running, abandon_on_cancel=True)
+    await run_in_thread(Activation(socket).require_running, abandon_on_cancel=True)
     return await anyio.connect_unix(socket)
 
 

@@ -15,13 +15,11 @@ from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from typing import Final
 
-import anyio
-import anyio.to_thread
-
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
@@ -159,7 +157,7 @@ class ConfiguredPeers:
         if before and before not in (self._settings.peers or ()):
             await self.forget([before])
         port = self._settings.port
-        text = await anyio.to_thread.run_sync(store_inviter, self._store, peer, port)
+        text = await run_in_thread(store_inviter, self._store, peer, port)
         self._mesh.add(self._mesh.configured())  # an earlier refusal may have left a long pause
         if text and not self._mesh.is_configured(host_of(peer)):
             await self.connect([text], replace=False)
@@ -174,7 +172,7 @@ class ConfiguredPeers:
                 self._store.forget_setting(INVITER)
 
         before = self._texts()
-        await anyio.to_thread.run_sync(store)
+        await run_in_thread(store)
 
     # --- former members --------------------------------------------------------------------------
 
@@ -198,7 +196,7 @@ class ConfiguredPeers:
             self._reconcile()
             if (met := dict(self._met)) != stored:
                 with suppress(ConfigError):  # a full disk is reported elsewhere
-                    await anyio.to_thread.run_sync(self._store.set_peer_addresses, _MET, met)
+                    await run_in_thread(self._store.set_peer_addresses, _MET, met)
                     stored = met
 
     def _reconcile(self) -> None:

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import TaskGroup
 
 from weftnet.base.log import kv

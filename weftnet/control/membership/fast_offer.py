@@ -12,11 +12,11 @@ import logging
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.capture.fast_path_check import no_ipsec, no_vxlan
 from weftnet.contract.overlays import FAST_RETRY_S, VXLAN_PORT_STEP
@@ -53,9 +53,9 @@ class FastOffer:
             await anyio.sleep(backoff.next_delay())
             before = self._no_vxlan, self._no_ipsec
             if self._no_vxlan:
-                self._no_vxlan = await anyio.to_thread.run_sync(no_vxlan, *self._ports)
+                self._no_vxlan = await run_in_thread(no_vxlan, *self._ports)
             if self._links.lacks_esp:
-                self._no_ipsec = await anyio.to_thread.run_sync(no_ipsec)
+                self._no_ipsec = await run_in_thread(no_ipsec)
             if (self._no_vxlan, self._no_ipsec) != before:
                 self._apply()
                 self.changed.emit()

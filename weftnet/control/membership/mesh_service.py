@@ -20,7 +20,6 @@ from functools import partial
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import TaskStatus
 
 from weftnet.api.node_view import Membership
@@ -28,6 +27,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
@@ -198,7 +198,7 @@ class MeshService:
             addrs = self.node.cached_addresses()
             if addrs != stored:
                 with suppress(ConfigError):  # a full disk is reported elsewhere
-                    await anyio.to_thread.run_sync(self._store.set_neighbours, addrs)
+                    await run_in_thread(self._store.set_neighbours, addrs)
                     stored = addrs
 
     # --- the start -------------------------------------------------------------------------------

@@ -7,11 +7,11 @@ import socket
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family, pack
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.routes import ADDRESS_GROUP
@@ -55,11 +55,11 @@ class OwnAddresses:
         """List every address at which the node may be dialled. Raises NetlinkError."""
         if self._node.host:
             return [self._node.host]
-        found = await anyio.to_thread.run_sync(fit_addresses, frozenset(self._used), self._bridge)
+        found = await run_in_thread(fit_addresses, frozenset(self._used), self._bridge)
         return [ip for ip in found if Family.of(ip) in self._node.families]
 
     async def _of_host(self) -> list[str]:
-        return await anyio.to_thread.run_sync(underlay_addresses, frozenset(self._used))
+        return await run_in_thread(underlay_addresses, frozenset(self._used))
 
     async def run(self) -> None:
         """Follow the host's addresses until cancelled."""

@@ -16,11 +16,11 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Final, Protocol
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Address
 from weftnet.base.names import PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.control.ping import frames
 from weftnet.control.ping.frames import Reply
 from weftnet.linux import socket_filter
@@ -168,7 +168,7 @@ async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterato
             tasks.cancel_scope.cancel()
     finally:
         with anyio.CancelScope(shield=True):  # closing a packet socket blocks for an RCU period
-            await anyio.to_thread.run_sync(resources.close)
+            await run_in_thread(resources.close)
 
 
 def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack) -> socket.socket:

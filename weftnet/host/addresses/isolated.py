@@ -16,13 +16,13 @@ from typing import Final
 
 import anyio
 import msgspec
-from anyio.to_thread import run_sync
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ConfigError, NetlinkError, NotHeldError, RequestCancelledError
 from weftnet.base.ip import Address, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Ports
@@ -166,10 +166,10 @@ class NetworkAddresses:
 
     async def _announce_holder(self, gateway: Address) -> None:
         with suppress(NetlinkError):  # the caches also expire
-            await run_sync(kernel.forget_neighbour, self._bridge, gateway)  # an earlier holder
+            await run_in_thread(kernel.forget_neighbour, self._bridge, gateway)  # an earlier holder
             for pause_s in _RESOLVE_S:
                 await anyio.sleep(pause_s)
-                mac = await run_sync(kernel.resolve, self._bridge, gateway)
+                mac = await run_in_thread(kernel.resolve, self._bridge, gateway)
                 if any(gateway in each.anycast for each in self.joined.values()):
                     return
                 if mac is not None:
@@ -199,19 +199,19 @@ class NetworkAddresses:
         """Make rules and bridge agree with the records; return the addresses of no network."""
         index, joined = index_of(self._bridge), self._match(held)
         wanted = {address for each in joined.values() for address in each.addresses}
-        present = await run_sync(kernel.read, self._bridge)
+        present = await run_in_thread(kernel.read, self._bridge)
         spare = set(held) - {each.number for each in joined.values()}
         left = {each for each in present - wanted if number_of(each.ip) in spare}
         self._has_addresses = bool(held or present)
         if gone := present - wanted - left:
-            await run_sync(kernel.remove, self._bridge, gone)
+            await run_in_thread(kernel.remove, self._bridge, gone)
         if not joined == self.joined == self._ready:
             self.joined = joined
             await self._apply_rules()
         if missing := wanted - present:
             await self._add(missing)
         if index != self._index and wanted:
-            await run_sync(kernel.remove_stale_labels)
+            await run_in_thread(kernel.remove_stale_labels)
         self._ready, self._index = joined, index
         gateways = {each.network.gateway for each in joined.values()} if gone else ()
         if withdrawn := {each.ip for each in gone if number_of(each.ip) in gateways}:
@@ -222,7 +222,7 @@ class NetworkAddresses:
     async def _add(self, missing: set[Interface]) -> None:
         if ipv6_problem(self._bridge):  # status warns of it
             missing = {each for each in missing if each.version == 4}
-        if added := await run_sync(kernel.add, self._bridge, missing):
+        if added := await run_in_thread(kernel.add, self._bridge, missing):
             self._announce([each.ip for each in added], None)
 
     async def _release(self, numbers: Collection[IPv4Address]) -> None:

@@ -12,13 +12,13 @@ from typing import Final, TypeVar
 import anyio
 import anyio.lowlevel
 from anyio.abc import TaskStatus
-from anyio.to_thread import run_sync
 
 from weftnet.base.errors import NetlinkError, ShuttingDownError, WeftError
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host import bridge as bridges
@@ -287,26 +287,26 @@ class BridgeAddresses:
         allocator = self._allocator
         match action:
             case do.ReadBridge():
-                return await run_sync(bridges.read, self.own), ipv6_problem(self.own)
+                return await run_in_thread(bridges.read, self.own), ipv6_problem(self.own)
             case do.ReadGateways():
-                return await run_sync(kernel.list_gateways)
+                return await run_in_thread(kernel.list_gateways)
             case do.ReadUse(number) if self.networks.is_gateway(number):
                 return Use.UNUSED  # never allocated, and anycast again once it is released
             case do.ReadUse(number):
                 return await self.read_use(number) if self.read_use else Use.UNKNOWN
             case do.Add(self.own, address, of_range):
-                is_new = await run_sync(kernel.add_exposed, self.own, address, of_range)
+                is_new = await run_in_thread(kernel.add_exposed, self.own, address, of_range)
                 self._announce([address.ip])
                 return is_new
             case do.Add(bridge, address):
-                return await run_sync(kernel.add_gateway, bridge, address)
+                return await run_in_thread(kernel.add_gateway, bridge, address)
             case do.Remove(address):
-                await run_sync(kernel.remove_exposed, self.own, address)
+                await run_in_thread(kernel.remove_exposed, self.own, address)
                 self.removed.emit()
             case do.ApplyRules(bridge):
                 await self._apply_rules(bridge)
             case do.Store(settings):
-                await run_sync(self._store, settings)
+                await run_in_thread(self._store, settings)
             case do.Log(level, message, fields):
                 log.log(level, message, extra=fields)
             case do.Lookup(ident, subnet):
@@ -356,9 +356,9 @@ async def withdraw() -> None:
     Raises:
         PlatformError: the kernel or the packet filter refused.
     """
-    gateways = await run_sync(kernel.list_gateways)
+    gateways = await run_in_thread(kernel.list_gateways)
     for gateway in gateways:
-        await run_sync(kernel.remove_gateway, *gateway)
+        await run_in_thread(kernel.remove_gateway, *gateway)
     chains = [each["chain"] for each in (await nft.list_chains() if nft.have_nft() else ())]
     tables = {each["table"] for each in chains if each["family"] == Family.IPV4.nft}
     prefix = table_name("")

@@ -15,10 +15,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-import anyio.to_thread
-
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.chain_analysis import BRIDGE, Chain
 from weftnet.host.firewall.chain_openings import Edit
 from weftnet.host.firewall.chain_rules import Rule, Table, listed_table, nft_table, to_nft, to_words
@@ -72,13 +71,13 @@ async def read_table(chains: Sequence[Chain]) -> Editor:
             log.debug("iptables cannot read the table, nft does", extra=kv(err=str(err)))
     listing = await nft.list_table(chain.family, chain.table, with_elements=False) or []
     rules = await nft.list_rules(chain.family, chain.table)
-    return _Nft(chain, await anyio.to_thread.run_sync(nft_table, listing, rules))
+    return _Nft(chain, await run_in_thread(nft_table, listing, rules))
 
 
 async def _list(tool: str, chain: Chain, *only: str) -> Table:
     verb = "-L" if chain.family == BRIDGE else "-S"
     text = await run_iptables(tool, "-t", chain.table, verb, *only)
-    return await anyio.to_thread.run_sync(listed_table, text)
+    return await run_in_thread(listed_table, text)
 
 
 class _Listed:

@@ -16,9 +16,9 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Final
 
-import anyio.to_thread
 from msgspec.structs import replace
 
+from weftnet.base.threads import run_in_thread
 from weftnet.host.bridge import subnets_of
 from weftnet.host.firewall.chain_analysis import BRIDGE, Chain, judge, third_party_chains
 from weftnet.host.firewall.chain_editors import read_table
@@ -159,7 +159,7 @@ async def find_shut(overlay: Overlay, joined: Collection[str]) -> dict[str, bool
 
 
 async def _subnets(chain: Chain, joined: Collection[str]) -> _Subnets:
-    return {one: await anyio.to_thread.run_sync(subnets_of, one, chain.family) for one in joined}
+    return {one: await run_in_thread(subnets_of, one, chain.family) for one in joined}
 
 
 async def _chains(backend: Backend) -> list[Chain]:

@@ -22,13 +22,13 @@ from ipaddress import ip_interface
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError, PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall import (
     bridge_table,
     direct_access,
@@ -377,7 +377,7 @@ class Firewall:
         if self.writer is None or not 0 < count <= _ELEMENTS_MAX:
             return not count
         try:
-            self._own_changes.record(*await anyio.to_thread.run_sync(self.writer.write, changes))
+            self._own_changes.record(*await run_in_thread(self.writer.write, changes))
         except OSError as err:
             log.debug("nftables transaction refused", extra=kv(err=str(err)))
             return False
@@ -451,7 +451,7 @@ class Firewall:
             return True
         where = self.rules.table, self.rules.isolation, self._tables
         wanted = {each for each in self._elements if each[0][0] in self._tables}
-        return await anyio.to_thread.run_sync(network_sets.read, *where) == wanted
+        return await run_in_thread(network_sets.read, *where) == wanted
 
     async def _list(self, family: str) -> nft.Listing | None:
         listing = await nft.list_table(family, self.rules.table)

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 
 import anyio
-import anyio.to_thread
 
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.ports import Published
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.settings import sysctl
@@ -52,4 +52,4 @@ class Publisher:
                 sysctl.ensure(self._localnet, "1")
             changed = [each for each in {*ports} ^ {*before} if each.protocol == "udp"]
             if numbers := {port for each in changed for port in each.host_ports}:
-                await anyio.to_thread.run_sync(delete_flows, *numbers)
+                await run_in_thread(delete_flows, *numbers)

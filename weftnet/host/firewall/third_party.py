@@ -27,12 +27,12 @@ from enum import StrEnum
 from functools import partial
 from typing import Final
 
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError, NftError
 from weftnet.base.ip import Family
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall import firewalld
 from weftnet.host.firewall.chain_analysis import (
     BRIDGE,
@@ -212,7 +212,7 @@ async def converge(chains: Sequence[Chain], needed: Callable[[Table], list[Edit]
     failure = NftError("edit", str(chains[0]), "another program keeps changing its table")
     for left in reversed(range(_ATTEMPTS + 1)):
         editor = await read_table(chains)
-        if not (changes := await anyio.to_thread.run_sync(needed, editor.table)):
+        if not (changes := await run_in_thread(needed, editor.table)):
             return editor
         try:
             await editor.change(changes if left else ())
@@ -299,8 +299,8 @@ async def _examine(chains: list[Chain], editor: Editor, overlay: Overlay) -> lis
     """Describe what the base chains of a table drop."""
     found: list[Blocker] = []
     for chain in chains:
-        judged = await anyio.to_thread.run_sync(judge, chain, editor.table, overlay)
-        planned = await anyio.to_thread.run_sync(plan, chain, editor.table, overlay)
+        judged = await run_in_thread(judge, chain, editor.table, overlay)
+        planned = await run_in_thread(plan, chain, editor.table, overlay)
         if judged.is_closed:
             found += await _closed(chain, overlay.bridge, planned)
         for scope in reversed(Scope):

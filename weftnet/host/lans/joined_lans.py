@@ -18,11 +18,11 @@ from contextlib import closing
 from typing import Final
 
 import anyio
-import anyio.to_thread
 from anyio.abc import TaskStatus
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
 from weftnet.host.lans.loop_guard import LanConnection, LoopGuard
@@ -236,7 +236,7 @@ class JoinedLans:
         """Read the links that have changed, and update sockets and guard."""
         before = self._ports.snapshot()
         try:
-            await anyio.to_thread.run_sync(self._ports.refresh, self._stale)
+            await run_in_thread(self._ports.refresh, self._stale)
         except NetlinkError as err:
             log.warning("ports of the bridge not read", extra=kv(err=str(err)))
             self._stale = None
@@ -315,7 +315,7 @@ class JoinedLans:
             if port.forwards == forwards or time.monotonic() < self._retry_s:
                 continue
             try:
-                await anyio.to_thread.run_sync(self._ports.set_forwarding, port, forwards)
+                await run_in_thread(self._ports.set_forwarding, port, forwards)
             except NetlinkError as err:  # the port is down, or spanning tree still runs
                 log.debug("state of port not set", extra=kv(port=port.name, err=str(err)))
                 self._retry_s = time.monotonic() + _RETRY_S

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
@@ -22,6 +21,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.reservations import Reservations
@@ -240,7 +240,7 @@ class AnnotationCache:
             if parts != self._written:
                 content = msgspec.msgpack.encode(parts)
                 try:
-                    await anyio.to_thread.run_sync(replace_file, self._path, content)
+                    await run_in_thread(replace_file, self._path, content)
                 except OSError as err:
                     log.warning("cannot save the annotations", extra=kv(file=self._path, err=err))
                     return False

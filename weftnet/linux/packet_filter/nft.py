@@ -22,10 +22,10 @@ from ipaddress import IPv4Address, IPv4Network, summarize_address_range
 from operator import itemgetter
 from typing import Any, Final, TypeVar
 
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.errors import NftError
+from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.linux.netlink import SMALL_BUFFER
 from weftnet.linux.netns import Netns
@@ -77,8 +77,8 @@ async def run_tool(
         NftError: the command is missing, cannot be run, or takes too long.
     """
     if netns is not None:
-        return await anyio.to_thread.run_sync(netns.run, lambda: _run(argv, content))
-    return await anyio.to_thread.run_sync(_run, argv, content)
+        return await run_in_thread(netns.run, lambda: _run(argv, content))
+    return await run_in_thread(_run, argv, content)
 
 
 def _run(argv: Sequence[str], content: str) -> tuple[int, str, str]:
@@ -152,7 +152,7 @@ async def transact(
     if status == 0:
         return
     if _may_lack_part(stderr):
-        needed = await anyio.to_thread.run_sync(nft_parts.needed, commands)
+        needed = await run_in_thread(nft_parts.needed, commands)
         if missing := await find_missing(needed):
             raise MissingPartsError(missing)
     raise await _failure("change", "nftables", status, stderr)
@@ -255,7 +255,7 @@ async def is_owned(family: str, table: str) -> bool:
 
 async def _ask_kernel(request: Callable[..., _T], *names: str) -> _T:
     try:
-        return await anyio.to_thread.run_sync(request, *names)
+        return await run_in_thread(request, *names)
     except PermissionError as err:
         raise _denial("list", "nftables") from err
     except OSError as err:
@@ -275,7 +275,7 @@ async def _list(kind: str, *options: str, **where: str) -> Listing | None:
     # as arguments, names would be parsed: a chain may be called "drop", or "a;flush ruleset"
     status, stdout, stderr = await _execute([{"list": {kind: where}}], *options)
     if status == 0:
-        return await anyio.to_thread.run_sync(parse_listing, stdout)
+        return await run_in_thread(parse_listing, stdout)
     subject = " ".join((kind, *where.values()))
     if status < 0 or _MISSING not in stderr:
         raise await _failure("list", subject, status, stderr)

@@ -10,9 +10,8 @@ from __future__ import annotations
 
 from typing import Final
 
-import anyio.to_thread
-
 from weftnet.base.errors import NftError
+from weftnet.base.threads import run_in_thread
 from weftnet.linux.netlink import (
     HEADER,
     NETFILTER,
@@ -37,7 +36,7 @@ async def read_counters(family: str, table: str) -> dict[str, int]:
         NftError: the kernel has no nftables, or this process lacks the privilege.
     """
     try:
-        return await anyio.to_thread.run_sync(list_counters, family, table)
+        return await run_in_thread(list_counters, family, table)
     except OSError as err:
         raise NftError("list", "counters", err.strerror or str(err), err.errno or 0) from err
 

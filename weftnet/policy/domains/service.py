@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 
 from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
 from weftnet.base.readiness import Readiness
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -214,12 +214,12 @@ class DomainService:
             self._reader.keep(wanted.pods)
             try:
                 if wanted.pods and self._interception is None:
-                    self._interception = await anyio.to_thread.run_sync(Interception)
+                    self._interception = await run_in_thread(Interception)
                     self._opened.set()
                 if (interception := self._interception) is None:  # a stop clears the attribute
-                    await anyio.to_thread.run_sync(delete_tables)
+                    await run_in_thread(delete_tables)
                 else:
-                    await anyio.to_thread.run_sync(interception.divert, wanted)
+                    await run_in_thread(interception.divert, wanted)
                     await self._repair(interception)
             except OSError as err:
                 if (problem := err.strerror or str(err)) != self._problem:
@@ -235,7 +235,7 @@ class DomainService:
         return Diverted(self.sets.pods, self._resolvers.current.all, self.sets.patterns, ports)
 
     async def _repair(self, interception: Interception) -> None:
-        if await anyio.to_thread.run_sync(interception.repair):
+        if await run_in_thread(interception.repair):
             self._reader.keep(())  # parts of their streams may have passed unread
 
     # --- for operators ---------------------------------------------------------------------------
@@ -310,7 +310,7 @@ class DomainService:
                             interception.queue.decide(self._reader.take_verdicts())
                             self._interception = None
                             interception.close()
-                            await anyio.to_thread.run_sync(delete_tables)
+                            await run_in_thread(delete_tables)
             finally:  # if cancelled, the tables stay for the next process
                 self._interception = None
                 interception.close()
@@ -370,7 +370,7 @@ class DomainService:
                 entries = list(self._learned)
         if entries or is_whole:
             header = resolvers if is_whole else None
-            await anyio.to_thread.run_sync(self._journal.write, entries, header)
+            await run_in_thread(self._journal.write, entries, header)
 
     async def _retry(self) -> None:
         while True:
@@ -390,7 +390,7 @@ class DomainService:
             used = set[tuple[str, str]]()
             try:
                 if targets:
-                    used = await anyio.to_thread.run_sync(read_usage, self.sets.pods, targets)
+                    used = await run_in_thread(read_usage, self.sets.pods, targets)
             except OSError as err:
                 log.warning("cannot read which learned addresses are used", extra=kv(err=str(err)))
             with self.sets.lock:

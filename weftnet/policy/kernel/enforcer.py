@@ -18,10 +18,10 @@ from functools import partial
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
+from weftnet.base.threads import run_in_thread
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft_counters import read_counters
 from weftnet.linux.packet_filter.nft_elements import (
@@ -98,7 +98,7 @@ class Enforcer:
             NftError: the kernel refused; the current rules stay, and :meth:`watch` tries again.
         """
         async with self._lock:
-            self._wanted = await anyio.to_thread.run_sync(compute)
+            self._wanted = await run_in_thread(compute)
             await self._install()
 
     async def refusal(self, compute: Callable[[], Iterable[Table]]) -> str:
@@ -109,7 +109,7 @@ class Enforcer:
 
         try:
             async with self._lock:
-                await nft.transact(await anyio.to_thread.run_sync(commands), check=True)
+                await nft.transact(await run_in_thread(commands), check=True)
         except NftError as err:
             return str(err)
         return ""
@@ -223,9 +223,7 @@ class Enforcer:
 
     async def _transact(self, commands: Callable[[], list[nft.Command]]) -> None:
         missing = self.missing
-        await self._own.transact(
-            await anyio.to_thread.run_sync(lambda: reduced(commands(), missing))
-        )
+        await self._own.transact(await run_in_thread(lambda: reduced(commands(), missing)))
 
     async def _change(self, present: Tables, wanted: Tables, changed: list[ChangedSet]) -> bool:
         """Change only what differs; return False if the kernel's tables are not ``present``."""
@@ -234,7 +232,7 @@ class Enforcer:
             if elements is None or self._writer is None:
                 await self._transact(partial(wanted.changes, present))
             elif elements := [each for each in elements if not self._lacks(each.family)]:
-                self._own.record(*await anyio.to_thread.run_sync(self._writer.write, elements))
+                self._own.record(*await run_in_thread(self._writer.write, elements))
         except (NftError, OSError) as err:
             log.debug("incremental update failed, replacing the tables", extra=kv(err=str(err)))
             return False

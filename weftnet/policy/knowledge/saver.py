@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
@@ -45,7 +45,7 @@ class Saver:
                 self._urgent.clear()
                 if (state := self._current()) is not None:
                     with anyio.CancelScope(shield=True):  # the request is taken
-                        length = await anyio.to_thread.run_sync(snapshot.save, self._file, state)
+                        length = await run_in_thread(snapshot.save, self._file, state)
                     del state
                     await anyio.sleep(max(_URGENT_PAUSE_S, length * _URGENT_PAUSE_S_PER_BYTE))
                     await self._urgent.wait(max(_PAUSE_S, length * _PAUSE_S_PER_BYTE))

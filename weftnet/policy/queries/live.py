@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Final
 
 import anyio
-import anyio.to_thread
 import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError
+from weftnet.base.threads import run_in_thread
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.nodes import ClusterNode
@@ -122,7 +122,7 @@ class LiveQueries:
         async with self._turn:
             cluster = await self._cluster(services, query)
             try:
-                return await anyio.to_thread.run_sync(lambda: explain(cluster, *query))
+                return await run_in_thread(lambda: explain(cluster, *query))
             except ConfigError as err:
                 if cluster.origin != _WATCHED:
                     raise
@@ -147,7 +147,7 @@ class LiveQueries:
         else:
             # watched pods first and as they are enforced, since an address may have moved to them
             known = replace(known, api_pods={**known.api_pods, **pods, **known.api_pods})
-        return await anyio.to_thread.run_sync(_filled, empty, known, list(self._nodes()))
+        return await run_in_thread(_filled, empty, known, list(self._nodes()))
 
     async def _pods_of(
         self, known: Knowledge, services: tuple[Service, ...], *query: str
@@ -173,7 +173,7 @@ class LiveQueries:
                     body = await self._api.request(
                         "GET", SERVICES, query=query, timeout_s=_TIMEOUT_S
                     )
-                    self._services = await anyio.to_thread.run_sync(_read_services, body), ""
+                    self._services = await run_in_thread(_read_services, body), ""
                 except (ApiError, FieldError, msgspec.DecodeError) as err:
                     self._services = (), str(err)
                 self._listed_at = anyio.current_time()

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import Final
 
 import anyio
-import anyio.to_thread
 
 from weftnet.base.ip import Family
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.linux.packet_filter.per_packet.legacy import LegacyTables
 from weftnet.linux.packet_filter.per_packet.nftables import Nftables
@@ -93,7 +93,7 @@ class PerPacketRules:
     async def check(self) -> None:
         """Bring ``reason`` up to date."""
         async with self._lock:
-            reason = await anyio.to_thread.run_sync(self._scanner.find)
+            reason = await run_in_thread(self._scanner.find)
             if reason != self.reason:
                 self.reason = reason
                 self._wake.set()

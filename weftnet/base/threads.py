@@ -1,0 +1,52 @@
+"""Blocking calls on worker threads, also while the host can start no further thread."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final, TypeVar, TypeVarTuple
+
+import anyio
+import anyio.to_thread
+
+log = logging.getLogger(__name__)
+
+_Result = TypeVar("_Result")
+_Arguments = TypeVarTuple("_Arguments")
+
+#: CPython has no other sign of this error than its text.
+_NO_THREAD: Final = ("can't start new thread",)
+_RETRY_S: Final = 0.02
+
+
+async def run_in_thread(
+    function: Callable[[*_Arguments], _Result],
+    *arguments: *_Arguments,
+    abandon_on_cancel: bool = False,
+    limiter: anyio.CapacityLimiter | None = None,
+) -> _Result:
+    """Call ``function`` as ``anyio.to_thread.run_sync`` does, but wait if no thread can be started.
+
+    anyio starts a thread whenever all its workers are busy, which fails on a host or in a cgroup
+    without a free process ID. It never ends its last worker, so the calls then take turns on the
+    workers that exist.
+    """
+    has_begun = has_waited = False
+
+    def call() -> _Result:
+        nonlocal has_begun
+        has_begun = True
+        return function(*arguments)
+
+    while True:
+        try:
+            return await anyio.to_thread.run_sync(  # noqa: TID251
+                call, abandon_on_cancel=abandon_on_cancel, limiter=limiter
+            )
+        except RuntimeError as err:
+            if has_begun or err.args != _NO_THREAD:
+                raise
+        if not has_waited:
+            has_waited = True
+            log.warning("no thread can be started; waiting for a busy one")
+        await anyio.sleep(_RETRY_S)
