@@ -6,9 +6,13 @@ import sys
 
 from weftnet.base.importing import importing
 from weftnet.linux import core_dumps
+from weftnet.linux.parent import die_with_parent
 
+die_with_parent()
 with importing():
+    from weftnet.base.watchdog import log_stacks_on_hang
     from weftnet.router.daemon import main
 
 core_dumps.disable()
+log_stacks_on_hang()
 sys.exit(main())

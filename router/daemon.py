@@ -30,6 +30,7 @@ from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import is_standby, report_unready, wait_for_activation
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
+from weftnet.base.watchdog import keeping_alive
 from weftnet.capture.bridge import BridgeLayout, check_name_conflicts
 from weftnet.capture.device import FramePort
 from weftnet.capture.renamed import restore_names
@@ -450,9 +451,9 @@ def _bridge_mac(name: bytes) -> str:
 
 
 async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
-    handover = await take_over(settings) if succeeds else None
-    router = Router(settings, handover)
-    async with anyio.create_task_group() as tasks:
+    async with keeping_alive(), anyio.create_task_group() as tasks:
+        handover = await take_over(settings) if succeeds else None
+        router = Router(settings, handover)
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
 
             async def wait_for_signal() -> None:

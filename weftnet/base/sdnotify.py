@@ -15,6 +15,7 @@ import socket
 import struct
 import time
 from collections.abc import Mapping
+from contextlib import ExitStack
 from typing import Final, Self
 
 _CRED: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
@@ -26,9 +27,15 @@ def _socket_address(text: str) -> str:
 
 
 class Notifier:
-    """The sender. It ignores errors, since the process can run without its service manager."""
+    """The sender. It ignores errors, since the process can run without its service manager.
 
-    def __init__(self, environ: Mapping[str, str] | None = None) -> None:
+    Each message takes a new socket, unless the caller lends one as ``sock``.
+    """
+
+    def __init__(
+        self, environ: Mapping[str, str] | None = None, sock: socket.socket | None = None
+    ) -> None:
+        self._socket = sock
         self._address = (os.environ if environ is None else environ).get("NOTIFY_SOCKET", "")
 
     @property
@@ -42,7 +49,10 @@ class Notifier:
             return False
         body = "\n".join(f"{key}={value}" for key, value in variables.items()).encode()
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+            with ExitStack() as own:
+                sock = self._socket or own.enter_context(
+                    socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+                )
                 sock.setblocking(False)
                 sock.sendto(body, _socket_address(self._address))
         except OSError:

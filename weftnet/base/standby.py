@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.log import kv
-from weftnet.base.sdnotify import Notifier
+from weftnet.base.sdnotify import Notifier, watchdog_interval_s
+from weftnet.base.watchdog import BEATS
 
 STANDBY: Final = "WEFT_STANDBY"
 #: Its values: the process replaces that of another node, or only waits for its own node's control.
@@ -55,7 +56,7 @@ def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
     the process does not report that it is prepared.
     """
     if (role := os.environ.pop(STANDBY, "")) == EARLY:
-        os.read(0, 1)
+        _wait_until_closed()
         nothing = os.open(os.devnull, os.O_RDONLY)
         os.dup2(nothing, 0)
         os.close(nothing)
@@ -67,9 +68,21 @@ def wait_for_activation(blocker: Callable[[], str] = str) -> bool:
             log.info("not standing by yet", extra=kv(reason=reason))
             report_unready(Notifier(), reason)
         logged = reason
-        if select.select([0], [], [], _POLL_S)[0]:
+        if _is_closed(_POLL_S):
             return True
     Notifier().send(**{PREPARED: 1})
-    while os.read(0, 64):
-        pass
+    _wait_until_closed()
     return True
+
+
+def _wait_until_closed() -> None:
+    timeout_s = watchdog_interval_s()
+    while not _is_closed(timeout_s and timeout_s / BEATS):
+        pass
+
+
+def _is_closed(wait_s: float | None) -> bool:
+    """Send a keep-alive, and return whether the parent closes standard input in time."""
+    if watchdog_interval_s():
+        Notifier().keep_alive()
+    return bool(select.select([0], [], [], wait_s)[0])

@@ -17,7 +17,9 @@ def main() -> int:
             sys.argv[1:3]
         ):
             from weftnet.linux import core_dumps
+            from weftnet.linux.parent import die_with_parent
 
+            die_with_parent()
             core_dumps.disable()
         if sys.argv[1:] == ["kube-spare"]:  # idles on every node, so it does not load the parser
             from weftnet.kube_pod import spare

@@ -23,6 +23,7 @@ from anyio.abc import SocketListener
 from weftnet.base.errors import WeftError, first_error
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.threads import run_in_thread
+from weftnet.base.watchdog import keeping_alive
 from weftnet.control.control import Control, Part
 from weftnet.control.http_servers import HttpServers
 from weftnet.control.run_lock import RunLock
@@ -44,7 +45,8 @@ async def run(options: ControlOptions, kind: MakeControl) -> None:
         ConfigError: an option, the state or the peers file is wrong, or a socket is taken.
     """
     try:
-        await _run(options, kind)
+        async with keeping_alive():
+            await _run(options, kind)
     except BaseExceptionGroup as group:
         ours, others = group.split(WeftError)
         if ours is None or others is not None:

@@ -13,6 +13,8 @@ from tests.control.processes import Running
 CONTROL = """
 import pathlib, signal, sys, time
 from weftnet.base.sdnotify import Notifier
+from weftnet.linux.parent import die_with_parent
+die_with_parent()
 notes = pathlib.Path(sys.argv[1])
 def note(text):
     with notes.open("a") as out: out.write(text + "\\n")
@@ -30,6 +32,8 @@ while True: time.sleep(60)
 ROUTER = """
 import pathlib, signal, sys, time
 from weftnet.base.standby import wait_for_activation
+from weftnet.linux.parent import die_with_parent
+die_with_parent()
 wait_for_activation()
 notes = pathlib.Path(sys.argv[1])
 def note(text):

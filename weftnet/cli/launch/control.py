@@ -16,6 +16,7 @@ from weftnet.base import log
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
 from weftnet.base.standby import is_standby, wait_for_activation
+from weftnet.base.watchdog import log_stacks_on_hang
 from weftnet.cli.legacy import variable_warnings
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
@@ -46,6 +47,7 @@ def run_control(options: ControlOptions) -> None:
         from weftnet.control.daemon import run
 
         kind = _import_kind(options)
+    log_stacks_on_hang()
     for line in variable_warnings(os.environ, in_pod=options.kubernetes):
         logger.warning("%s", line)
     check_static(options)

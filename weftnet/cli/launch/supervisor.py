@@ -27,7 +27,6 @@ confirms the child's pid. The supervisor sends signals only to processes that it
 
 from __future__ import annotations
 
-import ctypes
 import logging
 import os
 import signal
@@ -52,6 +51,7 @@ from weftnet.cli.entry import SUPERVISED
 from weftnet.cli.errors import EXIT_USER_ERROR
 from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
+from weftnet.linux.parent import PARENT
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
@@ -74,8 +74,6 @@ _MANAGER_VARIABLES: Final = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "
 #: A node that stood by stays ready for this long while it takes over.
 _TAKE_OVER_S: Final = 10.0
 _STARTING: Final = "control is starting"
-_PR_SET_PDEATHSIG: Final = 1
-_libc: Final = ctypes.CDLL(None, use_errno=True)
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +83,8 @@ class Child:
 
     The child gets its own process group, so that a Ctrl-C in the terminal reaches only the
     supervisor, which then stops its children in order. The kernel kills the child when the
-    supervisor dies (PR_SET_PDEATHSIG). Standard input is empty; output and errors are shared.
+    supervisor dies (:mod:`weftnet.linux.parent`). Standard input is empty; output and errors are
+    shared.
     """
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
@@ -102,20 +101,12 @@ class Child:
         Raises:
             OSError: the program cannot be executed.
         """
-        parent = os.getpid()
-
-        def tie_to_parent() -> None:
-            _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-            if os.getppid() != parent:  # the parent died before the call above
-                os._exit(1)
-
-        # preexec_fn is safe here: the supervisor has one thread.
+        environ = {**environ, PARENT: str(os.getpid())}
         process = subprocess.Popen(
             argv,
             stdin=subprocess.PIPE if standby else subprocess.DEVNULL,
-            env={**environ, STANDBY: standby} if standby else dict(environ),
+            env={**environ, STANDBY: standby} if standby else environ,
             process_group=0,
-            preexec_fn=tie_to_parent,  # noqa: PLW1509
         )
         return cls(process)
 
