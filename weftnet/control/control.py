@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weftnet.api.node_view import Membership, NodeView, Remedies
 from weftnet.base.reconciler import failing_tasks
 from weftnet.base.signals import Signal
+from weftnet.base.stderr import log_problem
 from weftnet.base.version import VERSION
 from weftnet.contract.ipc import RouterReport, Snapshot
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
@@ -85,6 +86,7 @@ class Control(abc.ABC):
         with contextlib.suppress(RouterUnavailableError):
             report = await self.link.request_report(macs_max)
         core = self.link.core
+        log_failure = {"write its log": problem} if (problem := log_problem()) else {}
         return NodeView(
             version=VERSION,
             port=self.options.port,
@@ -97,5 +99,5 @@ class Control(abc.ABC):
             report=report,
             now_s=time.time(),
             remedies=self.remedies,
-            failing_tasks=failing_tasks(),
+            failing_tasks=failing_tasks() | log_failure,
         )
