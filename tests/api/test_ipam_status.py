@@ -108,10 +108,10 @@ def test_who_has_voted_and_who_has_not() -> None:
 
 
 def test_what_an_operator_should_read() -> None:
-    view = seen(replace(SEEDED, conflicts=("10.32.0.5 is c1's",)), store_error="disk is full")
-    for line in ("addresses cannot be recorded: disk is full", "10.32.0.5 is c1's"):
-        assert f"        Warning: {line} [" in status.summary(view)
-        assert line in report.build(view)["Warnings"]
+    line = "10.32.0.5 is c1's"
+    view = seen(replace(SEEDED, conflicts=(line,)))
+    assert f"        Warning: {line} [" in status.summary(view)
+    assert line in report.build(view)["Warnings"]
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from weftnet.state.store import supports_strict
+from weftnet.state.database import supports_strict
 
 STORED = Path(__file__).parent / "stored"
 BOOT = "00000000-0000-4000-8000-000000000000"

@@ -45,10 +45,11 @@ from weftnet.nameserver.store import NameStore
 from weftnet.networks.store import NetworkStore
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
+from weftnet.state.database import SCHEMA_VERSION
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.own_bridge import last_bridge
 from weftnet.state.password_record import PasswordRecord
-from weftnet.state.store import SCHEMA_VERSION, StateStore
+from weftnet.state.store import StateStore
 
 US, THEM = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 DIRECTORIES = ["133686b/host", "133686b/pod"]

@@ -15,15 +15,11 @@ import pytest
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
+from weftnet.state import database
 from weftnet.state import store as state
+from weftnet.state.database import APPLICATION_ID, SCHEMA_VERSION, supports_strict
 from weftnet.state.file import make_private
-from weftnet.state.store import (
-    APPLICATION_ID,
-    SCHEMA_VERSION,
-    StateStore,
-    StateWriteError,
-    supports_strict,
-)
+from weftnet.state.store import StateStore, StateWriteError
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 
@@ -50,7 +46,7 @@ def test_unclean_shutdown_is_detected(tmp_path: Path) -> None:
     for ends, crashed in ((True, False), (False, False), (True, True), (True, False)):
         with StateStore.open(_prefix(tmp_path)) as store:
             assert store.crashed() is crashed
-            store.begin_run()
+            store.begin_run((), ())
             if ends:
                 store.end_run()
 
@@ -103,7 +99,7 @@ def test_a_start_that_waits_for_the_disk_says_so(
             time.sleep(0.01)
         make_private(path)
 
-    monkeypatch.setattr(state, "make_private", slow)
+    monkeypatch.setattr(database, "make_private", slow)
     StateStore.open(_prefix(tmp_path)).close()
     assert caplog.messages == ["disk not responding"]
 
@@ -125,7 +121,8 @@ def test_the_process_that_has_the_file_is_named(tmp_path: Path) -> None:
 
 _WRITER = """
 import sys
-from weftnet.state.store import APPLICATION_ID, SCHEMA_VERSION, StateStore
+from weftnet.state.database import APPLICATION_ID, SCHEMA_VERSION
+from weftnet.state.store import StateStore
 store = StateStore.open(sys.argv[1])
 number = 0
 while True:
@@ -226,7 +223,7 @@ def test_a_start_that_is_killed_leaves_no_empty_file(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
-        patched.setattr(state, "_write_tables", die)
+        patched.setattr(database, "_migrate", die)
         with pytest.raises(KeyboardInterrupt):
             StateStore.open(_prefix(tmp_path))
     assert not [*(tmp_path / "sub").iterdir()]

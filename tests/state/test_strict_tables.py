@@ -14,7 +14,8 @@ from weftnet.containers.records import Attachment, AttachmentStore
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.store import Allocation, Change, Entry, Identity
-from weftnet.state.store import StateStore, supports_strict
+from weftnet.state.database import supports_strict
+from weftnet.state.store import StateStore
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 IDENTITY = Identity(NAME, Cidr.parse("10.32.0.0/12").range)
@@ -54,7 +55,7 @@ def test_an_older_version_reads_and_writes_what_a_newer_one_wrote(
     with pytest.raises(ConfigError, match="FUTURE"):
         StateStore.open(f"{tmp_path}/weft-")
     replaced = ((") FUTURE, WITHOUT", ") WITHOUT"), (") FUTURE", ")"))
-    monkeypatch.setattr("weftnet.state.store._REPLACED", replaced)
+    monkeypatch.setattr("weftnet.state.database._REPLACED", replaced)
     monkeypatch.setattr(sqlite3, "sqlite_version_info", OLD)
     for number in (2, 3):
         with StateStore.open(f"{tmp_path}/weft-") as store:

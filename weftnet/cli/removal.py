@@ -42,9 +42,10 @@ from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state import key_files
+from weftnet.state.database import StateInUseError
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
-from weftnet.state.store import StateInUseError, StateStore, remove_state, state_path
+from weftnet.state.store import StateStore, remove_state, state_path
 
 #: Weave Net's state file on a Kubernetes node, in the same directory as this node's.
 WEAVE_NET_STATE: Final = "weave-netdata.db"

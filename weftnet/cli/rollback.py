@@ -19,8 +19,9 @@ from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
 from weftnet.migration.return_state import Docker, ReturnedState
 from weftnet.migration.weave_file import is_weave_state
+from weftnet.state.database import StateInUseError
 from weftnet.state.file import wal_path
-from weftnet.state.store import StateInUseError, StateStore, state_path
+from weftnet.state.store import StateStore, state_path
 
 _WEAVE_NET_API: Final = "127.0.0.1:6784"
 

@@ -25,8 +25,11 @@ from msgspec.structs import replace
 
 from weftnet.api.http_addr import loopback_ports
 from weftnet.api.node_view import KnownNetworks, Membership, NodeView
+from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
@@ -98,13 +101,13 @@ class MeshControl(Control):
             options, plan, allocation, resources, self.remedies, self._send_path
         )
         self._members = self._open_members(options, mesh, store)
-        PasswordRecord(options.db_prefix).save(mesh.node.may_encrypt)
         super().__init__(options, mesh.data_plane.snapshot(), mesh.data_plane.handle_router_message)
         self.plan, self.mesh, self._store, self._resources = plan, mesh, store, resources
         self._subsystems = Subsystems()
         self._router_ready = Signal[[]]()
 
         self._add_mesh()
+        self._add_password_record()
         self._add_members()
         keeper = self._add_path_keeper()
         found = find_containers(store, options.bridge, self._has_flow_cache, resources)
@@ -144,6 +147,18 @@ class MeshControl(Control):
             plane.streams.opened.connect(link.send_stream)
         self._subsystems.serve(lambda: {"commands": mesh})
         self._subsystems.show(lambda: {"plan": self.plan})
+
+    def _add_password_record(self) -> None:
+        """Record whether the node encrypts: now, or as soon as the disk takes the change."""
+
+        def save() -> None:
+            PasswordRecord(self.options.db_prefix).save(self.mesh.node.may_encrypt)
+
+        try:
+            save()
+        except ConfigError:
+            retry = partial(keep_running, "record that it encrypts", partial(run_in_thread, save))
+            self._subsystems.run(Stage.WATCHERS, Part(retry))
 
     def _add_members(self) -> None:
         if (members := self._members) is None:

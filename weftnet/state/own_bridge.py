@@ -11,13 +11,8 @@ _SETTING: Final = "bridge"
 
 
 def save_bridge(state: StateStore, bridge: str) -> None:
-    """Store the name of the bridge of this run.
-
-    Raises:
-        ConfigError: the disk refuses the write.
-    """
-    if state.setting(_SETTING) != bridge:
-        state.set_setting(_SETTING, bridge)
+    """Store the name of the bridge of this run, as a hint."""
+    state.set_or_defer(_SETTING, bridge)
 
 
 def last_bridge(db_prefix: str) -> str | None:

@@ -1,23 +1,17 @@
 """The node's persistent state, in one SQLite file.
 
-The file is ``<db-prefix>data.db``, accessible to root only. A change is durable (write-ahead log,
-full sync) before the method that makes it returns, so callers may acknowledge it. The file is
-locked for as long as it is open: two control processes never share one. A file that is damaged or
-belongs to another program is refused and left untouched; this module never resets a file.
+The file is ``<db-prefix>data.db``, accessible to root only; :mod:`weftnet.state.database` has its
+format. It is locked for as long as it is open: two control processes never share one. A change is
+durable (write-ahead log, full sync) before the method that makes it returns, so callers may
+acknowledge it. The exception are hints, such as the crash mark, which the store defers while the
+disk refuses them.
 
-    setting     key TEXT, value TEXT      "name", "running", "neighbours" (name and IP:port of each,
-                                          a line each); of IPAM: "ipam_name", "ipam_range";
-                                          of Weave Net's state: "adopted", "adopting"
-    peer        position, text            the user's peers, in the order given
-    ipam_ring   token, peer, version, free    the ring as this node knows it
-    ipam_seed   position, peer            the peers that seeded the ring
-    ipam_owned  address, prefix_len, ident, is_container, position    addresses in use, in order
-    attachment  container, ifname, ...    the containers' interfaces, with bridge and addresses
+A file that can only be read opens too, so that a node starts on a full or read-only disk. Each
+change then tries to open the file for writing.
 
-The format has a version. A file of an earlier release is migrated step by step, in one transaction,
-when it is opened; a file of a newer release is refused. IPAM's tables are read and written by
-:mod:`weftnet.ipam.database`, the last one by :mod:`weftnet.containers.records`. Settings with a
-common prefix are a :class:`weftnet.state.table.Table`.
+IPAM's tables are read and written by :mod:`weftnet.ipam.database`, the attachments by
+:mod:`weftnet.containers.records`. Settings with a common prefix are a
+:class:`weftnet.state.table.Table`.
 
 Source of truth: docs/operate/service.md#start-and-stop (stored peers, restart marker),
 docs/protocol/addresses.md#stored-state.
@@ -27,65 +21,26 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import sqlite3
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.linux.lock_holder import in_use_message
-from weftnet.state.file import (
-    BOLT_START_LEN,
-    file_at,
-    is_bolt,
-    make_directory,
-    make_private,
-    new_file,
-    wal_path,
-)
+from weftnet.base.reconciler import Reconciler
+from weftnet.base.threads import run_in_thread
+from weftnet.state import database
+from weftnet.state.database import SCHEMA_VERSION, StateAccessError, StateInUseError
+from weftnet.state.file import file_at
 
 log = logging.getLogger(__name__)
 
-#: "WEFT", in the file's header.
-APPLICATION_ID: Final = 0x57454654
-
-#: The statements that migrate each format to the next. A released step never changes; new steps are
-#: added at the end.
-_STEPS: Final = (
-    (
-        "CREATE TABLE setting (key TEXT PRIMARY KEY, value TEXT NOT NULL) STRICT",
-        "CREATE TABLE peer (position INTEGER PRIMARY KEY, text TEXT NOT NULL UNIQUE) STRICT",
-    ),
-    (
-        (
-            "CREATE TABLE ipam_ring (token INTEGER PRIMARY KEY, peer INTEGER NOT NULL, "
-            "version INTEGER NOT NULL, free INTEGER NOT NULL) STRICT"
-        ),
-        "CREATE TABLE ipam_seed (position INTEGER PRIMARY KEY, peer INTEGER NOT NULL) STRICT",
-        (
-            "CREATE TABLE ipam_owned (address INTEGER PRIMARY KEY, prefix_len INTEGER NOT NULL, "
-            "ident TEXT NOT NULL, is_container INTEGER NOT NULL, position INTEGER NOT NULL) STRICT"
-        ),
-    ),
-    (
-        (
-            "CREATE TABLE attachment (container TEXT NOT NULL, ifname TEXT NOT NULL, "
-            "ident TEXT NOT NULL, network TEXT NOT NULL, bridge TEXT NOT NULL, "
-            "host_ifname TEXT NOT NULL, mac TEXT NOT NULL, mtu INTEGER NOT NULL, "
-            "hairpin INTEGER NOT NULL, multicast_route INTEGER NOT NULL, "
-            "addresses TEXT NOT NULL, routes TEXT NOT NULL, netns TEXT NOT NULL, "
-            "netns_device INTEGER NOT NULL, netns_inode INTEGER NOT NULL, label TEXT NOT NULL, "
-            "memo TEXT NOT NULL, made_at_s REAL NOT NULL, under_way TEXT, "
-            "PRIMARY KEY (container, ifname)) STRICT, WITHOUT ROWID"
-        ),
-    ),
-)
-SCHEMA_VERSION: Final = len(_STEPS)
 #: Stores a setting; the parameters are its key and value.
 SET_SETTING: Final = (
     "INSERT INTO setting (key, value) VALUES (?, ?) "
@@ -97,12 +52,7 @@ _NEW: Final = "new"
 #: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
 STALL_S: Final = 5.0
 _STEP_S: Final = 0.5
-#: The texts to replace at the end of a definition, and their replacements.
-_REPLACED: Final = ((") STRICT, WITHOUT", ") WITHOUT"), (") STRICT", ")"))
-
-
-class StateInUseError(ConfigError):
-    """A state file that another process has open."""
+_RETRY_S: Final = 2.0
 
 
 class StateWriteError(ConfigError):
@@ -178,7 +128,8 @@ def log_if_slow(path: Path) -> Iterator[None]:
     fields = kv(file=str(path))
     timer = threading.Timer(STALL_S, log.error, ("disk not responding",), {"extra": fields})
     timer.daemon = True
-    timer.start()
+    with suppress(RuntimeError):  # the host can start no thread
+        timer.start()
     try:
         yield
     finally:
@@ -188,61 +139,41 @@ def log_if_slow(path: Path) -> Iterator[None]:
 class StateStore:
     """An open state file. Methods may be called from any thread; concurrent calls wait."""
 
-    def __init__(self, connection: sqlite3.Connection, path: Path, file: tuple[int, int]) -> None:
-        """Use an open connection; ``file`` is the device and inode of the opened file."""
-        self._connection = connection
-        self._disk = DiskWatch(path)
-        self._file = file
+    def __init__(self, path: Path) -> None:
+        """Open the file at ``path``. Raises as :meth:`open`."""
         self.path = path
+        self._disk = DiskWatch(path)
+        self._held = ExitStack()
+        #: Why the last write has failed; "" if it has succeeded.
+        self.write_error = ""
+        #: The settings (None removes one) and the peers that wait for the disk.
+        self._deferred: dict[str, str | None] = {}
+        self._deferred_peers: list[str] | None = None
+        #: Guards these two. The file's own lock may be held by a caller that waits for the disk.
+        self._deferring = threading.Lock()
+        is_created = database.create(path)
+        self._file = file_at(path)
+        self._connect()
         #: Whether no node has run on the file yet.
-        self.is_new = False
+        self.is_new = is_created or self.setting(_NEW) is not None
 
     @classmethod
     def open(cls, prefix: str) -> Self:
         """Open the state file; create it and its directory if they are missing.
 
         Raises:
-            ConfigError: the file cannot be opened, is in use, damaged, or of another program.
+            ConfigError: the file cannot be read, is in use, damaged, or of another program.
         """
         path = state_path(prefix)
         if not path.is_absolute():
             raise ConfigError(f'--db-prefix: "{prefix}" is not an absolute path')
         with log_if_slow(path):
-            return cls._open(path)
-
-    @classmethod
-    def _open(cls, path: Path) -> Self:
-        try:
-            make_directory(path.parent)
-            if is_new := not path.exists():
-                with new_file(path) as made:
-                    _write_tables(made)
-            elif path.stat().st_size == 0:
-                rest = f" and {wal_path(path).name}" if wal_path(path).exists() else ""
-                raise ConfigError(
-                    f"--db-prefix: {path} is empty: this node's state is lost; "
-                    f"move it{rest} away to start afresh"
-                )
-            make_private(path)
-            file = file_at(path)
-            connection = sqlite3.connect(
-                path, timeout=0, check_same_thread=False, isolation_level=None
-            )
-        except (OSError, sqlite3.Error) as err:
-            reason = err.strerror if isinstance(err, OSError) else str(err)
-            raise ConfigError(f"--db-prefix: cannot open {path}: {reason}") from err
-        store = cls(connection, path, file)
-        try:
-            store._prepare()
-            store.is_new = is_new or store.setting(_NEW) is not None
-        except BaseException:
-            connection.close()
-            raise
-        return store
+            return cls(path)
 
     def close(self) -> None:
         """Close and unlock the file."""
-        self._connection.close()
+        self._is_copy = False  # or a late change would open the file again
+        self._held.close()
 
     def __enter__(self) -> Self:
         return self
@@ -272,9 +203,9 @@ class StateStore:
             raise ConfigError(f"--db-prefix: {self.path} is damaged: {err}") from err
 
     def set_name(self, name: PeerName) -> None:
-        """Store the peer name."""
-        with self.change() as connection:
-            put_name(connection, name)
+        """Store the peer name. Raises ConfigError if it is the first one, and the disk refuses."""
+        store = self.set_setting if self.setting("name") is None else self.set_or_defer
+        store("name", str(name))
 
     # --- the user's peers ------------------------------------------------------------------------
 
@@ -296,20 +227,16 @@ class StateStore:
         return dict(self._named_addresses("neighbours"))
 
     def set_neighbours(self, addrs: Mapping[PeerName, str]) -> None:
-        """Store the addresses of this node's neighbours.
-
-        Raises:
-            ConfigError: the disk refuses the write; nothing was changed.
-        """
-        self.set_setting("neighbours", "\n".join(f"{name} {addr}" for name, addr in addrs.items()))
+        """Store the addresses of this node's neighbours, as a hint."""
+        self.set_or_defer("neighbours", "\n".join(f"{name} {addr}" for name, addr in addrs.items()))
 
     def peer_addresses(self, key: str) -> dict[str, PeerName]:
         """Return a setting that has the peer at each of some ``IP:port``."""
         return {addr: name for name, addr in self._named_addresses(key)}
 
     def set_peer_addresses(self, key: str, peers: Mapping[str, PeerName]) -> None:
-        """Store the peer at each of some ``IP:port``. Raises ConfigError."""
-        self.set_setting(key, "\n".join(f"{name} {addr}" for addr, name in peers.items()))
+        """Store the peer at each of some ``IP:port``, as a hint."""
+        self.set_or_defer(key, "\n".join(f"{name} {addr}" for addr, name in peers.items()))
 
     def _named_addresses(self, key: str) -> Iterator[tuple[PeerName, str]]:
         for line in (self.setting(key) or "").splitlines():
@@ -323,9 +250,16 @@ class StateStore:
         """Return whether the previous run ended without a clean shutdown."""
         return self.setting("running") is not None
 
-    def begin_run(self, given: Iterable[str] = ()) -> None:
-        """Mark a run as begun, and store the peers given on its command line."""
-        self.set_setting("running", json.dumps(list(given)))
+    def begin_run(self, given: Iterable[str], peers: Iterable[str]) -> None:
+        """Mark a run as begun, with the peers ``given`` on its command line and all its ``peers``.
+
+        Both are hints for the next start.
+        """
+        with self._deferring:
+            self._deferred["running"] = json.dumps(list(given))
+            self._deferred_peers = list(peers)
+        with suppress(StateWriteError):
+            self.flush()
 
     def given(self) -> list[str]:
         """Return the command-line peers of a run that did not shut down cleanly, if any."""
@@ -334,19 +268,44 @@ class StateStore:
 
     def end_run(self) -> None:
         """Mark the run as shut down cleanly."""
-        self.forget_setting("running")
+        self.set_or_defer("running", None)
 
     # --- for the owners of other tables ----------------------------------------------------------
 
     def setting(self, key: str) -> str | None:
         """Return a setting's value; None if it was never set."""
+        with suppress(KeyError):
+            return self._deferred[key]
         found = self.rows("SELECT value FROM setting WHERE key = ?", (key,))
         return str(found[0][0]) if found else None
 
     def set_setting(self, key: str, value: str) -> None:
         """Store one setting durably. Raises ConfigError if the disk refuses."""
         with self.change() as connection:
-            connection.execute(SET_SETTING, (key, value))
+            put_setting(connection, key, value)
+
+    def set_or_defer(self, key: str, value: str | None) -> None:
+        """Store a setting that is only a hint, or remove it for None. Never fails.
+
+        If the disk refuses, :meth:`setting` returns the new value, and the next change that
+        succeeds stores it.
+        """
+        with suppress(ConfigError):
+            if self.setting(key) == value:
+                return
+        with self._deferring:
+            self._deferred[key] = value
+        with suppress(StateWriteError):
+            self.flush()
+
+    def flush(self) -> None:
+        """Store the deferred hints; this also proves whether the disk takes writes again.
+
+        Raises:
+            StateWriteError: as for :meth:`change`.
+        """
+        with self.change():
+            pass
 
     def forget_setting(self, key: str) -> None:
         """Remove a setting, if there is one.
@@ -355,7 +314,7 @@ class StateStore:
             StateWriteError: as for :meth:`change`.
         """
         with self.change() as connection:
-            connection.execute("DELETE FROM setting WHERE key = ?", (key,))
+            put_setting(connection, key, None)
 
     def rows(self, query: str, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
         """Return all rows that a query finds.
@@ -379,21 +338,37 @@ class StateStore:
         try:
             with self._disk.locked():
                 self._check_present()
-                try:
-                    self._connection.execute("BEGIN IMMEDIATE")
+                if self._is_copy:
+                    self._reconnect()
+                with self._transaction():
                     yield self._connection
-                    self._connection.execute("COMMIT")
-                finally:
-                    if self._connection.in_transaction:
-                        with suppress(sqlite3.Error):  # the first error already says what is wrong
-                            self._connection.execute("ROLLBACK")
         except (sqlite3.Error, DiskStalledError) as err:
-            raise StateWriteError(f"--db-prefix: cannot write {self.path}: {err}") from err
+            raise self._failed(f"cannot write {self.path}: {err}") from err
 
     def stall_reason(self) -> str | None:
         """Return why writes have to wait; None while the disk responds. Never blocks."""
         reason = self._disk.stall_reason()
         return None if reason is None else f"{self.path} cannot be written: {reason}"
+
+    def problem(self) -> str | None:
+        """Return why no change can be stored; None if the last one was. Never blocks."""
+        return self.stall_reason() or self.write_error or None
+
+    async def keep_writable(self) -> None:
+        """After a failed write, try the disk until it takes writes again. Runs until cancelled."""
+
+        async def retry() -> None:
+            if self.write_error:
+                await run_in_thread(self.flush)
+
+        retries = Reconciler(
+            "write its state file",
+            retry,
+            interval_s=_RETRY_S,
+            retry_s=(_RETRY_S, _RETRY_S),
+            expected=(StateWriteError,),
+        )
+        await retries.run()
 
     def stream(self, query: str) -> Iterator[tuple[Any, ...]]:
         """Yield the rows that a query finds; nothing may be changed before the last one.
@@ -408,6 +383,60 @@ class StateStore:
 
     # --- internals -------------------------------------------------------------------------------
 
+    def _connect(self) -> None:
+        """Open the file for writing, or else read a copy of it. Raises ConfigError."""
+        try:
+            self._connection = database.open_writable(self.path, self._held)
+            self._is_copy = False
+        except StateAccessError as err:
+            self._connection = database.open_copy(self.path, self._held)
+            self._is_copy = True
+            self._failed(f"cannot write {self.path}: {err.reason}")
+
+    def _reconnect(self) -> None:
+        """Replace the copy by the file. Raises StateWriteError if that still cannot be written."""
+        if not os.access(self.path, os.W_OK):  # spares a read-only disk a new copy at each attempt
+            raise StateWriteError(f"--db-prefix: {self.write_error}")
+        self._held.close()
+        try:
+            self._connect()
+        except ConfigError as err:
+            raise self._failed(str(err).removeprefix("--db-prefix: ")) from err
+        if self._is_copy:
+            raise StateWriteError(f"--db-prefix: {self.write_error}")
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        """Commit the deferred hints and then the caller's statements, or none of them."""
+        with self._deferring:
+            connection, hints, peers = self._connection, dict(self._deferred), self._deferred_peers
+        try:
+            connection.execute("BEGIN IMMEDIATE")
+            if self.write_error:  # a transaction that changes nothing would not reach the disk
+                connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+            for key, value in hints.items():
+                put_setting(connection, key, value)
+            if peers is not None:
+                put_peers(connection, peers)
+            yield
+            connection.execute("COMMIT")
+        finally:
+            if connection.in_transaction:
+                with suppress(sqlite3.Error):  # the first error already says what is wrong
+                    connection.execute("ROLLBACK")
+        with self._deferring:
+            self._deferred = dict(self._deferred.items() - hints.items())
+            if self._deferred_peers is peers:
+                self._deferred_peers = None
+        if self.write_error:
+            self.write_error = ""
+            log.info("state file can be written again", extra=kv(file=str(self.path)))
+
+    def _failed(self, reason: str) -> StateWriteError:
+        """Record why a write has failed, and return the error for its caller."""
+        self.write_error = reason
+        return StateWriteError(f"--db-prefix: {reason}")
+
     def _check_present(self) -> None:
         """Refuse to write if the file's path no longer leads to the open file.
 
@@ -418,123 +447,20 @@ class StateStore:
         except OSError:
             found = None
         if found != self._file:
-            raise StateWriteError(
-                f"--db-prefix: {self.path} was removed or replaced while it was in use; "
-                "restart the node"
+            raise self._failed(
+                f"{self.path} was removed or replaced while it was in use; restart the node"
             )
 
     def _unreadable(self, err: Exception) -> ConfigError:
         return ConfigError(f"--db-prefix: cannot read {self.path}: {err}")
 
-    def _prepare(self) -> None:
-        execute = self._connection.execute
-        try:
-            # exclusive first: then SQLite needs no shared-memory file, and a second process is kept
-            # out
-            execute("PRAGMA locking_mode = EXCLUSIVE")
-            version = self._check()
-            execute("PRAGMA synchronous = FULL")
-            if version < SCHEMA_VERSION:
-                _migrate(self._connection, version)
-            execute("PRAGMA journal_mode = WAL")
-            execute("BEGIN IMMEDIATE")  # fails now if another process has the file
-            execute("COMMIT")
-        except sqlite3.OperationalError as err:
-            if err.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
-                raise StateInUseError(f"--db-prefix: {in_use_message(self.path)}") from err
-            raise ConfigError(f"--db-prefix: cannot use {self.path}: {err}") from err
-        except (sqlite3.DatabaseError, UnicodeDecodeError) as err:  # the latter: in SQLite's text
-            with self.path.open("rb") as file:
-                weaves = is_bolt(file.read(BOLT_START_LEN))
-            if weaves:
-                raise ConfigError(
-                    f"--db-prefix: {self.path} belongs to Weave Net; launch with --adopt to take "
-                    "over its content, or choose another prefix"
-                ) from err
-            raise ConfigError(
-                f"--db-prefix: {self.path} is damaged or not a state file ({err}); move it away "
-                "to start afresh"
-            ) from err
 
-    def _check(self) -> int:
-        """Check the file and return its format, 0 if it is empty."""
-        # these three are in the file's header, so SQLite does not read any table's definition for
-        # them
-        application, version, tables = (
-            self._connection.execute(f"PRAGMA {name}").fetchone()[0]
-            for name in ("application_id", "user_version", "schema_version")
-        )
-        if application == tables == 0:
-            return 0
-        if application != APPLICATION_ID:
-            raise ConfigError(
-                f"--db-prefix: {self.path} belongs to another program; choose another prefix"
-            )
-        if not 1 <= version <= SCHEMA_VERSION:
-            raise ConfigError(
-                f"--db-prefix: {self.path} has format {version}, this release knows "
-                f"{SCHEMA_VERSION}; use the release that wrote it"
-            )
-        if not supports_strict():
-            drop_strict(self._connection)
-        (verdict,) = self._connection.execute("PRAGMA quick_check(1)").fetchone()
-        if verdict != "ok":
-            raise ConfigError(
-                f"--db-prefix: {self.path} is damaged ({verdict}); move it away to start afresh"
-            )
-        return int(version)
-
-
-def _write_tables(path: Path) -> None:
-    """Create all tables in an empty file. Raises sqlite3.Error."""
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        _migrate(connection, 0)
-
-
-def _migrate(connection: sqlite3.Connection, version: int) -> None:
-    """Migrate the tables of an older format in one transaction."""
-    connection.execute("BEGIN IMMEDIATE")
-    for step in _STEPS[version:]:
-        for statement in step:
-            connection.execute(statement if supports_strict() else without_strict(statement))
-    connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
-    connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-    connection.execute("COMMIT")
-
-
-def supports_strict() -> bool:
-    """Return whether this SQLite supports STRICT tables.
-
-    Tables are STRICT where SQLite supports it: its check of a file then also finds values of a
-    wrong type. A file may move between machines, so an older SQLite first rewrites the definitions
-    of tables that a newer one has made. Both kinds of table store rows alike.
-
-    Source of truth: sqlite.org, "STRICT Tables", section 4, and "ALTER TABLE", section 7.
-    """
-    return sqlite3.sqlite_version_info >= (3, 37)
-
-
-def without_strict(definition: str) -> str:
-    """Remove STRICT from a CREATE TABLE statement."""
-    for old, new in _REPLACED:
-        definition = definition.replace(old, new)
-    return definition
-
-
-def drop_strict(connection: sqlite3.Connection) -> None:
-    """Rewrite the definitions of all STRICT tables, in one transaction."""
-    execute = connection.execute
-    execute("PRAGMA writable_schema = ON")  # also makes SQLite ignore what it cannot parse
-    execute("BEGIN IMMEDIATE")
-    changed = execute(
-        "UPDATE sqlite_master SET sql = replace(replace(sql, ?, ?), ?, ?) WHERE instr(sql, ?)",
-        (*_REPLACED[0], *_REPLACED[1], _REPLACED[1][0]),
-    ).rowcount
-    if changed:
-        (version,) = execute("PRAGMA schema_version").fetchone()
-        execute(f"PRAGMA schema_version = {version + 1}")  # makes SQLite read them again
-    execute("COMMIT")
-    execute("PRAGMA writable_schema = OFF")
+def put_setting(connection: sqlite3.Connection, key: str, value: str | None) -> None:
+    """Store a setting, or remove it for None, within a :meth:`StateStore.change`."""
+    if value is None:
+        connection.execute("DELETE FROM setting WHERE key = ?", (key,))
+    else:
+        connection.execute(SET_SETTING, (key, value))
 
 
 def put_name(connection: sqlite3.Connection, name: PeerName) -> None:

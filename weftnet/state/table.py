@@ -8,7 +8,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import StateStore, put_setting
 
 Value = TypeVar("Value")
 
@@ -60,10 +60,8 @@ class Table(Generic[Value]):
     def write(self, connection: sqlite3.Connection, changes: Mapping[str, Value | None]) -> None:
         """Store values and remove those that are None, within a :meth:`StateStore.change`."""
         for key, value in changes.items():
-            if value is None:
-                connection.execute("DELETE FROM setting WHERE key = ?", (self._prefix + key,))
-            else:
-                connection.execute(SET_SETTING, (self._prefix + key, self._encode(value)))
+            text = None if value is None else self._encode(value)
+            put_setting(connection, self._prefix + key, text)
 
 
 def json_table(state: StateStore, prefix: str, kind: type[Value]) -> Table[Value]:

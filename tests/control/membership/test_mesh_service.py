@@ -432,7 +432,7 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
     with pytest.raises(ConfigError, match=r'peer "no.such.host.invalid"'):
         await member.service.run()
     member.store.set_peers(["no.such.host.invalid", HOST.format(2)])
-    member.store.begin_run()
+    member.store.begin_run((), member.store.peers())
     member.store.close()
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)

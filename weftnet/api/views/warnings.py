@@ -110,9 +110,6 @@ def _failing_tasks(view: NodeView) -> Iterator[NodeWarning]:
 
 
 def _ipam(view: IpamView, members: MembersView | None, remedies: Remedies) -> Iterator[NodeWarning]:
-    if view.store_error is not None:
-        text = f"addresses cannot be recorded: {view.store_error}"
-        yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text)
     yield from (NodeWarning(WarningCode.RING_REJECTED, text) for text in view.status.refusals)
     yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
     yield from remedies.blocked_allocations(view.status)

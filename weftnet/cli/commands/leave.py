@@ -159,8 +159,8 @@ def reset(
     from weftnet.cni.install import plugin_directory
     from weftnet.control.reset import Keep
     from weftnet.host.files import HostFiles
+    from weftnet.state.database import StateInUseError
     from weftnet.state.own_bridge import last_bridge
-    from weftnet.state.store import StateInUseError
 
     pod.refuse_in_pod("reset", f"to remove this host, drain and delete its Node; {pod.UNINSTALL}")
     node = Removal("reset", db_prefix, control_socket)
@@ -250,8 +250,8 @@ def hand_back(
     from weftnet.linux.listeners import is_port_taken
     from weftnet.migration.hand_back import fit_containers, make_datapath
     from weftnet.migration.take_over import adopted_path
+    from weftnet.state.database import StateInUseError
     from weftnet.state.own_bridge import last_bridge
-    from weftnet.state.store import StateInUseError
 
     pod.refuse_in_pod(
         "hand-back", "apply Weave Net's manifest, delete this pod, and run it by 'kubectl debug'"

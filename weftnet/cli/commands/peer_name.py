@@ -22,7 +22,8 @@ from weftnet.host.files import HostFiles
 from weftnet.migration.take_over import may_take_over
 from weftnet.migration.weave_file import WeaveStateFile, find, is_weave_state
 from weftnet.options.node import ControlOptions
-from weftnet.state.store import StateInUseError, StateStore, state_path
+from weftnet.state.database import StateInUseError
+from weftnet.state.store import StateStore, state_path
 
 
 def peer_name(options: ControlOptions) -> str:

@@ -6,6 +6,7 @@ is a plain background process.
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import signal
@@ -34,6 +35,8 @@ from weftnet.state.password_record import PasswordRecord
 
 #: The log of a node without systemd.
 LOG: Final = Path("/var/log/weft.log")
+#: Its substitute, in memory, on a disk that refuses the file.
+_VOLATILE_LOG: Final = Path("/run/weft.log")
 _QUIET_S: Final = 3.0
 
 
@@ -53,29 +56,43 @@ def detach(options: LaunchOptions, launch: Launch | None = None) -> None:
     environ = os.environ | {k: v for k, v in variables.items() if not os.environ.get(k)}
     once = ["--no-password"] if options.no_password else []
     record, files = PasswordRecord(options.db_prefix), KeyFiles(options.db_prefix)
+    log = LOG if units else _choose_log()
     with ExitStack() as undo:
         had_password = record.exists()  # it has to fit the options that stay
         undo.callback(lambda: record.save(had_password or files.members.exists()))
         if launch is None:
-            _start([*once, *command_line(given(options))], environ)
+            _start([*once, *command_line(given(options))], environ, log)
         else:
             _announce(launch, units)
             if launch.stored.file.has_password():  # older releases have left no record
-                record.save(True)
+                with suppress(ConfigError):  # the node tries again
+                    record.save(True)
             undo.callback(launch.stored.restore)
             undo.callback(_announce_failure, launch)
-            _start_stored(launch, units, once, environ)
+            _start_stored(launch, units, once, environ, log)
         undo.pop_all()
     with suppress(ConfigError):  # the node may see other files
         for each in find_password(options.password_file, environ).warnings:
             if each.code is not WarningCode.NO_PASSWORD:
                 notify(f"{service.WARNING}{each}")
     if units:
+        service.enable(units)
         notify("the node is running, and starts at every boot; see weft status")
     else:
         notify(
-            f"the node runs until weft stop or the next boot, and logs to {LOG}; see weft status"
+            f"the node runs until weft stop or the next boot, and logs to {log}; see weft status"
         )
+
+
+def _choose_log() -> Path:
+    """Return the log file of a node without systemd."""
+    try:
+        LOG.open("ab").close()
+    except OSError as err:
+        if err.errno in (errno.EROFS, errno.ENOSPC, errno.EDQUOT, errno.EIO):
+            notify(f"{service.WARNING}cannot write {LOG}: {err.strerror}")
+            return _VOLATILE_LOG
+    return LOG
 
 
 def _announce(launch: Launch, units: Sequence[str]) -> None:
@@ -110,7 +127,7 @@ def _announce_failure(launch: Launch) -> None:
 
 
 def _start_stored(
-    launch: Launch, units: Sequence[str], once: list[str], environ: Mapping[str, str]
+    launch: Launch, units: Sequence[str], once: list[str], environ: Mapping[str, str], log: Path
 ) -> None:
     """Start the node and store its options, but for those that count ``once``."""
     words = [*once, *launch.arguments]
@@ -121,7 +138,7 @@ def _start_stored(
         with service.writing_to(Path(adopted).parent if adopted else None, units):
             service.start(units)
     else:
-        _start(["--no-stored-options", *words], environ)
+        _start(["--no-stored-options", *words], environ, log)
     try:
         launch.stored.save(launch.arguments)
     except ConfigError as err:  # as in a container with a read-only root
@@ -140,8 +157,8 @@ def _unwinding_on_signals() -> Iterator[None]:
         yield
 
 
-def _start(words: Sequence[str], environ: Mapping[str, str]) -> None:
-    with _unwinding_on_signals(), NotifyReceiver() as manager, LOG.open("a+b") as log:
+def _start(words: Sequence[str], environ: Mapping[str, str], path: Path) -> None:
+    with _unwinding_on_signals(), NotifyReceiver() as manager, path.open("a+b") as log:
         begin = log.tell()
         process = subprocess.Popen(
             [sys.executable, "-P", "-m", "weftnet.cli", "launch", *words],
@@ -153,7 +170,7 @@ def _start(words: Sequence[str], environ: Mapping[str, str]) -> None:
             start_new_session=True,
         )
         try:
-            ready = _await_ready(process, manager)
+            ready = _await_ready(process, manager, path)
         except BaseException:
             process.terminate()
             raise
@@ -161,10 +178,10 @@ def _start(words: Sequence[str], environ: Mapping[str, str]) -> None:
             process.returncode = 0  # else Popen complains that nobody waits for the process
             return
         log.seek(begin)
-        raise ConfigError(service.find_reason(log.read().decode(errors="replace")) or f"see {LOG}")
+        raise ConfigError(service.find_reason(log.read().decode(errors="replace")) or f"see {path}")
 
 
-def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> bool:
+def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver, log: Path) -> bool:
     """Wait until the node is ready, or its process has ended; return whether it is ready."""
     notified = False
     ended = pidfd_open(process.pid)
@@ -172,7 +189,7 @@ def _await_ready(process: subprocess.Popen[bytes], manager: NotifyReceiver) -> b
         while process.poll() is None:
             timeout_s = None if notified else _QUIET_S
             if not select.select([manager.fileno(), ended], [], [], timeout_s)[0]:
-                notify(f"waiting for the node to become ready; see {LOG}")
+                notify(f"waiting for the node to become ready; see {log}")
                 notified = True
             while (message := manager.receive()) is not None:
                 if message[1].get("READY") == "1":

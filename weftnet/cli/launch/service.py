@@ -41,10 +41,10 @@ def units() -> Sequence[str]:
 
 
 def start(names: Sequence[str]) -> None:
-    """Start these units, now and at every boot; return when the node is ready.
+    """Start these units, and return when the node is ready.
 
     Raises:
-        ConfigError: the node does not start. The next boot then does what it would have done.
+        ConfigError: the node does not start.
     """
     begun_s = time.time()
     try:
@@ -54,7 +54,6 @@ def start(names: Sequence[str]) -> None:
             if not _succeeds("restart", unit):
                 fallback = f"{unit} did not start; see journalctl --unit {unit}"
                 raise ConfigError(find_reason(_journal(unit, begun_s)) or fallback)
-        enable(names)
     except BaseException:
         _succeeds("stop", *names)
         raise
@@ -88,7 +87,9 @@ def writing_to(directory: Path | None, names: Sequence[str]) -> Iterator[None]:
 def enable(names: Sequence[str]) -> None:
     """Have these units start at every boot. Raises ConfigError."""
     if not _succeeds("enable", *names):
-        raise ConfigError(f"cannot enable the node at boot; try systemctl enable {names[0]}")
+        raise ConfigError(
+            f"the node runs, but cannot be enabled at boot; try systemctl enable {names[0]}"
+        )
 
 
 def disable() -> None:

@@ -12,15 +12,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Container, Iterable
-from contextlib import suppress
 from typing import Final
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
 from weftnet.mesh.interface import Mesh
@@ -74,7 +73,9 @@ class ConfiguredPeers:
         self._met = store.peer_addresses(_MET)
         #: The configured peers that are former members, by their texts.
         self._retired: dict[str, ConfiguredPeer] = {}
-        self._unstored = Trigger()
+        self._members = Reconciler(
+            "store the members at its peers' addresses", self._store_met, debounce_s=_STORE_AFTER_S
+        )
 
     # --- the start -------------------------------------------------------------------------------
 
@@ -105,10 +106,6 @@ class ConfiguredPeers:
         found, _ = await resolve_all(dict.fromkeys([*self._store.peers(), *new]), ConfigError)
         return found
 
-    def store(self) -> None:
-        """Store the peers for a start that resumes. Blocks, and raises ConfigError."""
-        self._store.set_peers(self._texts())
-
     # --- commands --------------------------------------------------------------------------------
 
     async def connect(self, peers: list[str], *, replace: bool) -> list[str]:
@@ -120,7 +117,7 @@ class ConfiguredPeers:
         if errors and replace:
             return errors
         try:
-            await self._store_peers([*(() if replace else self._texts()), *(p.text for p in found)])
+            await self._store_peers([*(() if replace else self.texts()), *(p.text for p in found)])
         except ConfigError as err:
             return [str(err)]
         if replace:
@@ -141,7 +138,7 @@ class ConfiguredPeers:
             ConfigError: the change could not be stored; nothing was changed.
         """
         unwanted = set(map(same_spelling, peers))
-        kept = {text: same_spelling(text) not in unwanted for text in self._texts()}
+        kept = {text: same_spelling(text) not in unwanted for text in self.texts()}
         await self._store_peers([text for text in kept if kept[text]])
         self._retired = {text: each for text, each in self._retired.items() if kept.get(text, True)}
         self._mesh.forget(text for text in kept if not kept[text])
@@ -162,7 +159,8 @@ class ConfiguredPeers:
         if text and not self._mesh.is_configured(host_of(peer)):
             await self.connect([text], replace=False)
 
-    def _texts(self) -> list[str]:
+    def texts(self) -> list[str]:
+        """List the peers as they were given, also former members, for a start that resumes."""
         return [*self._mesh.configured_peers(), *self._retired]
 
     async def _store_peers(self, texts: list[str]) -> None:
@@ -171,7 +169,7 @@ class ConfiguredPeers:
             if (inviter := self._store.setting(INVITER)) in before and inviter not in texts:
                 self._store.forget_setting(INVITER)
 
-        before = self._texts()
+        before = self.texts()
         await run_in_thread(store)
 
     # --- former members --------------------------------------------------------------------------
@@ -186,18 +184,15 @@ class ConfiguredPeers:
     def established(self) -> None:
         """Note that the node may have a further neighbour."""
         if self._former is not None:
-            self._unstored.set()
+            self._members.request()
 
     async def run(self) -> None:
         """Store the members at the configured addresses, until cancelled."""
-        stored = self._store.peer_addresses(_MET)
-        while True:
-            await self._unstored.wait(debounce_s=_STORE_AFTER_S)
-            self._reconcile()
-            if (met := dict(self._met)) != stored:
-                with suppress(ConfigError):  # a full disk is reported elsewhere
-                    await run_in_thread(self._store.set_peer_addresses, _MET, met)
-                    stored = met
+        await self._members.run()
+
+    async def _store_met(self) -> None:
+        self._reconcile()
+        await run_in_thread(self._store.set_peer_addresses, _MET, dict(self._met))
 
     def _reconcile(self) -> None:
         mesh = self._mesh
@@ -227,7 +222,7 @@ class ConfiguredPeers:
                 met[addr] = name
         if met != self._met:
             self._met = met
-            self._unstored.set()
+            self._members.request()
 
     def _is_former(self, peer: ConfiguredPeer) -> bool:
         """Return whether a configured peer is one host, and that a former member."""

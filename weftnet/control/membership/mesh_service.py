@@ -15,7 +15,6 @@ import ipaddress
 import logging
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -26,9 +25,9 @@ from weftnet.api.node_view import Membership
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
     OpenPath,
@@ -117,7 +116,10 @@ class MeshService:
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
         #: None with ``--host``, which is the source whatever the routes say.
         self._own_routes = None if self.node.host else OwnRoutes(self.node)
-        self._established = Trigger()
+        # many connections are established together
+        self._neighbours = Reconciler(
+            "store its neighbours", self._store_neighbours, debounce_s=_STORE_AFTER_S
+        )
         self._peer_views = PeerViews()
         self._warnings = MeshWarnings(self.node, settings, password.warnings)
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
@@ -139,7 +141,7 @@ class MeshService:
         """Return the state of the mesh for status and reports."""
         streams = self.data_plane.streams
         streaming = () if streams is None else streams.planner.streaming
-        warnings = self._warnings.current(self._store.stall_reason(), streaming)
+        warnings = self._warnings.current(self._store.problem(), streaming)
         return membership(self.node, warnings, self._peer_views)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -166,9 +168,9 @@ class MeshService:
             self._emit_topology()
             self.signals.started.emit()
             await self._check_name(peers)
-            self._store.begin_run(self._settings.peers or ())
-            self.configured.store()
-            tasks.start_soon(self._store_neighbours)
+            self._store.begin_run(self._settings.peers or (), self.configured.texts())
+            tasks.start_soon(self._store.keep_writable)
+            tasks.start_soon(self._neighbours.run)
             tasks.start_soon(self.configured.run)
             task_status.started()
 
@@ -191,15 +193,7 @@ class MeshService:
 
     async def _store_neighbours(self) -> None:
         """Store the neighbours' addresses for a start at which none of the given peers is there."""
-        stored = self._store.neighbours()
-        while True:
-            # many connections are established together
-            await self._established.wait(debounce_s=_STORE_AFTER_S)
-            addrs = self.node.cached_addresses()
-            if addrs != stored:
-                with suppress(ConfigError):  # a full disk is reported elsewhere
-                    await run_in_thread(self._store.set_neighbours, addrs)
-                    stored = addrs
+        await run_in_thread(self._store.set_neighbours, self.node.cached_addresses())
 
     # --- the start -------------------------------------------------------------------------------
 
@@ -235,7 +229,7 @@ class MeshService:
             case events.ConnectionGone():
                 self._gone(event)
             case events.ConnectionEstablished(conn=conn, peer=peer, addr=addr):
-                self._established.set()
+                self._neighbours.request()
                 self.configured.established()
                 log.info("connection established", extra=kv(conn=conn, peer=peer, addr=addr))
                 self.signals.duplicate_name.emit(False)

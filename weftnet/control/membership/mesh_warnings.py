@@ -97,9 +97,8 @@ class MeshWarnings:
         mesh, now = self._mesh, self._mesh.now()
         found = [*self.of_options(), *self._recent.current(now)]
         if disk_trouble is not None:
-            found.append(
-                NodeWarning(WarningCode.STATE_NOT_WRITABLE, disk_trouble, "check the disk")
-            )
+            text = f"addresses cannot be recorded: {disk_trouble}"
+            found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, text, "check the disk"))
         return [
             *found,
             *over_tcp(mesh, streaming),
