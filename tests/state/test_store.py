@@ -219,7 +219,7 @@ def test_a_start_that_is_killed_leaves_no_empty_file(
 ) -> None:
     """Otherwise the next start would take the file for one that has lost its content."""
 
-    def die(_: Path) -> None:
+    def die(*_: object) -> None:
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patched:
