@@ -120,8 +120,14 @@ def test_the_old_password_needs_a_new_one(tmp_path: Path) -> None:
     assert (password.value, password.old) == (b"battery staple", b"correct horse battery")
     with pytest.raises(ConfigError, match="there is no new password"):
         take_password(None, {}, old)
-    with pytest.raises(ConfigError, match="the same password"):
-        take_password(old, {}, old)
+
+
+def test_an_old_password_that_is_useless_or_gone_is_only_a_warning(tmp_path: Path) -> None:
+    new = _file(tmp_path, b"correct horse battery\n")
+    for old, reason in ((new, "the same password"), (tmp_path / "gone", "No such file")):
+        password = take_password(new, {}, old)
+        assert (password.value, password.old) == (b"correct horse battery", None)
+        assert reason in password.warnings[-1].text
 
 
 def test_the_credential_comes_last(tmp_path: Path) -> None:

@@ -80,6 +80,8 @@ class WarningCode(StrEnum):
     ADDRESSES_LOW = "addresses-low", _WARNING
     RING_LARGE = "ring-large", _WARNING
     OWNER_UNREACHABLE = "owner-unreachable", _WARNING
+    RANGE_OVERLAP = "range-overlap", _ERROR
+    RANGE_INSIDE_ROUTE = "range-inside-route", _WARNING
     GATEWAY_MISSING = "gateway-missing", _ERROR
     STALE_BRIDGE_ADDRESS = "stale-bridge-address", _WARNING
 
@@ -130,8 +132,6 @@ class WarningCode(StrEnum):
     PODS_NOT_SERVED = "pods-not-served", _ERROR
     STATE_UNCONFIRMED = "state-unconfirmed", _ERROR
     CNI_FILES_MISSING = "cni-files-missing", _ERROR
-    RANGE_OVERLAP = "range-overlap", _ERROR
-    RANGE_INSIDE_ROUTE = "range-inside-route", _WARNING
     POD_CIDR_MISMATCH = "pod-cidr-mismatch", _WARNING
     NODE_ADDRESS_UNUSABLE = "node-address-unusable", _WARNING
     PEER_NOT_ALLOWED = "peer-not-allowed", _WARNING

@@ -16,6 +16,7 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from functools import cached_property, partial
+from ipaddress import IPv4Network
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -54,6 +55,7 @@ from weftnet.control.router_link.link import RouterUnavailableError
 from weftnet.control.subsystems import Stage, Subsystems
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import check_subnet, parse_allowed
+from weftnet.host.range_watch import RangeWatch
 from weftnet.host.service import HostService, make_host, numbers_on_bridge
 from weftnet.ipam.mapping import cidr_of, container_at
 from weftnet.ipam.service import IpamService, make_ipam
@@ -115,6 +117,7 @@ class MeshControl(Control):
         self.ipam = self._add_ipam(allocation, found, stored)
         networks = self._add_networks(stored, keeper)
         self.host = self._add_host()
+        self._add_range_watch(allocation)
         files = HostFiles.of(options.host_root, options.proc_path)
         self._cni = CniAddresses(store.path.parent, store, files)
         self.containers = self._add_containers(found, networks)
@@ -251,6 +254,15 @@ class MeshControl(Control):
         self._subsystems.serve(lambda: {"host": host, "tracker": tracker})
         self._subsystems.show(view)
         return host
+
+    def _add_range_watch(self, allocation: IpamSettings | None) -> None:
+        options = self.options
+        if allocation is None or options.kubernetes:  # a pod's remedies are those of a cluster
+            return
+        ranges = self.plan.ranges(IPv4Network(str(allocation.universe)))
+        watch = RangeWatch(ranges, options.bridge, parse_allowed(options.allow_overlap or ()))
+        self._subsystems.run(Stage.WATCHERS, Part(watch.run))
+        self._subsystems.host_warnings.append(watch.warnings)
 
     def _add_containers(
         self, found: Recovered, networks: NetworkService | None

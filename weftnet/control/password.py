@@ -81,8 +81,7 @@ def take_password(
     Programs that this process starts later do not get them.
 
     Raises:
-        ConfigError: :func:`find_password` raises it; the old password cannot be read, is the same
-            as the new one, or is given without a new one.
+        ConfigError: :func:`find_password` raises it, or there is only an old password.
     """
     try:
         found = find_password(file, environ)
@@ -96,11 +95,16 @@ def take_password(
             return found
         weak = _guessable(previous, "the old password")
         return Password(found.value, (*found.warnings, *weak), previous)
-    old = _read(old_file, "--old-password-file", shared=_shared(old_file))
     if found.value is None:
         raise ConfigError("--old-password-file: there is no new password; give --password-file")
-    if old.value == found.value:
-        raise ConfigError("--old-password-file: it holds the same password as --password-file")
+    try:
+        old = _read(old_file, "--old-password-file", shared=_shared(old_file))
+        if old.value == found.value:
+            raise ConfigError("--old-password-file: it holds the same password as --password-file")
+    except ConfigError as err:  # as when the file was removed after the rotation
+        text = f"the old password is not accepted: {err}"
+        unused = NodeWarning(WarningCode.OLD_PASSWORD, text, "correct or remove the option")
+        return Password(found.value, (*found.warnings, unused))
     return Password(found.value, (*found.warnings, *old.warnings), old.value)
 
 

@@ -1,8 +1,11 @@
 """Check of the overlay's address ranges against networks that this host already reaches.
 
-Routes with a destination count, in every table but that of local addresses. Routes by the network's
-own bridge never count, nor do those of the gateways that the node adds to the user's bridges. Other
-routes over a user's bridge are third-party routes, even that of another program's address.
+Routes count in every table but that of local addresses, except default routes and the pieces into
+which VPNs split them. Routes by the network's own bridge never count, nor do those of the gateways
+that the node adds to the user's bridges. Other routes over a user's bridge are third-party routes,
+even that of another program's address.
+
+A route that is wider than a range is no conflict: the bridge's route is longer, and wins.
 
 Source of truth: docs/reference/host.md#overlap-check.
 """
@@ -16,7 +19,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.ip import Family, Interface, Network
+from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
@@ -28,15 +31,16 @@ from weftnet.state.store import StateStore, state_path
 _TABLE_LOCAL: Final = 255
 #: unicast, blackhole, unreachable, prohibit, throw, nat
 _ROUTE_TYPES: Final = (1, 6, 7, 8, 9, 10)
-#: Blocks from which ranges are suggested: private, shared (RFC 6598), benchmark (RFC 2544) and
-#: unique local (RFC 4193) ones.
+#: A shorter route is a piece of a default route, as OpenVPN's 0.0.0.0/1 is.
+_PREFIX_LEN_MIN: Final = 8
+#: Blocks from which ranges are suggested: private, benchmark (RFC 2544) and unique local (RFC 4193)
+#: ones. The shared block of RFC 6598 is left to Tailscale, NetBird and carriers.
 _BLOCKS: Final = tuple(
     ip_network(text)
     for text in (
         "10.0.0.0/8",
         "172.16.0.0/12",
         "192.168.0.0/16",
-        "100.64.0.0/10",
         "198.18.0.0/15",
         "fd00:32::/32",
         "fd32::/16",
@@ -56,10 +60,20 @@ class OverlapError(ConfigError):
 
 
 class HostRoute(msgspec.Struct, frozen=True):
-    """A route of the host to ``network``; ``device`` is "" if the route has none."""
+    """A route of the host to ``network``; ``device`` is "" if the route has none.
+
+    ``source`` is the host's own address for that route, if it has one.
+    """
 
     network: Network
     device: str
+    source: Address | None = None
+
+    def conflicts_with(self, range_: Network) -> bool:
+        """Return whether the route takes addresses of a range, or its source is in that range."""
+        if self.network.prefixlen < range_.prefixlen:
+            return self.source is not None and self.source in range_
+        return self.network.overlaps(range_)
 
 
 def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
@@ -72,7 +86,9 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
     with RouteSocket() as host:
         names = {link.index: link.name for link in all_links(host)}
         found = [
-            HostRoute(route.destination, names.get((*route.multipath, route.index)[0], ""))
+            HostRoute(
+                route.destination, names.get((*route.multipath, route.index)[0], ""), route.source
+            )
             for family in Family
             for route in list_routes(host, family, table=0)
             if _counts(route)
@@ -95,9 +111,9 @@ def parse_allowed(texts: Iterable[str]) -> tuple[Network, ...]:
 def find_overlap(
     range_: Network, routes: Iterable[HostRoute], allowed: Sequence[Network] = ()
 ) -> HostRoute | None:
-    """Return the first route that shares addresses with the range and is not within ``allowed``."""
+    """Return the first route that conflicts with the range and is not within ``allowed``."""
     for route in routes:
-        if range_.overlaps(route.network) and not is_allowed(route.network, allowed):
+        if route.conflicts_with(range_) and not is_allowed(route.network, allowed):
             return route
     return None
 
@@ -107,7 +123,7 @@ def check_range(
     routes: Sequence[HostRoute],
     allowed: Sequence[Network] = (),
 ) -> None:
-    """Refuse a range that overlaps with a route.
+    """Refuse a range that conflicts with a route.
 
     Raises:
         OverlapError: the range overlaps; the text suggests free ranges of the same size.
@@ -197,7 +213,9 @@ def is_allowed(network: Network, allowed: Iterable[Network]) -> bool:
 
 def _counts(route: KernelRoute) -> bool:
     to = route.destination
-    if route.table == _TABLE_LOCAL or route.kind not in _ROUTE_TYPES or not to.prefixlen:
+    if route.table == _TABLE_LOCAL or route.kind not in _ROUTE_TYPES:
+        return False
+    if to.prefixlen < _PREFIX_LEN_MIN:
         return False
     return Family.of(to) is Family.IPV4 or not to.is_link_local
 
@@ -212,10 +230,15 @@ def third_party_routes(bridge: str, db_prefix: str | None = None) -> list[HostRo
     Raises:
         NetlinkError: netlink failed.
     """
+    return without_gateways(host_routes((bridge,)), db_prefix)
+
+
+def without_gateways(routes: Iterable[HostRoute], db_prefix: str | None = None) -> list[HostRoute]:
+    """Leave out the routes of the node's gateways on other bridges. Raises NetlinkError."""
     ours = {(name, address.network) for name, address in list_gateways()}
     if db_prefix is not None:
         ours |= {(name, address.network) for name, address in _recorded_gateways(db_prefix)}
-    return [each for each in host_routes((bridge,)) if (each.device, each.network) not in ours]
+    return [each for each in routes if (each.device, each.network) not in ours]
 
 
 def _recorded_gateways(db_prefix: str) -> list[tuple[str, IPv4Interface]]:

@@ -18,9 +18,10 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 
 #: The netlink groups with changes of the host's IPv4 and IPv6 addresses.
 ADDRESS_GROUP: Final = 0x10 | 0x100
-#: The other groups whose events may change a lookup: links, routes and rules of both families, and
-#: next hops.
-ROUTING_GROUPS: Final = 0x1 | 0x40 | 0x80 | 0x400 | 1 << 18 | 1 << 31
+#: Those with changes of routes and rules of both families.
+ROUTE_AND_RULE_GROUPS: Final = 0x40 | 0x80 | 0x400 | 1 << 18
+#: All groups besides addresses whose events may change a lookup: also links and next hops.
+ROUTING_GROUPS: Final = 0x1 | ROUTE_AND_RULE_GROUPS | 1 << 31
 MAIN: Final = 254
 #: rtmsg: family, prefix lengths of destination and source, table, protocol, type.
 _HEAD: Final = struct.Struct("=BBBxBBxB4x")

@@ -9,6 +9,7 @@ Source of truth: docs/guides/members.md#shared-options.
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -16,10 +17,13 @@ from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
+from weftnet.base.errors import ConfigError, OptionError
+from weftnet.base.log import kv
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.declaration import declared
 from weftnet.options.node import ControlOptions
+
+log = logging.getLogger(__name__)
 
 FIELDS: Final = ("port", "ipalloc_range", "ipalloc_range6", "ip_families", "dns_domain")
 _OF_ADDRESSES: Final = FIELDS[1:4]
@@ -38,7 +42,7 @@ def offer(options: ControlOptions) -> dict[str, str]:
 
 def words(options: ControlOptions) -> list[str]:
     """List a node's shared options that differ from their defaults, as on a command line."""
-    return [f"{name}={value}" for name, value in _unusual(offer(options)).items()]
+    return [f"{name}={value}" for name, value in unusual(offer(options)).items()]
 
 
 def take(options: ControlOptions, given: Container[str], offered: Settings) -> dict[str, str]:
@@ -50,7 +54,7 @@ def take(options: ControlOptions, given: Container[str], offered: Settings) -> d
     fields = _concerned(options, offered)
     _compare(options, [each for each in fields if each in given], offered, "leave the option out")
     names = (_DECLARED[field].name for field in fields if field not in given)
-    return _unusual({name: offered[name] for name in names})
+    return unusual({name: offered[name] for name in names})
 
 
 def check_running(options: ControlOptions, offered: Settings) -> None:
@@ -80,9 +84,9 @@ def read(path: Path) -> dict[str, str]:
     except OSError as err:
         raise ConfigError(f"--db-prefix: cannot read {path}: {err.strerror}") from err
     except (ValueError, AttributeError, RecursionError) as err:
-        raise StartRefusedError(
-            f"--db-prefix: {path} is damaged; remove it, and give the options of another host"
-        ) from err
+        message = "the network's options are damaged; remove the file, and give another host's"
+        log.warning(message, extra=kv(file=path, err=err))
+        return {}
 
 
 def _value(options: ControlOptions, field: str) -> str:
@@ -90,7 +94,8 @@ def _value(options: ControlOptions, field: str) -> str:
     return DEFAULT_RANGE if value is None else str(value)
 
 
-def _unusual(settings: Settings) -> dict[str, str]:
+def unusual(settings: Settings) -> dict[str, str]:
+    """Return the settings that differ from their defaults."""
     usual = offer(ControlOptions())
     return {name: value for name, value in settings.items() if value != usual[name]}
 

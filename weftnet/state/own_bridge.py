@@ -15,12 +15,17 @@ def save_bridge(state: StateStore, bridge: str) -> None:
     state.set_or_defer(_SETTING, bridge)
 
 
+def stored_bridge(state: StateStore) -> str | None:
+    """Return the bridge of the last run; None if unknown. Raises ConfigError."""
+    return state.setting(_SETTING)
+
+
 def last_bridge(db_prefix: str) -> str | None:
     """Return the bridge of the last run; None if unknown, or if the node is running. Blocks."""
     if not state_path(db_prefix).exists():
         return None
     try:
         with StateStore.open(db_prefix) as state:
-            return state.setting(_SETTING)
+            return stored_bridge(state)
     except ConfigError:
         return None  # in use, or of another program: the next command that opens the file says so

@@ -188,6 +188,10 @@ class StateStore:
         elif self.is_new:
             self.forget_setting(_NEW)
 
+    def has_served(self) -> bool:
+        """Return whether the node has a ring or a container, so that others may depend on it."""
+        return bool(self.rows("SELECT 1 FROM ipam_ring UNION ALL SELECT 1 FROM attachment LIMIT 1"))
+
     # --- identity --------------------------------------------------------------------------------
 
     def name(self) -> PeerName | None:

@@ -49,6 +49,11 @@ def test_changes(tmp_path: Path, typed: str, stored: str, changes: list[str]) ->
     assert [line for line in lines if line.startswith(("added", "removed"))] == changes
 
 
+def test_a_standby_that_resumes_keeps_the_options_but_not_the_peers(tmp_path: Path) -> None:
+    words = set(launch(tmp_path, STORED, "--resume --standby")[0].split())
+    assert words == {"--password-file=/pw", "--mtu=1400", "--resume", "--standby"}
+
+
 def test_a_variable_changes_one_option(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WEAVE_MTU", "1300")
     arguments, lines = launch(tmp_path, STORED, "-d")

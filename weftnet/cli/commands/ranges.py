@@ -1,10 +1,13 @@
-"""The check of a node's address range against the host's routes.
+"""The choice of a node's address range at its start, and the check of a new node's range.
 
-If the default range overlaps a route, the node does not start. A range that the user gave is used
-with a warning, as in Weave Net. A node in a pod always starts, since its pods may depend on it, and
-checks the range itself (:mod:`weftnet.kube_pod.checks`). An IPv6 prefix is treated like
-the default range, and also refused on a host without IPv6. An IPv6-only network puts the IPv4 range
-on no interface, so that is not checked.
+Without ``--ipalloc-range``, a host keeps the range of its state file. A node that has served
+containers starts whatever the host's routes are, and warns (:mod:`weftnet.host.range_watch`). So
+does a node in a pod (:mod:`weftnet.kube_pod.checks`).
+
+A new node does not start if the default range conflicts with a route. A range that the user gave is
+used with a warning, as in Weave Net. An IPv6 prefix is treated like the default range, and also
+refused on a host without IPv6. An IPv6-only network puts the IPv4 range on no interface, so that is
+not checked.
 
 Source of truth: docs/reference/host.md#overlap-check.
 """
@@ -13,7 +16,9 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from ipaddress import IPv4Network
+from typing import NamedTuple
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
 from weftnet.base.errors import ConfigError, OptionError, PlatformError
@@ -26,11 +31,21 @@ from weftnet.host.overlap import (
     parse_allowed,
     third_party_routes,
 )
+from weftnet.ipam.database import IpamStore
 from weftnet.linux.settings.ipv6 import ipv6_problem
 from weftnet.options.common import DEFAULT_PREFIX, DEFAULT_RANGE
-from weftnet.state.own_bridge import last_bridge
+from weftnet.state.own_bridge import stored_bridge
+from weftnet.state.store import StateStore, state_path
 
 log = logging.getLogger(__name__)
+
+
+class _LastRun(NamedTuple):
+    """What the state file says about the node's previous run."""
+
+    range: str = DEFAULT_RANGE
+    bridge: str | None = None
+    has_served: bool = False
 
 
 def resolve_range(
@@ -42,23 +57,27 @@ def resolve_range(
     in_pod: bool = False,
     plan: AddressPlan = IPV4_ONLY,
 ) -> str:
-    """Return the address range after checking it; the default if ``given`` is None.
+    """Return the address range: ``given``, else that of the state file, else the default.
 
     Routes of the node itself do not count (:mod:`weftnet.host.overlap`), and routes
     inside of ``allowed`` are accepted. ``bridge`` is the node's own bridge, ``db_prefix`` the
     prefix of its state file. The call blocks and must not run on an event loop.
 
     Raises:
-        ConfigError: the default or the plan's prefix overlaps a route, the host has no IPv6 for the
-            prefix, or one of ``allowed`` is not a network.
+        ConfigError: the default or the plan's prefix of a new node conflicts with a route, its host
+            has no IPv6 for the prefix, one of ``allowed`` is not a network, or the node's
+            containers are on another bridge.
     """
     accepted = parse_allowed(allowed)
-    text = DEFAULT_RANGE if given is None else given
+    last = _last_run(db_prefix)
+    # a pod's range is the cluster's, whatever a state file that is left on the host says
+    text = (DEFAULT_RANGE if in_pod else last.range) if given is None else given
     try:
         network = IPv4Network(text)
     except ValueError:
         return text  # "" or an invalid range, which control refuses when it parses the option
-    if Family.IPV6 in plan.families and not in_pod and (problem := ipv6_problem(bridge)):
+    may_refuse = not (in_pod or last.has_served)
+    if Family.IPV6 in plan.families and may_refuse and (problem := ipv6_problem(bridge)):
         raise OptionError("--ipalloc-range6", f"{problem}; or leave the option out")
     try:
         routes = third_party_routes(bridge, db_prefix)
@@ -70,19 +89,28 @@ def resolve_range(
             check_range(range_, routes, accepted)
         except OverlapError as err:
             if given is None or Family.of(range_) is Family.IPV6:
-                _check_previous_bridge(range_, routes, bridge, db_prefix, in_pod)
-                if not in_pod:
+                _check_previous_bridge(range_, routes, bridge, last.bridge, in_pod)
+                if may_refuse:
                     raise
-            reason = err.detail if in_pod else err
+            reason = err if may_refuse else err.detail
             log.warning("address range overlaps a route of this host", extra=kv(reason=reason))
     return text
 
 
+def _last_run(db_prefix: str) -> _LastRun:
+    if state_path(db_prefix).exists():
+        # control opens the file next, and reports the error
+        with suppress(ConfigError), StateStore.open(db_prefix) as state:
+            owner = IpamStore(state).identity()
+            range_ = DEFAULT_RANGE if owner is None else owner.universe.as_cidr_text()
+            return _LastRun(range_, stored_bridge(state), state.has_served())
+    return _LastRun()
+
+
 def _check_previous_bridge(
-    network: Network, routes: Sequence[HostRoute], bridge: str, db_prefix: str, in_pod: bool
+    network: Network, routes: Sequence[HostRoute], bridge: str, last: str | None, in_pod: bool
 ) -> None:
     """Raise ConfigError if the overlapping route belongs to the bridge of the node's last run."""
-    last = last_bridge(db_prefix)
     if last != bridge and any(
         route.device == last and route.network.overlaps(network) for route in routes
     ):

@@ -41,6 +41,7 @@ from weftnet.state import key_files
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.store import StateStore
 
+_RANGE = "--ipalloc-range"
 _UNSPENT = "The token is not used up"
 
 
@@ -106,6 +107,8 @@ class FirstJoin:
         if (joined := joining.outcome(name, known, stored)).applied:
             if settings := admitted.response.settings:
                 taken = shared.take(self._options, self._given, settings)
+                if self._has_other_range(settings):  # the node would keep that of its state file
+                    taken[_RANGE] = settings[_RANGE]
                 if taken:
                     key_files.write(self._files.shared, json.dumps(taken).encode())
                     words = " ".join(f"{option}={value}" for option, value in taken.items())
@@ -117,6 +120,13 @@ class FirstJoin:
                 store_inviter(store, admitted.peer, own.port)
         storage.save_with_key(self._files, stored)
         return joined
+
+    def _has_other_range(self, settings: shared.Settings) -> bool:
+        if "ipalloc_range" in self._given or _RANGE not in settings:
+            return False
+        with StateStore.open(self._options.db_prefix) as store:
+            owner = IpamStore(store).identity()
+        return owner is not None and owner.universe.as_cidr_text() != settings[_RANGE]
 
     def _known_peers(self) -> set[PeerName]:
         with StateStore.open(self._options.db_prefix) as store:
@@ -130,7 +140,7 @@ class FirstJoin:
         if not (options.adopt or self._is_listening) and is_port_taken((self._host, options.port)):
             raise OptionError("--port", f"port {options.port} is in use. {_UNSPENT}")
         text = DEFAULT_RANGE if options.ipalloc_range is None else options.ipalloc_range
-        with_range = shared.applied(options, (), {"--ipalloc-range": text})
+        with_range = shared.applied(options, (), {_RANGE: text})
         allocation, plan = parse_allocation(with_range, in_cluster=False)
         if Family.IPV6 in plan.families:
             problem = str(ipv6_problem(options.bridge) or "")

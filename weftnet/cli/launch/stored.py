@@ -29,6 +29,8 @@ ENV_FILE: Final = Path("/etc/weft/weft.env")
 GUEST_FILE: Final = Path(f"{DEFAULT_PREFIX}launch.env")
 #: Options that say how to launch this once, and are never stored.
 _ONCE: Final = frozenset(("detach", "no_stored_options", "no_password", "join", "join_file"))
+#: Options that leave the stored ones in use, if a launch has no others.
+_KEEPING: Final = (_ONCE - {"no_stored_options"}) | {"resume", "standby"}
 _PASSWORDS: Final = ("password", "password_file", "old_password_file")
 
 #: Field of LaunchOptions → its words on a command line, for the options that are set.
@@ -82,12 +84,13 @@ class Launch:
 
     def __init__(self, context: typer.Context, options: LaunchOptions, stored: Stored) -> None:
         self.stored = stored
-        self.uses_stored = typed_in(context) <= _ONCE - {"no_stored_options"}
+        self.uses_stored = typed_in(context) <= _KEEPING
         self._context = context
         self._before = self._stored_words()
         self._after = given(options, typed_in(context))
         if self.uses_stored:  # the caller's variables, such as WEAVE_MTU, change single options
-            gone = _PASSWORDS if options.no_password else ()
+            gone = [*_PASSWORDS] if options.no_password else []
+            gone += ["peers"] if options.resume else []
             self._after = {k: v for k, v in self._before.items() if k not in gone} | self._after
         is_same = self.uses_stored and self._after == self._before
         self.arguments = stored.file.arguments if is_same else command_line(self._after)

@@ -23,7 +23,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.endpoints import host_of, same_spelling
 from weftnet.mesh.interface import Mesh
-from weftnet.mesh.lookup import TemporaryLookupError, resolve_all
+from weftnet.mesh.lookup import TemporaryLookupError, UnresolvedError, resolve_all
 from weftnet.options.node import MembershipOptions
 from weftnet.state.store import StateStore
 
@@ -96,7 +96,9 @@ class ConfiguredPeers:
         # the cluster's API names the peers later, if it responds
         resumes = self._settings.resume or (self._settings.kubernetes and not given)
         if not (self._store.crashed() or resumes):
-            found, errors = await resolve_all(given, TemporaryLookupError)
+            # a name that has gone from DNS must not keep a node from serving its containers
+            later = UnresolvedError if self._store.has_served() else TemporaryLookupError
+            found, errors = await resolve_all(given, later)
             if errors:
                 raise ConfigError(errors[0])
             return found

@@ -2,9 +2,9 @@
 
 Start: the state file is opened and the name chosen; peers are resolved; the port is opened; the
 first attempts are made. Only then is anything stored. An error in the user's input ends the start
-with one line: a peer's name that does not exist, a port in use, a name that another router has.
-Stored peers do not end the start, and neither do names that the resolver cannot resolve yet while
-the host boots: they are looked up again.
+with one line: a port in use, a name that another router has, and on a node that has not served
+containers yet a peer's name that does not exist. Other names that do not resolve, as while the host
+boots, are looked up again.
 
 Source of truth: docs/protocol/mesh.md#dialling, docs/operate/service.md#start-and-stop.
 """

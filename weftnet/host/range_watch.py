@@ -1,0 +1,103 @@
+"""The warnings of a running node about the host's routes into its address ranges.
+
+Source of truth: docs/reference/host.md#overlap-check.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Final
+
+import anyio
+
+from weftnet.base.ip import Network
+from weftnet.base.reconciler import Reconciler, keep_running
+from weftnet.base.threads import run_in_thread
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.overlap import HostRoute, host_routes, is_allowed, without_gateways
+from weftnet.linux.event_socket import watch_route_events
+from weftnet.linux.links import all_links
+from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS, find_route
+from weftnet.linux.rtnetlink import RouteSocket
+
+#: The kernel reports no event for the routes of a device that goes down.
+_INTERVAL_S: Final = 60.0
+#: The pause after a check, in multiples of its CPU time: a BGP router has a million routes.
+_PAUSE_FACTOR: Final = 100
+_WARNINGS_MAX: Final = 3
+
+
+class RangeWatch:
+    """The overlaps of ``ranges`` with the host's routes; those inside ``allowed`` are accepted."""
+
+    def __init__(self, ranges: Sequence[Network], bridge: str, allowed: Sequence[Network]) -> None:
+        self._ranges = ranges
+        self._bridge = bridge
+        self._allowed = allowed
+        self._warnings: list[NodeWarning] = []
+
+    def warnings(self) -> list[NodeWarning]:
+        """Return the warnings of the last check."""
+        return self._warnings
+
+    async def run(self) -> None:
+        """Check the routes after each change, until cancelled."""
+        checks = Reconciler("check the host's routes", self._check)
+        watch = partial(watch_route_events, ROUTE_AND_RULE_GROUPS, checks.request, _INTERVAL_S)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(keep_running, "watch the host's routes", watch)
+            await checks.run()
+
+    async def _check(self) -> None:
+        await anyio.sleep(_PAUSE_FACTOR * await run_in_thread(self.check))
+
+    def check(self) -> float:
+        """Read the routes and update the warnings; return the CPU time that it took. Blocks."""
+        begun_s = time.thread_time()
+        routes = host_routes()
+        others = without_gateways(route for route in routes if route.device != self._bridge)
+        found = sorted(self._overlaps(others), key=lambda warning: warning.code.severity)
+        if not any(warning.code is WarningCode.RANGE_OVERLAP for warning in found):
+            own = (route.network for route in routes if route.device == self._bridge)
+            found[:0] = islice(filter(None, map(self._diversion, own)), 1)
+        self._warnings = found[:_WARNINGS_MAX]
+        return time.thread_time() - begun_s
+
+    def _overlaps(self, routes: Sequence[HostRoute]) -> Iterator[NodeWarning]:
+        for range_ in self._ranges:
+            for route in dict.fromkeys(routes):
+                network = route.network
+                if not network.overlaps(range_) or is_allowed(network, self._allowed):
+                    continue
+                text = f"the range {range_} overlaps the host's route to {network}"
+                text += f" on {route.device}" if route.device else ""
+                accept = f"accept the overlap with '--allow-overlap {network}'"
+                if route.conflicts_with(range_):
+                    code, remedy = WarningCode.RANGE_OVERLAP, f"remove the route, or {accept}"
+                else:
+                    code = WarningCode.RANGE_INSIDE_ROUTE
+                    remedy = f"if no machine there has an address of the range, {accept}"
+                yield NodeWarning(code, text, remedy, str(network))
+
+    def _diversion(self, subnet: Network) -> NodeWarning | None:
+        """Ask the kernel whether the host reaches a subnet of the bridge by that bridge."""
+        if not any(map(subnet.overlaps, self._ranges)) or is_allowed(subnet, self._allowed):
+            return None
+        paths = (find_route(str(address)) for address in islice(subnet.hosts(), 2))
+        if (path := next((each for each in paths if each and not each.local), None)) is None:
+            return None
+        with RouteSocket() as host:
+            names = {link.index: link.name for link in all_links(host)}
+        if (device := names.get(path.interface, self._bridge)) == self._bridge:
+            return None
+        return NodeWarning(
+            WarningCode.RANGE_OVERLAP,
+            f"the host routes its packets to the containers in {subnet} by {device}, not by "
+            f"{self._bridge}",
+            f"see 'ip rule'; 'ip -{subnet.version} rule add to {subnet} lookup main priority 1' "
+            "exempts the containers from other routing tables",
+            str(subnet),
+        )
