@@ -12,6 +12,7 @@ import pytest
 import typer
 
 from tests.control.processes import ROOT
+from weftnet.base.watchdog import HANG_SIGNAL
 from weftnet.cli.main import app
 from weftnet.control.password import CREDENTIAL
 
@@ -37,6 +38,7 @@ def test_service(path: Path) -> None:
     assert settings["NoNewPrivileges"] == ["yes"]
     assert settings["LimitCORE"] == ["0"], "keys must not reach a core file"
     assert settings["LimitNOFILE"] == ["65536"]
+    assert (settings["WatchdogSec"], settings["WatchdogSignal"]) == (["30"], [HANG_SIGNAL.name])
     (start,) = settings["ExecStart"]
     program, verb, *options = shlex.split(start)
     assert program == "/usr/local/bin/weft"
@@ -79,7 +81,6 @@ def test_the_split_units_conflict_with_the_single_unit() -> None:
     ]
     whole = _settings(UNITS / "weft.service")
     assert whole["Conflicts"] == ["weft-control.service weft-router.service"]
-    assert int(whole["WatchdogSec"][0]) > 0
     for name in ("weft-control.service", "weft-router.service"):
         assert _settings(UNITS / name)["Conflicts"] == ["weft.service"]
 
@@ -92,7 +93,7 @@ def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
     # its content distinguishes a stopped node from one that was never launched
     assert settings["RuntimeDirectoryPreserve"] == ["yes"]
     # host-local writes there, and systemd passes over a directory that is missing
-    assert "+/bin/mkdir -p -m 755 /var/lib/cni" in settings["ExecStartPre"]
+    assert "-+/bin/mkdir -p -m 755 /var/lib/cni" in settings["ExecStartPre"]
     assert settings["ReadWritePaths"] == ["-/var/lib/cni", "-/run/docker/plugins"]
     (start,) = settings["ExecStart"]
     assert "password" not in start

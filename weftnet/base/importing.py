@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
-from collections.abc import Iterator
+import site
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -32,3 +34,14 @@ def importing() -> Iterator[None]:
 def code_directory() -> str:
     """Return the directory that contains the package, for the import path of child processes."""
     return str(Path(__file__).absolute().parents[2])
+
+
+def with_our_code(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment in which a new Python finds this program from any directory.
+
+    An installed package needs no PYTHONPATH, which would be stale after an upgrade of Python.
+    """
+    if (directory := code_directory()) in site.getsitepackages():
+        return dict(environ)
+    others = filter(None, environ.get("PYTHONPATH", "").split(os.pathsep))
+    return {**environ, "PYTHONPATH": os.pathsep.join([directory, *others])}

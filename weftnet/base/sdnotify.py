@@ -18,6 +18,8 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Final, Self
 
+#: The number of keep-alives in one time-out of a watchdog.
+BEATS: Final = 3
 _CRED: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 _DATAGRAM_LEN_MAX: Final = 4096
 

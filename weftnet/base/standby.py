@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from weftnet.base.log import kv
-from weftnet.base.sdnotify import Notifier, watchdog_interval_s
-from weftnet.base.watchdog import BEATS
+from weftnet.base.sdnotify import BEATS, Notifier, watchdog_interval_s
 
 STANDBY: Final = "WEFT_STANDBY"
 #: Its values: the process replaces that of another node, or only waits for its own node's control.

@@ -3,11 +3,12 @@
 The loop sends ``WATCHDOG=1`` to the supervisor, or to systemd. Silence alone is no hang, since a
 restart would only add to the load of a starved host. :class:`Stall` decides which time counts.
 
-Source of truth: docs/operate/service.md#when-a-process-fails.
+Source of truth: docs/operate/service.md#when-a-process-hangs.
 """
 
 from __future__ import annotations
 
+import asyncio
 import faulthandler
 import os
 import signal
@@ -19,14 +20,10 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-import anyio
-
-from weftnet.base.sdnotify import Notifier, watchdog_interval_s
+from weftnet.base.sdnotify import BEATS, Notifier, watchdog_interval_s
 
 #: Ends a process that hangs, as ``WatchdogSignal=`` in the units. SIGABRT would dump a core.
 HANG_SIGNAL: Final = signal.SIGALRM
-#: The number of keep-alives in one time-out.
-BEATS: Final = 3
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 _STDERR: Final = 2
 
@@ -79,34 +76,33 @@ async def keeping_alive() -> AsyncIterator[None]:
     # The socket stays open, since a process that is out of descriptors does not hang.
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         keeper = _Keeper(Notifier(sock=sock), timeout_s)
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(keeper.run)
+        try:
             yield
-            tasks.cancel_scope.cancel()
+        finally:
+            keeper.stop()
 
 
 class _Keeper:
-    """The sender of one process's keep-alives."""
+    """The sender of one process's keep-alives. It is a timer, since a task would group errors."""
 
     def __init__(self, notifier: Notifier, timeout_s: float) -> None:
         self._notifier = notifier
         self._timeout_s = timeout_s
         self._beat_s = timeout_s / BEATS
-        self._stall = Stall(os.getpid())
-        self._sent_s = time.monotonic()
         self._ended = threading.Event()
-
-    async def run(self) -> None:
+        self._beat()
         if "WATCHDOG_PID" in os.environ:  # systemd sets it, and the supervisor does not
             with suppress(RuntimeError):  # no thread can be started
                 threading.Thread(target=self._vouch, name="watchdog", daemon=True).start()
-        try:
-            while True:
-                self._notifier.keep_alive()
-                self._sent_s, self._stall = time.monotonic(), Stall(os.getpid())
-                await anyio.sleep(self._beat_s)
-        finally:
-            self._ended.set()
+
+    def stop(self) -> None:
+        self._timer.cancel()
+        self._ended.set()
+
+    def _beat(self) -> None:
+        self._notifier.keep_alive()
+        self._sent_s, self._stall = time.monotonic(), Stall(os.getpid())
+        self._timer = asyncio.get_running_loop().call_later(self._beat_s, self._beat)
 
     def _vouch(self) -> None:
         """Judge a late event loop in the place of systemd, which counts only elapsed time."""

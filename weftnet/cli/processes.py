@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
-from weftnet.base.importing import code_directory
+from weftnet.base.importing import with_our_code
 from weftnet.options.declaration import words_by_field
 from weftnet.options.node import ControlOptions, RouterOptions
 
@@ -38,7 +38,5 @@ def _arguments(options: object, group: type) -> list[str]:
 
 def replace_process(argv: Sequence[str]) -> NoReturn:
     """Replace this process with ``argv``, with this program's code on the import path."""
-    others = [part for part in os.environ.get("PYTHONPATH", "").split(os.pathsep) if part]
-    os.environ["PYTHONPATH"] = os.pathsep.join([code_directory(), *others])
     sys.stdout.flush()
-    os.execv(argv[0], list(argv))
+    os.execve(argv[0], list(argv), with_our_code(os.environ))

@@ -7,6 +7,7 @@ docs/protocol/sleeve.md#sending-frames; docs/internals/testing.md#weave-nets-smo
 
 from __future__ import annotations
 
+import os
 import signal
 from pathlib import Path
 from typing import Any
@@ -123,6 +124,8 @@ async def test_a_silent_neighbour_is_given_up() -> None:
     async with Lab(2) as lab:
         await lab.start_weft(mesh=True)
         first, second = lab.hosts
+        (supervisor,) = second.pids("launch")
+        os.kill(supervisor, signal.SIGSTOP)  # or it would replace the router
         second.kill_router(signal.SIGSTOP)
         try:
 
@@ -139,4 +142,5 @@ async def test_a_silent_neighbour_is_given_up() -> None:
             assert waited < 35 * TIMER_SCALE + 10
         finally:
             second.kill_router(signal.SIGCONT)
+            os.kill(supervisor, signal.SIGCONT)
         await lab.wait_connected()

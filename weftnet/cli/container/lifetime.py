@@ -23,7 +23,7 @@ from weftnet.base.errors import WeftError
 from weftnet.base.threads import run_in_thread
 from weftnet.cli import client
 from weftnet.cli.container.installation import HOST, REMOVE, RETIRED
-from weftnet.cli.launch.supervisor import Child
+from weftnet.cli.launch.child import Child
 from weftnet.cli.terminal import notify
 from weftnet.containers.runtimes.api_client import request
 from weftnet.containers.runtimes.names import DOCKER_SOCKET

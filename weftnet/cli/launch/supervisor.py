@@ -13,8 +13,8 @@ forwarding, and control without a router waits.
 Stop (SIGTERM, SIGINT): the router ends first, then control. So the router never sees its link
 break, and control can report events up to the end. SIGHUP goes to control.
 
-Watchdog: a keep-alive says only that the supervisor works. It restarts children itself, since a
-restart by the service manager would end both.
+Watchdog: the supervisor ends a child that hangs (:meth:`Child.watch`), which counts as a crash.
+Its own keep-alives say only that it works, since a restart by the service manager would end both.
 
 Standby: while another node runs here, both children are started, prepare themselves and wait. When
 the other node ends, control begins first, while the predecessor's router keeps forwarding. Then
@@ -30,11 +30,11 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -43,22 +43,25 @@ import msgspec
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import StartRefusedError
-from weftnet.base.importing import code_directory
+from weftnet.base.importing import with_our_code
 from weftnet.base.log import kv
-from weftnet.base.sdnotify import Notifier, NotifyReceiver, watchdog_interval_s
-from weftnet.base.standby import EARLY, PREPARED, STANDBY, SUCCESSOR, UNREADY
+from weftnet.base.sdnotify import Notifier, NotifyReceiver
+from weftnet.base.standby import EARLY, PREPARED, SUCCESSOR, UNREADY
+from weftnet.base.timer_scale import scaled
+from weftnet.base.watchdog import keeping_alive, log_stacks_on_hang
 from weftnet.cli.entry import SUPERVISED
 from weftnet.cli.errors import EXIT_USER_ERROR
+from weftnet.cli.launch.child import Child
 from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
-from weftnet.linux.parent import PARENT
-from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
 STOP_GRACE_S: Final = 5.0
 #: Maximum time between the exit of control and of the router when another node takes over. In that
 #: time the other control has to start, and neighbours have to connect.
 HANDOVER_S: Final = 40.0
+#: The children's watchdog, as in the units. Steps of a start, which are not scaled, may take 5 s.
+_HANG_S: Final = max(scaled(30.0), 10.0)
 _POLL_S: Final = 0.1
 _FIRST_DELAY_S: Final = 0.1
 _DELAY_MAX_S: Final = 10.0
@@ -78,83 +81,12 @@ _STARTING: Final = "control is starting"
 log = logging.getLogger(__name__)
 
 
-class Child:
-    """A running process. Create it with :meth:`start`, and await :meth:`wait` at the end.
-
-    The child gets its own process group, so that a Ctrl-C in the terminal reaches only the
-    supervisor, which then stops its children in order. The kernel kills the child when the
-    supervisor dies (:mod:`weftnet.linux.parent`). Standard input is empty; output and errors are
-    shared.
-    """
-
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process = process
-        self._pidfd = pidfd_open(process.pid)
-
-    @classmethod
-    def start(cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: str = "") -> Child:
-        """Start ``argv``. Call from the main thread: the kernel ties the child to the thread.
-
-        With ``standby`` the child prepares itself and waits for :meth:`begin`
-        (:mod:`weftnet.base.standby`).
-
-        Raises:
-            OSError: the program cannot be executed.
-        """
-        environ = {**environ, PARENT: str(os.getpid())}
-        process = subprocess.Popen(
-            argv,
-            stdin=subprocess.PIPE if standby else subprocess.DEVNULL,
-            env={**environ, STANDBY: standby} if standby else environ,
-            process_group=0,
-        )
-        return cls(process)
-
-    @property
-    def pid(self) -> int:
-        """Process id of the child."""
-        return self._process.pid
-
-    @property
-    def alive(self) -> bool:
-        """True until the child's exit is noticed."""
-        return self._process.returncode is None
-
-    def begin(self) -> None:
-        """Activate a child that is on standby."""
-        if self._process.stdin is not None:
-            self._process.stdin.close()
-
-    async def wait(self) -> int:
-        """Wait for the exit; return the exit status, or minus the signal that killed it.
-
-        The call may be cancelled and repeated, but only one task may wait at a time.
-        """
-        while self._process.returncode is None:
-            await anyio.wait_readable(self._pidfd)
-            if self._process.poll() is not None:
-                os.close(self._pidfd)
-        return self._process.returncode
-
-    def signal(self, signum: signal.Signals) -> None:
-        """Send a signal, unless the child has exited."""
-        if self._process.returncode is None:
-            pidfd_send_signal(self._pidfd, signum)
-
-    async def stop(self, grace_s: float) -> int:
-        """Send SIGTERM, and SIGKILL after ``grace_s``; return the same as :meth:`wait`."""
-        self.signal(signal.SIGTERM)
-        with anyio.move_on_after(grace_s):
-            await self.wait()
-        self.signal(signal.SIGKILL)
-        return await self.wait()
-
-
 class ReadyFile:
     """The file for a pod's readiness probe: ``path``, if given, exists while the node is ready.
 
     With ``serves_pods`` a router that forwards is not enough: control has to report that there is
     no fault. The last fault is then in a second file, ``path`` with the suffix ``.reason``.
+    A write that fails is repeated at the next keep-alive of a child.
     """
 
     def __init__(self, path: Path | None, *, serves_pods: bool) -> None:
@@ -162,6 +94,8 @@ class ReadyFile:
         self._serves_pods = serves_pods
         self._stands_by = self._forwards = False
         self._fault = _STARTING if serves_pods else ""
+        self._hung: set[str] = set()
+        self._is_stale = False
 
     def reset(self) -> None:
         """Remove the file, at the start and at the end."""
@@ -196,19 +130,40 @@ class ReadyFile:
         if self._serves_pods:
             self.set_fault(_STARTING)
 
+    def hangs(self, child: str) -> None:
+        """Record that a child hangs. That lasts until it responds, or its replacement does."""
+        self._hung.add(child)
+        self._write()
+
+    def responds(self, child: str) -> None:
+        """Record a keep-alive of a child."""
+        if child in self._hung or self._is_stale:
+            self._hung.discard(child)
+            self._write()
+
     def _write(self) -> None:
         reason = self._fault or ("" if self._forwards else "the router does not run")
         if not reason:
             self._stands_by = False
+        if self._hung:
+            reason = f"the {min(self._hung)} process hangs"
+        elif self._stands_by:
+            reason = ""
         if self._path is None:
             return
-        if self._stands_by or not reason:
-            self._path.touch()
-            return
-        if self._serves_pods:
-            with suppress(OSError):  # a full disk must not end the node
+        if reason and self._serves_pods:
+            with suppress(OSError):
                 Path(f"{self._path}.reason").write_text(f"{reason}\n", encoding="utf-8")
-        self._path.unlink(missing_ok=True)
+        was_stale, self._is_stale = self._is_stale, False
+        try:
+            if reason:
+                self._path.unlink(missing_ok=True)
+            else:
+                self._path.touch()
+        except OSError as err:
+            self._is_stale = True
+            if not was_stale:
+                log.warning("cannot update the ready file", extra=kv(err=err))
 
 
 class RestartDelay:
@@ -260,17 +215,19 @@ class Supervisor:
 
     With ``lock`` the children begin once this node may run. ``ready_file`` exists while the node
     forwards or is on standby; with ``serves_pods`` control has to confirm that it serves them, too.
+    ``hang_s`` is the time-out of the children's watchdog.
     """
 
     def __init__(
         self,
         control_argv: Sequence[str],
         router_argv: Sequence[str],
-        environ: Mapping[str, str] | None = None,
         lock: Lock | None = None,
         ready_file: Path | None = None,
         serves_pods: bool = False,
+        hang_s: float = _HANG_S,
     ) -> None:
+        self._hang_s = hang_s
         self._lock = lock
         self._serves_pods = serves_pods
         #: The router's last error, and the process that sends it to the cluster as an Event.
@@ -280,9 +237,8 @@ class Supervisor:
         self._unprepared = {"control", "router"}
         self._control = _Slot("control", control_argv)
         self._router = _Slot("router", router_argv)
-        self._environ = dict(os.environ if environ is None else environ)
+        self._environ = with_our_code(os.environ)
         self._notifier = Notifier(self._environ)
-        self._watchdog_s = watchdog_interval_s(self._environ)
         self._control_ready = anyio.Event()
         self._first_ready = anyio.Event()
         self._node_was_ready = False
@@ -293,6 +249,7 @@ class Supervisor:
     async def run(self) -> int:
         """Supervise the children; return 0 after a signal, or the code of a child that refused."""
         self._scope = anyio.CancelScope()
+        log_stacks_on_hang()
         self._ready.reset()  # a killed supervisor may have left the file
         with (
             anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals,
@@ -300,12 +257,11 @@ class Supervisor:
         ):
             environ = {k: v for k, v in self._environ.items() if k not in _MANAGER_VARIABLES}
             environ["NOTIFY_SOCKET"] = receiver.address
-            environ["PYTHONPATH"] = _with_our_code(environ.get("PYTHONPATH", ""))
+            environ["WATCHDOG_USEC"] = str(round(self._hang_s * 1e6))
             try:
                 with self._scope:
-                    async with anyio.create_task_group() as tasks:
+                    async with keeping_alive(), anyio.create_task_group() as tasks:
                         tasks.start_soon(self._listen, receiver)
-                        tasks.start_soon(self._keep_alive)
                         tasks.start_soon(self._register_with_spare)
                         tasks.start_soon(self._run_children, environ)
                         async for signum in signals:
@@ -328,13 +284,13 @@ class Supervisor:
         public = {key: value for key, value in environ.items() if key not in _CONTROL_ONLY}
         environ = {**environ, SUPERVISED: "1"}
         if self._lock is not None and self._lock.is_taken():
-            self._control.prepared = Child.start(self._control.argv, environ, standby=SUCCESSOR)
-            self._router.prepared = Child.start(self._router.argv, public, standby=SUCCESSOR)
+            self._control.prepared = await _start(self._control, environ, SUCCESSOR)
+            self._router.prepared = await _start(self._router, public, SUCCESSOR)
         if self._lock is not None:
             async with anyio.create_task_group() as waiting:
                 for slot in (self._control, self._router):
                     if slot.prepared is not None:
-                        waiting.start_soon(self._watch_prepared, slot.prepared)
+                        waiting.start_soon(self._watch_prepared, slot, slot.prepared)
                 await self._lock.wait()
                 waiting.cancel_scope.cancel()
         async with anyio.create_task_group() as tasks:
@@ -348,9 +304,12 @@ class Supervisor:
                 await self._control_ready.wait()
             await self._supervise(self._router, public)
 
-    async def _watch_prepared(self, child: Child) -> None:
+    async def _watch(self, slot: _Slot, child: Child) -> int:
+        return await child.watch(slot.name, self._hang_s, partial(self._ready.hangs, slot.name))
+
+    async def _watch_prepared(self, slot: _Slot, child: Child) -> None:
         """Stop if a child dies on standby: this node must not be taken for a replacement."""
-        status = await child.wait()
+        status = await self._watch(slot, child)
         if status not in _REFUSALS:
             log.error("child died on standby", extra=kv(reason=_describe(status)))
         self._exit_code = status if status in _REFUSALS else EXIT_USER_ERROR
@@ -359,19 +318,14 @@ class Supervisor:
     async def _supervise(self, slot: _Slot, environ: Mapping[str, str]) -> None:
         """Run and restart a child, until cancelled or until it refuses to start."""
         while True:
-            started_s = time.monotonic()
             slot.listens = False
-            try:
-                slot.child = slot.prepared or Child.start(slot.argv, environ)
-            except OSError as err:
-                log.error("cannot start child", extra=kv(child=slot.name, err=err))
-                await anyio.sleep(max(slot.delay.after(0), _FIRST_DELAY_S))
-                continue
+            slot.child = slot.prepared or await _start(slot, environ)
+            started_s = time.monotonic()
             if slot.prepared is not None:
                 slot.prepared.begin()
                 slot.prepared = None
             log.debug("child started", extra=kv(child=slot.name, pid=slot.child.pid))
-            status = await slot.child.wait()
+            status = await self._watch(slot, slot.child)
             uptime_s = time.monotonic() - started_s
             if status in _REFUSALS and not self._node_was_ready:
                 self._exit_code = status
@@ -400,10 +354,8 @@ class Supervisor:
         for slot in (self._router, self._control):
             if slot.prepared is not None:
                 await slot.prepared.stop(STOP_GRACE_S)
-            if slot.child is not None and slot.child.alive:
-                status = await slot.child.stop(STOP_GRACE_S)
-                if status == -signal.SIGKILL:
-                    log.warning("child had to be killed", extra=kv(child=slot.name))
+            if slot.child is not None and not await slot.child.stop(STOP_GRACE_S):
+                log.warning("child had to be killed", extra=kv(child=slot.name))
 
     async def _hand_over(self, lock: Lock) -> None:
         """Let another node take over, and wait until its router has replaced ours."""
@@ -440,6 +392,7 @@ class Supervisor:
     def _receive(self, receiver: NotifyReceiver) -> None:
         while (message := receiver.receive()) is not None:
             pid, variables = message
+            self._feed_watchdogs(pid, variables)
             control, router = self._control.child, self._router.prepared or self._router.child
             if control is not None and control.pid == pid:
                 self._handle_control(variables)
@@ -449,12 +402,22 @@ class Supervisor:
                 if slot.prepared is not None and slot.prepared.pid == pid:
                     self._prepared(slot, variables)
 
+    def _feed_watchdogs(self, pid: int, variables: Mapping[str, str]) -> None:
+        slots = (self._control, self._router)
+        children = {slot.name: child for slot in slots if (child := slot.prepared or slot.child)}
+        is_foreign = all(child.pid != pid for child in children.values())
+        for name, child in children.items():
+            if is_foreign:  # any user can fill the socket's queue, and must not end a child by that
+                child.excuse()
+            elif child.pid == pid and ("WATCHDOG" in variables or "READY" in variables):
+                child.heard(is_keep_alive="WATCHDOG" in variables)
+                self._ready.responds(name)
+
     def _report_router_error(self, text: str) -> None:
         """Send an Event from another process, since the API client needs threads and memory."""
         if self._serves_pods and text != self._router_error and self._reporter is None:
             self._router_error = text
             environ = {k: v for k, v in self._environ.items() if k not in _CONTROL_ONLY}
-            environ["PYTHONPATH"] = _with_our_code(environ.get("PYTHONPATH", ""))
             with suppress(OSError):
                 argv = [sys.executable, "-P", "-m", "weftnet.kube_pod.failures", text]
                 self._reporter = Child.start(argv, environ)
@@ -504,10 +467,15 @@ class Supervisor:
             self._notifier.reloading()
             slot.child.signal(signal.SIGHUP)
 
-    async def _keep_alive(self) -> None:
-        while self._watchdog_s is not None:
-            self._notifier.keep_alive()
-            await anyio.sleep(self._watchdog_s / 2)
+
+async def _start(slot: _Slot, environ: Mapping[str, str], standby: str = "") -> Child:
+    """Start a child, and try again while the host has no process ID or memory for it."""
+    while True:
+        try:
+            return Child.start(slot.argv, environ, standby=standby)
+        except OSError as err:
+            log.error("cannot start child", extra=kv(child=slot.name, err=err))
+        await anyio.sleep(max(slot.delay.after(0), _FIRST_DELAY_S))
 
 
 def _describe(status: int) -> str:
@@ -517,10 +485,3 @@ def _describe(status: int) -> str:
         return signal.Signals(-status).name
     except ValueError:
         return f"signal {-status}"
-
-
-def _with_our_code(python_path: str) -> str:
-    """Return a PYTHONPATH by which children find this program's code from any directory."""
-    return os.pathsep.join(
-        [code_directory(), *(part for part in python_path.split(os.pathsep) if part)]
-    )

@@ -1,0 +1,153 @@
+"""A child process of the supervisor: its start, its watchdog and its stop."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+import anyio
+
+from weftnet.base.log import kv
+from weftnet.base.standby import STANDBY
+from weftnet.base.trigger import Trigger
+from weftnet.base.watchdog import HANG_SIGNAL, Stall
+from weftnet.linux.parent import PARENT
+from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
+
+#: The samples of a silent child that decide whether it hangs.
+_SAMPLES: Final = 15
+#: The time that a hung child gets to print its stacks, which blocks if nobody reads the log.
+_STACKS_S: Final = 1.0
+
+log = logging.getLogger(__name__)
+
+
+class Child:
+    """A running process. Create it with :meth:`start`, and await :meth:`wait` at the end.
+
+    The child gets its own process group, so that a Ctrl-C in the terminal reaches only the
+    supervisor, which then stops its children in order. The kernel kills the child when the
+    supervisor dies (:mod:`weftnet.linux.parent`). Standard input is empty; output and errors are
+    shared.
+    """
+
+    def __init__(self, process: subprocess.Popen[bytes]) -> None:
+        self._process = process
+        self._is_watched: bool | None = None  # None until the first message
+        self._keep_alives = Trigger()
+        try:
+            self._pidfd = pidfd_open(process.pid)
+        except OSError:
+            with process:
+                process.kill()
+            raise
+
+    @classmethod
+    def start(cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: str = "") -> Child:
+        """Start ``argv``. Call from the main thread: the kernel ties the child to the thread.
+
+        With ``standby`` the child prepares itself and waits for :meth:`begin`
+        (:mod:`weftnet.base.standby`).
+
+        Raises:
+            OSError: the program cannot be executed, or the host has no room for a process.
+        """
+        environ = {**environ, PARENT: str(os.getpid())}
+        process = subprocess.Popen(
+            argv,
+            stdin=subprocess.PIPE if standby else subprocess.DEVNULL,
+            env={**environ, STANDBY: standby} if standby else environ,
+            process_group=0,
+        )
+        return cls(process)
+
+    @property
+    def pid(self) -> int:
+        """Process id of the child."""
+        return self._process.pid
+
+    @property
+    def alive(self) -> bool:
+        """True until the child's exit is noticed."""
+        return self._process.returncode is None
+
+    def begin(self) -> None:
+        """Activate a child that is on standby."""
+        if self._process.stdin is not None:
+            self._process.stdin.close()
+
+    async def wait(self) -> int:
+        """Wait for the exit; return the exit status, or minus the signal that killed it.
+
+        The call may be cancelled and repeated, but only one task may wait at a time.
+        """
+        while self._process.returncode is None:
+            await anyio.wait_readable(self._pidfd)
+            if self._process.poll() is not None:
+                os.close(self._pidfd)
+        return self._process.returncode
+
+    def signal(self, signum: signal.Signals) -> None:
+        """Send a signal, unless the child has exited."""
+        if self._process.returncode is None:
+            pidfd_send_signal(self._pidfd, signum)
+
+    async def stop(self, grace_s: float) -> bool:
+        """Send SIGTERM, and SIGKILL after ``grace_s``; return whether SIGTERM was enough.
+
+        A child in uninterruptible sleep is left behind after another ``grace_s``.
+        """
+        for signum in (signal.SIGTERM, signal.SIGKILL):
+            self.signal(signum)
+            with anyio.move_on_after(grace_s):
+                await self.wait()
+                return signum == signal.SIGTERM
+        return False
+
+    def heard(self, *, is_keep_alive: bool) -> None:
+        """Record a keep-alive, or READY.
+
+        Releases up to 0.5, which a downgrade may have installed, send READY and no keep-alives.
+        Such a child is not watched.
+        """
+        self._is_watched = is_keep_alive or bool(self._is_watched)
+        self._keep_alives.set()
+
+    def excuse(self) -> None:
+        """Begin the time-out again, since a keep-alive may have been lost."""
+        self._keep_alives.set()
+
+    async def watch(self, name: str, timeout_s: float, on_hang: Callable[[], None]) -> int:
+        """Wait as :meth:`wait` does, and end the child if it hangs for ``timeout_s``."""
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(self._end_if_hung, name, timeout_s, on_hang)
+            status = await self.wait()
+            tasks.cancel_scope.cancel()
+        return status
+
+    async def _end_if_hung(self, name: str, timeout_s: float, on_hang: Callable[[], None]) -> None:
+        """Wait for a keep-alive during half of the time-out, and then sample the child's state."""
+        fields, half_s = kv(child=name, pid=self.pid), timeout_s / 2
+        stall = Stall(self.pid)
+        while stall.hung_s < half_s:
+            stall, is_reported = Stall(self.pid), False
+            if await self._keep_alives.wait(half_s) or self._is_watched is False:
+                continue
+            while stall.hung_s < half_s and not await self._keep_alives.wait(half_s / _SAMPLES):
+                stall.sample(half_s / _SAMPLES)
+                if stall.blocked_s >= half_s and not is_reported:
+                    is_reported = True
+                    log.error("child is blocked in the kernel; check the disks", extra=fields)
+                    on_hang()
+        log.error("child hangs; ending it", extra=fields)
+        on_hang()
+        self.signal(HANG_SIGNAL)
+        self.signal(signal.SIGCONT)
+        await anyio.sleep(_STACKS_S)
+        self.signal(signal.SIGKILL)
+        await anyio.sleep(timeout_s)
+        log.error("child does not end, and cannot be replaced; check the disks", extra=fields)
