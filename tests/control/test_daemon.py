@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import stat
 import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.control.processes import PEER_3, PEERS, Control, weft
 from tests.control.router_link.fake_router import READY, FakeRouter, report
 from tests.waiting import until_sync
+from weftnet.base import timer_scale
 from weftnet.contract.ipc import (
     Connection,
     Delta,
@@ -308,3 +311,31 @@ def test_a_router_that_stops_reading_is_disconnected(control: Control) -> None:
         until_sync(lambda: "does not read what it is sent" in control.stderr, "cut off")
     with FakeRouter(control.link) as fresh:
         assert isinstance(fresh.receive(), Snapshot)
+
+
+@pytest.mark.parametrize(
+    ("option", "code"),
+    [
+        ("--http-addr", "task-failing"),
+        ("--status-addr", "task-failing"),
+        ("--metrics-addr", "metrics-port-taken"),
+    ],
+)
+def test_a_taken_port_refuses_only_a_first_launch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, code: str
+) -> None:
+    monkeypatch.setenv(timer_scale.VARIABLE, "0.1")
+    with socket.create_server(("127.0.0.1", 0)) as other_program:
+        address = f"127.0.0.1:{other_program.getsockname()[1]}"
+        value = f"{tmp_path}/run/weave.sock,{address}" if option == "--http-addr" else address
+        more = (option, value, "--db-prefix", f"{tmp_path}/", "--weave-bridge", "weft-absent")
+        with Control(tmp_path, *more) as first:
+            assert first.wait() == 1
+            assert first.stderr.startswith(f"weft: {option}: cannot listen on {address}")
+        (tmp_path / "data.db").touch()
+        with Control(tmp_path, *more) as control:
+            control.until_notified("READY=1")
+            assert f"[{code}]" in control.get("/status").text
+            other_program.close()
+            until_sync(lambda: f"[{code}]" not in control.get("/status").text, "no warning")
+            assert httpx.get(f"http://{address}/metrics", trust_env=False).is_success

@@ -11,6 +11,7 @@ X_WEFT_ROUTER says "ready" or "gone", which gives the supervisor the router's st
 from __future__ import annotations
 
 import contextlib
+import os
 import signal
 import socket
 from collections.abc import Callable
@@ -28,9 +29,11 @@ from weftnet.control.control import Control, Part
 from weftnet.control.http_servers import HttpServers
 from weftnet.control.run_lock import RunLock
 from weftnet.linux import open_files
+from weftnet.linux.devices import index_of
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.unix_sockets import listen_unix
 from weftnet.options.node import ControlOptions
+from weftnet.state.store import state_path
 
 ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
 
@@ -60,11 +63,12 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
         contextlib.ExitStack() as resources,
     ):
         open_files.raise_limit()
+        has_run = os.access(state_path(options.db_prefix), os.F_OK) or index_of(options.bridge)
         control = kind(options, resources)
         notifier = Notifier()
         control.router_changed.connect(partial(_notify_router_state, notifier, control))
         link_socket = _link_socket(options, resources)
-        api = HttpServers(control, resources)
+        api = HttpServers(control, resources, is_first_launch=not has_run)
         listener = await SocketListener.from_socket(link_socket)
         parts = [
             Part(partial(control.link.serve, listener), awaited=True),

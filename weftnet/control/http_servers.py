@@ -2,6 +2,9 @@
 
 Their sockets listen from the start. The first connection loads the server and its application, as
 in socket activation, so that forwarding does not wait for them.
+
+An address that cannot be opened refuses only a first launch. A node that has run before, and the
+metrics port of a pod, get a warning, and the address is tried again.
 """
 
 from __future__ import annotations
@@ -14,11 +17,21 @@ from typing import TYPE_CHECKING, Final, Literal
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.http_addr import listen_all, parse_group
-from weftnet.api.metrics_port import MetricsPorts
+from weftnet.api.http_addr import (
+    AddressInUseError,
+    HttpAddr,
+    TcpAddr,
+    listen_all,
+    parse_group,
+    parse_http_addrs,
+)
 from weftnet.api.node_view import NodeView
 from weftnet.api.shares import api_shares, monitoring_shares
+from weftnet.base.errors import OptionError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
+from weftnet.base.timer_scale import scaled
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.control import Control
 
 if TYPE_CHECKING:
@@ -27,22 +40,43 @@ if TYPE_CHECKING:
     from weftnet.api.server import ApiServer
 
 _Kind = Literal["api", "status", "metrics"]
+_OPTIONS: Final = {"api": "--http-addr", "status": "--status-addr", "metrics": "--metrics-addr"}
 _STOP_S: Final = 3
-_RETRY_S: Final = 1.0
+_LOAD_RETRY_S: Final = (1.0, 1.0)
+_LISTEN_RETRY_S: Final = scaled(5.0)
 
 log = logging.getLogger(__name__)
 
 
 class HttpServers:
-    """The servers of one node. Their sockets are put on ``resources``."""
+    """The servers of one node. Their sockets are put on ``resources``.
 
-    def __init__(self, control: Control, resources: contextlib.ExitStack) -> None:
+    Raises:
+        ConfigError: an address is malformed, or a first launch cannot open it.
+    """
+
+    def __init__(
+        self, control: Control, resources: contextlib.ExitStack, *, is_first_launch: bool
+    ) -> None:
         options = control.options
         self._control = control
-        self._group = parse_group(options.http_group)
-        self._api = listen_all(options.http_addr, resources, group=self._group)
-        self._status = listen_all(options.status_addr, resources, "--status-addr", anywhere=True)
-        self._metrics = MetricsPorts(options, resources)
+        self._resources = resources
+        self._is_first_launch = is_first_launch
+        try:
+            self._group = parse_group(options.http_group)
+        except OptionError as err:
+            if is_first_launch:
+                raise
+            self._group = None
+            log.warning("only root can use the API's socket", extra=kv(err=err))
+        #: The addresses that could not be opened, with the last error of each.
+        self._closed: dict[tuple[_Kind, HttpAddr], OptionError] = {}
+        self._sockets: dict[_Kind, list[socket.socket]] = {}
+        status = parse_http_addrs(options.status_addr, "--status-addr")
+        self._status_ports = {each.port for each in status if isinstance(each, TcpAddr)}
+        self._open("api", options.http_addr)
+        self._open("status", options.status_addr)
+        self._open("metrics", options.metrics_addr)
         self._api_shares, self._monitoring_shares = api_shares(), monitoring_shares()
         self._metrics_app: ASGIApp | None = None
         self._servers: list[ApiServer] = []
@@ -53,21 +87,26 @@ class HttpServers:
         """Serve until :meth:`stop`."""
 
         async def activate(kind: _Kind, sockets: list[socket.socket]) -> None:
-            if sockets:
-                await _until_connected(sockets)
-                server = await self._load(kind)
+            async def load() -> None:
+                server = self._make(kind)
                 self._servers.append(server)
                 serving.start_soon(server.serve, sockets)
+
+            await _until_connected(sockets)
+            await keep_running(f"load the {kind} server", load, retry_s=_LOAD_RETRY_S)
 
         try:
             async with anyio.create_task_group() as serving:
                 with self._waiting:
                     async with anyio.create_task_group() as waiting:
-                        waiting.start_soon(activate, "api", self._api)
-                        waiting.start_soon(activate, "status", self._status)
-                        waiting.start_soon(activate, "metrics", [*self._metrics.sockets])
-                        while self._metrics.taken:
-                            waiting.start_soon(activate, "metrics", await self._metrics.wait_free())
+                        for kind, sockets in self._sockets.items():
+                            waiting.start_soon(activate, kind, sockets)
+                        while self._closed:
+                            await anyio.sleep(_LISTEN_RETRY_S)
+                            for kind, address in [*self._closed]:
+                                with contextlib.suppress(OptionError, OSError):
+                                    waiting.start_soon(activate, kind, self._listen(kind, address))
+                                    del self._closed[kind, address]
                         await anyio.sleep_forever()
                 for server in self._servers:
                     server.stop()
@@ -80,13 +119,32 @@ class HttpServers:
         with anyio.move_on_after(_STOP_S):
             await self._done.wait()
 
-    async def _load(self, kind: _Kind) -> ApiServer:
-        while True:
+    def _open(self, kind: _Kind, text: str) -> None:
+        for address in parse_http_addrs(text, _OPTIONS[kind]):
             try:
-                return self._make(kind)
-            except (OSError, ImportError) as err:  # the process may be out of descriptors
-                log.warning("cannot load the HTTP server", extra=kv(err=err))
-            await anyio.sleep(_RETRY_S)
+                sockets = self._listen(kind, address)
+            except OptionError as err:
+                tcp = address if isinstance(address, TcpAddr) else None
+                is_metrics_taken = kind == "metrics" and isinstance(err, AddressInUseError)
+                is_excused = is_metrics_taken and self._control.options.kubernetes
+                is_mistake = kind == "api" and tcp and tcp.ip.is_unspecified
+                if is_mistake or (self._is_first_launch and not is_excused):
+                    raise
+                if is_metrics_taken and tcp and tcp.port in self._status_ports:
+                    continue  # the status server has the metrics too
+                self._closed[kind, address] = err
+                log.warning("cannot listen; retrying", extra=kv(err=err))
+            else:
+                self._sockets.setdefault(kind, []).extend(sockets)
+
+    def _listen(self, kind: _Kind, address: HttpAddr) -> list[socket.socket]:
+        group = self._group if kind == "api" else None
+        with contextlib.ExitStack() as attempt:
+            sockets = listen_all(
+                str(address), attempt, _OPTIONS[kind], anywhere=kind != "api", group=group
+            )
+            self._resources.enter_context(attempt.pop_all())
+        return sockets
 
     def _make(self, kind: _Kind) -> ApiServer:
         from weftnet.api.app import build_app, build_metrics_app, build_status_app
@@ -103,8 +161,24 @@ class HttpServers:
 
     async def _observe(self, macs_max: int) -> NodeView:
         view = await self._control.observe(macs_max)
-        limited = (*self._api_shares.warnings(), *self._monitoring_shares.warnings())
-        return replace(view, http_warnings=(*limited, *self._metrics.warnings()))
+        warnings = [*self._api_shares.warnings(), *self._monitoring_shares.warnings()]
+        failing = dict(view.failing_tasks)
+        for (kind, address), err in self._closed.items():
+            if kind == "metrics" and isinstance(err, AddressInUseError):
+                warnings.append(_metrics_port_taken(address, self._control.options.kubernetes))
+            else:
+                failing[f"serve HTTP on {address}"] = str(err)
+        return replace(view, http_warnings=tuple(warnings), failing_tasks=failing)
+
+
+def _metrics_port_taken(address: HttpAddr, in_pod: bool) -> NodeWarning:
+    pod_remedy = "set WEAVE_METRICS_ADDR to another address or to off"
+    return NodeWarning(
+        WarningCode.METRICS_PORT_TAKEN,
+        f"metrics are not served on {address}, since another program listens there",
+        f"stop it, or {pod_remedy if in_pod else 'give --metrics-addr another address'}",
+        str(address),
+    )
 
 
 async def _until_connected(sockets: list[socket.socket]) -> None:

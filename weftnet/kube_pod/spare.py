@@ -90,17 +90,22 @@ def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, s
     """Keep a node running until another one connects."""
     _log("the node's container was killed; starting the node here")
     while True:
-        pid = os.posix_spawn(argv[0], argv, environment | {STANDS_IN: "1"})
-        ended = pidfd_open(pid)
         try:
-            select.select([listener.fileno(), ended], [], [])
-        finally:
-            os.kill(pid, signal.SIGTERM)
-            os.waitpid(pid, 0)
-            os.close(ended)
+            pid = os.posix_spawn(argv[0], argv, environment | {STANDS_IN: "1"})
+        except OSError as err:
+            _log(f"cannot start the node: {err.strerror}; trying again")
+        else:
+            ended = pidfd_open(pid)
+            try:
+                select.select([listener.fileno(), ended], [], [])
+            finally:
+                os.kill(pid, signal.SIGTERM)
+                os.waitpid(pid, 0)
+                os.close(ended)
         if select.select([listener], [], [], _RESTART_S)[0]:
             return
 
 
 def _log(text: str) -> None:
-    print(f"weft: kube-spare: {text}", file=sys.stderr, flush=True)
+    with suppress(OSError):  # the log may be a file on a full disk
+        print(f"weft: kube-spare: {text}", file=sys.stderr, flush=True)

@@ -74,7 +74,8 @@ def enter() -> None:
                 path.symlink_to(HOST.path(str(path)))
         for name in _PROGRAMS:
             _link_program(name)
-        MARK.touch()
+        if not MARK.exists():
+            MARK.touch()
     except OSError as err:
         raise ConfigError(
             f"cannot write {err.filename2 or err.filename}: {err.strerror}; neither the container "
@@ -172,12 +173,17 @@ def _receives_mounts(directory: Path) -> bool:
 
 
 def _link_program(name: str) -> None:
-    """Put a script first on the image's PATH that runs the host's program, if there is one."""
+    """Put a script first on the image's PATH that runs the host's program, if there is one.
+
+    A restart writes nothing unless the host has changed, since the disk may be full.
+    """
     script = Path(sys.prefix, "bin", name)
-    script.unlink(missing_ok=True)
     for path in (f"{directory}/{name}" for directory in _PATH):
         if os.access(HOST.path(path), os.X_OK):
             command = shlex.join(["nsenter", "--target=1", "--mount", path])
-            script.write_text(f'#!/bin/sh\nunset PYTHONPATH\nexec {command} "$@"\n', "utf-8")
-            script.chmod(0o755)
+            text = f'#!/bin/sh\nunset PYTHONPATH\nexec {command} "$@"\n'.encode()
+            if not script.exists() or script.read_bytes() != text:
+                replace_file(script, text, 0o755)
             return
+    if script.exists():
+        script.unlink()
