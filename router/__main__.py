@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import sys
 
+from weftnet.base import pinned_files
 from weftnet.base.importing import importing
 from weftnet.linux import core_dumps
 from weftnet.linux.parent import die_with_parent
 
 die_with_parent()
+pinned_files.Start()
 with importing():
     from weftnet.base.watchdog import log_stacks_on_hang
     from weftnet.router.daemon import main
 
+pinned_files.pin(pinned_files.ROUTER)
 core_dumps.disable()
 log_stacks_on_hang()
 sys.exit(main())

@@ -310,6 +310,84 @@ def test_two_units(hosts: tuple[Machine, Machine]) -> None:
     assert host.ask("systemctl", "is-enabled", "weft-control").returncode != 0
 
 
+def _pid(host: Machine, unit: str) -> str:
+    return host.run("systemctl", "show", "-P", "MainPID", unit).strip()
+
+
+@pytest.mark.daily
+def test_the_watchdog_replaces_each_of_the_two_units(hosts: tuple[Machine, Machine]) -> None:
+    host, _ = hosts
+    units = ("weft-control", "weft-router")
+    overrides = [f"/run/systemd/system/{unit}.service.d/quick.conf" for unit in units]
+    for override in overrides:
+        host.write(override, "[Service]\nWatchdogSec=3\n")
+    try:
+        host.shell(f"systemctl daemon-reload; systemctl start {' '.join(units)}")
+        for unit, other in (units, reversed(units)):
+            hung, stays = _pid(host, unit), _pid(host, other)
+            host.shell(f"kill -STOP {hung}")
+            until_sync(lambda u=unit, p=hung: _pid(host, u) not in (p, "0"), "a new process")
+            until_sync(lambda: host.ask("weft", "status").returncode == 0, "the node is ready")
+            assert _pid(host, other) == stays
+            log = host.run("journalctl", "-u", unit)
+            assert "most recent call first" in log
+            assert "code=killed, status=14/ALRM" in log
+    finally:
+        host.shell(f"rm {' '.join(overrides)}; systemctl daemon-reload")
+
+
+@pytest.mark.daily
+@pytest.mark.parametrize("options", ["ro", "nr_inodes=1"], ids=["read-only", "full"])
+def test_the_units_sandbox_needs_no_write(hosts: tuple[Machine, Machine], options: str) -> None:
+    """Only the state directory takes writes here, so that this concerns systemd alone."""
+    host, _ = hosts
+    host.shell("systemctl start weft; systemctl stop weft; rmdir /var/lib/cni || true")
+    host.shell(
+        f"for each in /tmp /var/tmp; do mount -t tmpfs -o {options} none $each; done; "
+        "mount --bind /var/lib /var/lib; mount --bind /var/lib/weave /var/lib/weave; "
+        "mount -o remount,bind,ro /var/lib"
+    )
+    try:
+        host.shell("systemctl start weft; weft status")
+    finally:
+        host.shell("systemctl stop weft; umount -l /tmp /var/tmp /var/lib")
+
+
+def test_a_node_outlives_its_files(hosts: tuple[Machine, Machine]) -> None:
+    """The files vanish only for the node, as if the next release had another Python."""
+    host, other = hosts
+    host.run("weft", "launch", "--detach")
+    supervisor = _pid(host, "weft")
+    host.run("nsenter", "-m", "-t", supervisor, "mount", "-t", "tmpfs", "none", "/usr/lib/weftnet")
+    other.shell(host.run("weft", "invite"))
+    attach(host, "c1")
+    for command in (("network", "ls"), ("ping", "h2"), ("report",)):
+        host.run("weft", *command)
+    fetch = "import sys, urllib.request as web; web.urlopen(sys.argv[1], timeout=60).read()"
+    for path in ("/metrics", "/ui", "/ui/page.css"):
+        host.run("/usr/lib/weftnet/bin/python", "-c", fetch, f"http://127.0.0.1:6784{path}")
+    run = host.run("systemctl", "show", "-P", "InvocationID", "weft").strip()
+    host.run("weft", "stop")
+    log = host.run("journalctl", f"_SYSTEMD_INVOCATION_ID={run}")
+    assert "node ready" in log
+    assert not re.search("Traceback|No module|ImportError", log), log
+
+
+@pytest.mark.daily
+def test_an_upgrade_whose_node_does_not_start_fails(hosts: tuple[Machine, Machine]) -> None:
+    host, _ = hosts
+    postinst = ("/var/lib/dpkg/info/weftnet.postinst", "configure", "0.5.0")
+    host.run(*postinst)
+    host.run("weft", "launch", "--detach")
+    host.shell("echo 'WEFT_ARG=--resume' >/etc/weft/weft.env")
+    try:
+        upgrade = host.ask(*postinst)
+    finally:
+        host.shell("rm /etc/weft/weft.env; systemctl reset-failed")
+    assert upgrade.returncode == 1
+    assert "the node has not started" in upgrade.stderr
+
+
 @pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
 def test_a_busy_router_opens_its_tap_queues(hosts: tuple[Machine, Machine], units: str) -> None:
     other, host = hosts

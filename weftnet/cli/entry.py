@@ -21,6 +21,12 @@ def main() -> int:
 
             die_with_parent()
             core_dumps.disable()
+        if sys.argv[1:2] in (["launch"], ["control"]):
+            from weftnet.base import pinned_files
+
+            pinned_files.Start()
+            if sys.argv[1] == "launch":  # control does so after its imports
+                pinned_files.pin(pinned_files.SUPERVISOR)
         if sys.argv[1:] == ["kube-spare"]:  # idles on every node, so it does not load the parser
             from weftnet.kube_pod import spare
 

@@ -6,6 +6,7 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
+from weftnet.base import pinned_files
 from weftnet.ui.formatting import count
 from weftnet.ui.layout import WIDTH
 from weftnet.ui.markup import Element, add, new, svg
@@ -21,7 +22,7 @@ _TITLE_HEIGHT: Final = 36.0
 @cache
 def asset(name: str) -> str:
     """Return the text of a file in ``weftnet/ui/assets``."""
-    return (ASSETS / name).read_text(encoding="utf-8")
+    return pinned_files.read(str(ASSETS / name)).decode()
 
 
 def picture(view: Overview, moment: str) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import anyio
 
-from weftnet.base import log
+from weftnet.base import log, pinned_files
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
 from weftnet.base.standby import is_standby, wait_for_activation
@@ -47,6 +47,8 @@ def run_control(options: ControlOptions) -> None:
         from weftnet.control.daemon import run
 
         kind = _import_kind(options)
+    if not options.kubernetes:  # the files of an image do not change
+        pinned_files.pin(pinned_files.CONTROL)
     log_stacks_on_hang()
     for line in variable_warnings(os.environ, in_pod=options.kubernetes):
         logger.warning("%s", line)

@@ -1,0 +1,73 @@
+"""Prints what a process may import after its start, but has not pinned: ``late_imports.py ROLE``.
+
+It loads the process's first modules and pins the files, as the process does. Then it follows all
+imports in the code, also those inside functions, and runs them.
+"""
+
+from __future__ import annotations
+
+import ast
+import importlib
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from weftnet.base import pinned_files
+
+#: The modules whose code each process runs once it has started.
+_FIRST = {
+    "SUPERVISOR": ["weftnet.cli.launch.supervisor", "weftnet.control.node_lock"],
+    "ROUTER": ["weftnet.router.daemon"],
+    "CONTROL": ["weftnet.control.daemon"],
+}
+_KINDS = ["weftnet.control.mesh_control", "weftnet.control.static_control"]
+_LATER = {"ROUTER": ["uvloop"], "CONTROL": ["uvloop", *_KINDS, "weftnet.kube_pod.outside"]}
+#: A running node calls nothing in these; commands do.
+_OF_COMMANDS = {"weftnet.cli.entry", "weftnet.containers.runtimes.cri.client"}
+
+
+def _imports(node: ast.AST) -> Iterator[str]:
+    if isinstance(node, ast.Import):
+        yield from (each.name for each in node.names)
+    elif isinstance(node, ast.ImportFrom):
+        yield str(node.module)
+        yield from (f"{node.module}:{each.name}" for each in node.names)
+    elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING"):
+        for child in ast.iter_child_nodes(node):
+            yield from _imports(child)
+
+
+def _load(target: str) -> str:
+    """Run ``import MODULE`` or, for MODULE:NAME, ``from MODULE import NAME``; return the module."""
+    module, _, name = target.partition(":")
+    __import__(module, fromlist=[name] if name else [])
+    with suppress(AttributeError):  # a package may import the name only now
+        getattr(sys.modules[module], name)
+    return f"{module}.{name}" if f"{module}.{name}" in sys.modules else module
+
+
+def main(role: str) -> None:
+    for name in _FIRST[role]:
+        importlib.import_module(name)
+    pinned_files.Start().time_s += 3600  # this tree may have been edited just now
+    pinned_files.pin(getattr(pinned_files, role))
+    early = set(sys.modules)
+    waiting = [*_FIRST[role], *_LATER.get(role, ())]
+    seen: set[str] = set()
+    while waiting:
+        if (target := waiting.pop()).partition(":")[0] in _OF_COMMANDS:
+            continue
+        if (name := _load(target)) not in seen and name.startswith("weftnet."):
+            seen.add(name)
+            if (file := getattr(sys.modules[name], "__file__", "")).endswith(".py"):
+                waiting += _imports(ast.parse(Path(file).read_bytes()))
+    for name in sorted(set(sys.modules) - early - {"__mp_main__"}):
+        spec = getattr(sys.modules[name], "__spec__", None)
+        if spec is not None and spec.has_location and spec.origin not in pinned_files._pins:
+            print(name)
+    print(f"{len(seen)} modules followed")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])
