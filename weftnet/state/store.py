@@ -261,6 +261,11 @@ class StateStore:
         """
         with self._deferring:
             self._deferred["running"] = json.dumps(list(given))
+        self.set_or_defer_peers(peers)
+
+    def set_or_defer_peers(self, peers: Iterable[str]) -> None:
+        """Replace the user's peers, as a hint. Never fails."""
+        with self._deferring:
             self._deferred_peers = list(peers)
         with suppress(StateWriteError):
             self.flush()

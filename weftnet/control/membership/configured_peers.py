@@ -167,7 +167,10 @@ class ConfiguredPeers:
 
     async def _store_peers(self, texts: list[str]) -> None:
         def store() -> None:
-            self._store.set_peers(texts)
+            if self._settings.kubernetes:  # a new Node is dialled even on a full disk
+                self._store.set_or_defer_peers(texts)
+            else:
+                self._store.set_peers(texts)
             if (inviter := self._store.setting(INVITER)) in before and inviter not in texts:
                 self._store.forget_setting(INVITER)
 
