@@ -122,8 +122,8 @@ def test_a_pod_that_does_not_start_tells_why(
     with ApiServer(tmp_path / "account", listen()) as server:
         for name, value in {**server.environ, "NODE_NAME": "n1"}.items():
             monkeypatch.setenv(name, value)
-        (tmp_path / "file").touch()
-        done = weft("kube-init", "--plugin-dir", str(tmp_path / "file"))
+        monkeypatch.setenv("IPALLOC_RANGE6", "no prefix")
+        done = weft("kube-init", "--plugin-dir", str(tmp_path))
         (event,) = server.events
     assert done.returncode == 1
     assert done.stderr == f"weft: {event['message']}\n"
@@ -151,8 +151,8 @@ def test_an_option_is_named_by_its_variable(
 
 
 @pytest.mark.slow
-def test_nobody_to_tell(tmp_path: Path) -> None:
+def test_nobody_to_tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "KUBERNETES_SERVICE_HOST" not in os.environ
-    (tmp_path / "file").touch()
-    done = weft("kube-init", "--plugin-dir", str(tmp_path / "file"))
+    monkeypatch.setenv("IPALLOC_RANGE6", "no prefix")
+    done = weft("kube-init", "--plugin-dir", str(tmp_path))
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)

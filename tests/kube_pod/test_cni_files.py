@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -94,3 +96,34 @@ def test_a_file_that_cannot_be_restored_is_a_warning(tmp_path: Path, files: CniF
     files.repair()
     files.repair()
     assert f"{CONFLIST}; the volume cni-conf: " in str(files.warning)
+
+
+def test_plugins_that_the_init_container_could_not_update(tmp_path: Path, files: CniFiles) -> None:
+    before = contents(tmp_path)
+    install.install_plugins(tmp_path / "bin", "0.1.0", install.Installed())
+    files.write()
+    assert contents(tmp_path) == before
+
+
+def test_the_list_keeps_portmap_while_no_process_can_be_started(
+    tmp_path: Path, files: CniFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object, **__: object) -> None:
+        raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
+
+    monkeypatch.setattr(subprocess, "run", refuse)
+    with pytest.raises(ConfigError, match="portmap cannot be started"):
+        files.write()
+    assert "portmap" in (tmp_path / "net.d" / CONFLIST).read_text()
+
+
+def test_portmap_returns_to_the_list_once_it_responds(tmp_path: Path, files: CniFiles) -> None:
+    plugin, path = tmp_path / "bin" / "portmap", tmp_path / "net.d" / CONFLIST
+    working = plugin.read_text()
+    plugin.write_text("#!/bin/sh\nexit 2\n")
+    files.write()
+    files.repair()
+    assert "portmap" not in path.read_text()
+    plugin.write_text(working)
+    files.repair()
+    assert "portmap" in path.read_text()

@@ -44,6 +44,7 @@ class CniFiles:
         self._source = source
         self._watched: list[Path] = []
         self._missing: set[Path] = set()
+        self._lacks_portmap = False
         #: Why missing files are not restored; None if none is missing.
         self.warning: NodeWarning | None = None
 
@@ -87,6 +88,9 @@ class CniFiles:
         before, self._missing = self._missing, {one for one in self._watched if not _exists(one)}
         if not (missing := before & self._missing):
             self.warning = None
+            # it may have failed only for lack of threads or memory
+            if self._lacks_portmap and install.portmap_versions(self._plugins, _cni_path()):
+                self.write()
             return
         into = install.Installed()
         try:
@@ -114,11 +118,15 @@ class CniFiles:
         self._write_list(into)
 
     def _provide_plugins(self) -> None:
-        """Restore plugins that were deleted since the init container ran; check the extra ones."""
+        """Install the plugins that the init container could not, or that were deleted since.
+
+        Then check the extra ones.
+        """
         if self._plugins.is_dir():  # always so in a pod, where it is a volume
             paths = (self._plugins / name for name in (*install.NAMES, *install.OTHERS))
             into = install.Installed()
-            self._restore({path for path in paths if not _exists(path)}, into)
+            is_old = not install.executable(self._plugins, VERSION).exists()
+            self._restore({path for path in paths if is_old or not _exists(path)}, into)
             for line in into.done:
                 log.info("missing CNI plugin installed", extra=kv(what=line))
         directories = [self._plugins, *map(Path, filter(None, _cni_path().split(":")))]
@@ -136,9 +144,11 @@ class CniFiles:
 
     def _write_list(self, into: install.Installed) -> None:
         shape = self._shape()
-        if all(one["type"] != "portmap" for one in shape["plugins"]):
+        lacks_portmap = all(one["type"] != "portmap" for one in shape["plugins"])
+        if lacks_portmap:
             into.warnings.append(f"there is no portmap plugin in {self._plugins}: no host ports")
         install.write_conflist(self._list.parent, shape, into)
+        self._lacks_portmap = lacks_portmap
 
 
 def _cni_path() -> str:

@@ -125,7 +125,7 @@ class Preflight:
         try:
             await run_in_thread(self._files.check)
             check_password(options, self._password, was_encrypted=was_encrypted)
-        except ConfigError as err:
+        except (ConfigError, OSError) as err:
             return in_pod_terms(str(err))
         encrypts = self._password.value is not None
         if running is not None and (

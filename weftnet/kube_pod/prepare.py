@@ -104,10 +104,10 @@ def install_drop_ins(files: HostFiles, into: Report) -> None:
     for name, (directory, target, reload) in _DESTINATIONS.items():
         place = Path(files.path(directory))
         source, path = DROP_INS / name, place / target
-        if not place.is_dir() or (path.is_file() and path.read_bytes() == source.read_bytes()):
-            continue
         shown = f"{directory}/{target}"
         try:
+            if not place.is_dir() or (path.is_file() and path.read_bytes() == source.read_bytes()):
+                continue
             replace_file(path, source.read_bytes(), 0o644, writer="weft")
         except OSError as err:
             into.warnings.append(f"{shown} cannot be written: {err.strerror}")

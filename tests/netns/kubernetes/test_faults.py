@@ -144,11 +144,10 @@ async def test_a_read_only_plugin_directory(tmp_path: Path) -> None:
             await host.run("mount", "--bind", "-o", "ro", inside, inside)
             done = await host.run(
                 *(*weft_argv(), "kube-init", "--plugin-dir", inside),
-                check=False,
                 env=weft_environment() | cluster.api.environ | {"NODE_NAME": host.name},
             )
-            (event,) = cluster.api.events
-            assert done.stderr == f"weft: {event['message']}\n"
+            (event,) = (each for each in cluster.api.events if each["reason"] == "PodNetworkFailed")
+            assert f"kube-init: {event['message']}\n" in done.stderr
             assert "opt/cni/bin" in done.stderr
             assert "Read-only file system; let the runtime use a directory that" in done.stderr
             (found,) = (

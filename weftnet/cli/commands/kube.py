@@ -48,7 +48,8 @@ enables IP forwarding: that of IPv6 too if IPALLOC_RANGE6 is set. Raises the lim
 neighbour tables if they have the kernel's defaults, unless RAISE_NEIGHBOUR_LIMITS is 0.
 
 The standard plugins portmap, loopback and bandwidth are copied unless the host has its own. The CNI
-configuration is written later, by the node, once it can serve pods.
+configuration is written later, by the node, once it can serve pods. A step that fails is a warning,
+so that the node starts; the node installs missing plugins as soon as it can.
 
 Examples:
   weft kube-init
@@ -185,12 +186,16 @@ def kube_init(
     directory = writable_plugin_dir("kube-init", plugin_dir)
     into = install.Installed()
     with reporting_failures():
-        install.install_plugins(directory, VERSION, into)
-        install.install_others(directory, plugins_from, into)
         plan = parse_plan(os.environ.get("IPALLOC_RANGE6", ""), os.environ.get("IP_FAMILIES", ""))
         prepare(HostFiles.of(host_root, PROC), into, plan)
         if read_flag(variables.RAISE_NEIGHBOUR_LIMITS, os.environ):
             raise_neighbour_limits(into)
+    try:
+        install.install_plugins(directory, VERSION, into)
+        install.install_others(directory, plugins_from, into)
+    except (ConfigError, OSError) as err:  # running pods need the node, but no plugin
+        into.warnings.append(variables.in_pod_terms(str(err)))
+        post_event("PodNetworkFailed", into.warnings[-1])
     if risk := module_risk():
         into.warnings.append(risk)
         post_event("ModuleNotLoadable", risk)
