@@ -116,6 +116,11 @@ def plugin_directory(given: Path | None) -> Path:
 # Executables ------------------------------------------------------------------------------------
 
 
+def executable(directory: Path, version: str) -> Path:
+    """Return the path of a release's executable."""
+    return directory / f"weft-plugin-{version}"
+
+
 def install_plugins(directory: Path, version: str, into: Installed, stub: Path = STUB) -> None:
     """Install the executable under a name with its version, and link the plugins' names to it.
 
@@ -125,7 +130,7 @@ def install_plugins(directory: Path, version: str, into: Installed, stub: Path =
     if not stub.is_file():
         raise ConfigError(f"setup-cni: {stub} is missing; run tools/setup.sh, which builds it")
     _make_directory(directory, "--plugin-dir", into)
-    target = directory / f"weft-plugin-{version}"
+    target = executable(directory, version)
     content = stub.read_bytes()
     if not _is_same(target, content, 0o755):
         _write(target, content, 0o755, "--plugin-dir")
@@ -220,6 +225,9 @@ def portmap_versions(directory: Path, path: str = "") -> list[str] | None:
     """Return the versions that the portmap plugin supports, None if it is missing or fails.
 
     ``path`` lists further directories to search, in the form of CNI_PATH.
+
+    Raises:
+        ConfigError: the host can start no process now.
     """
     return _versions("portmap", directory, path)
 
@@ -255,6 +263,8 @@ def _versions(name: str, directory: Path, path: str) -> list[str] | None:
             )
             known = json.loads(done.stdout)["supportedVersions"]
             return [one for one in _OFFERED if one in known]
+        except BlockingIOError as err:  # no free process ID, which says nothing about the plugin
+            raise ConfigError(f"{plugin} cannot be started: {err.strerror}") from err
         except (OSError, ValueError, KeyError, TypeError, subprocess.SubprocessError):
             return None
     return None

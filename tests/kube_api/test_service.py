@@ -12,6 +12,7 @@ import pytest
 
 from tests.cluster.server import LEASES, ApiServer, listen
 from tests.waiting import until
+from weftnet.base.reconciler import failing_tasks
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.kube_api import own_node, planner, reconciler, service
 from weftnet.kube_api.api import Api, Server
@@ -322,3 +323,20 @@ async def test_a_start_writes_the_node_once(server: ApiServer) -> None:
             node.was_ready, node.mtu = True, 1376
             await until(lambda: server.annotation("n1", "weft/revision"), "the pod is ready")
     assert (server.requests.count(patch), server.condition("n1")) == (1, "False")
+
+
+async def test_a_follower_that_raises_hides_no_node_from_the_others(server: ApiServer) -> None:
+    def fail(_old: object, _new: object) -> None:
+        if is_broken:
+            raise KeyError("a bug")
+
+    node, is_broken, deleted = FakeNode(), False, []
+    async with part(server, node) as cluster:
+        await until(lambda: len(node.peers or ()) == 2, "the peers")
+        cluster.node_cache.follow(fail)
+        cluster.node_cache.follow(lambda old, new: None if new else deleted.append(old.name))
+        is_broken = True
+        server.delete_node("n2")
+        server.delete_node("n3")
+        await until(lambda: sorted(deleted) == ["n2", "n3"], "the next follower has both")
+        assert "a bug" in failing_tasks()["watch /api/v1/nodes"]

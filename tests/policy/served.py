@@ -65,7 +65,8 @@ async def running(
     mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1))
     client = Api(Server.of(api.environ))
     lookup = PodLookup(client, "10.32.0.0/12", IPV4_ONLY)
-    settings = PolicySettings(client, "own", "weave", api.account.parent, lookup)
+    state = api.account.parent
+    settings = PolicySettings(client, "own", "weave", state, state / "router.sock", lookup)
     service = PolicyService(
         settings,
         lambda listener: PodChannel(mesh, frozenset, listener),

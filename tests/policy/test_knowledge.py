@@ -24,6 +24,7 @@ from weftnet.policy.knowledge.pod_addresses import Attached, Claims, PodAddresse
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod, read_pod
+from weftnet.policy.saved_file import SavedFile
 
 
 def known(name: str, *addresses: str, uid: str = "1", made_at: str = "", **more: bool) -> KnownPod:
@@ -339,8 +340,25 @@ def test_last_state_is_persisted(tmp_path: Path) -> None:
     file = tmp_path / snapshot.FILE
     assert snapshot.load(file) is None
     state = ClusterSnapshot({"x/a": known("a", "10.32.0.1")}, {"x": {"team": "a"}}, {}, {})
-    snapshot.save(file, state)
+    SavedFile(file).replace(snapshot.encode(state))
     assert snapshot.load(file) == state
     assert file.stat().st_mode & 0o777 == 0o600
     file.write_bytes(file.read_bytes()[:-3])
     assert snapshot.load(file) is None
+
+
+def test_a_file_that_cannot_be_updated_is_never_read_again(tmp_path: Path) -> None:
+    path, socket = tmp_path / "state", tmp_path / "socket"
+    file = SavedFile(path, socket)
+    assert file.replace(b"first") is None
+    (obstacle := tmp_path / ".state.new").mkdir()
+    assert isinstance(file.replace(b"second"), OSError)
+    assert SavedFile(path, socket).current.read_bytes() == b"second"
+    obstacle.rmdir()
+    assert file.replace(b"third") is None
+    assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"third"]
+    obstacle.mkdir()
+    (tmp_path / ".socket.state.new").mkdir()
+    with pytest.raises(IsADirectoryError):
+        file.replace(b"fourth")
+    assert not file.current.exists()

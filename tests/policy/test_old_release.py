@@ -82,7 +82,7 @@ async def test_each_opens_the_others_saved_policies(tmp_path: Path) -> None:
         withdrawn=((POD[1], PodRef("x/b", "b")),),
         outside_peers=frozenset([7]),
     )
-    snapshot.save(file := tmp_path / snapshot.FILE, state)
+    (file := tmp_path / snapshot.FILE).write_bytes(snapshot.encode(state))
     assert snapshot.load(file) == state
     assert await old(REWRITE, str(file)) == [[POD[0]], [NODE[0]]]
     assert snapshot.load(file) == msgspec.structs.replace(

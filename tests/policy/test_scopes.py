@@ -141,7 +141,7 @@ async def test_a_failed_list_of_peers_holds_up_no_pod() -> None:
 async def test_old_releases_get_no_state_that_lacks_denied_pods(action, form, tmp_path) -> None:
     rule = f"{{action: {action}, from: [{{namespaces: {{}}}}]}}"
     cache = restarted(cluster_policy(f"subject: {{namespaces: {{}}}}\ningress: [{rule}]"))
-    snapshot.save(file := tmp_path / snapshot.FILE, cache.snapshot())
+    (file := tmp_path / snapshot.FILE).write_bytes(snapshot.encode(cache.snapshot()))
     assert snapshot.load(file) == cache.snapshot()
     assert cache.snapshot().form == form
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from functools import partial
 
 import anyio
@@ -15,11 +16,16 @@ from tests.cluster.server import (
 from tests.host.firewall.kernels import lacking
 from tests.host.netns_host import in_netns, ruleset, sh
 from tests.policy.chance import both, mapped
-from tests.policy.served import LOCAL, running, serving
+from tests.policy.served import LOCAL, Node, running, serving
 from tests.waiting import until
 from weftnet.base.errors import NftError
+from weftnet.base.reconciler import failing_tasks
+from weftnet.kube_api.reflector import Reflector
 from weftnet.linux.packet_filter import nft
 from weftnet.policy import service as module
+from weftnet.policy.kernel import enforcer
+from weftnet.policy.kernel.compiler import Compiler
+from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.knowledge import saver, snapshot
 from weftnet.policy.knowledge.pod_addresses import Attached
 from weftnet.policy.service import NotEnforcedError
@@ -394,3 +400,103 @@ async def test_cluster_policies_of_an_unknown_version_are_reported() -> None:
             await node.service.wait_enforced()
             codes = [each.code for each in (await node.service.view()).warnings]
             assert "policy-version-unknown" in codes
+
+
+def fail(*_: object, **__: object) -> None:
+    raise MemoryError
+
+
+async def codes(node: Node) -> list[str]:
+    return [each.code for each in (await node.service.view()).warnings]
+
+
+@pytest.mark.slow
+@in_netns
+async def test_a_round_that_raises_early_is_reported_and_loses_no_change() -> None:
+    await fail_a_round(PodIndex, "_enter")
+
+
+@pytest.mark.slow
+@in_netns
+async def test_a_round_that_raises_late_is_reported_and_loses_no_change() -> None:
+    await fail_a_round(Compiler, "compile")
+
+
+async def fail_a_round(kind: type, method: str) -> None:
+    kept = "10.32.9.8"
+    with serving() as api:
+        async with running(api) as node:
+            node.pod("a")
+            node.pod("b", OTHER, app="web")
+            node.pod("c", app="web")
+            node.announce(Attached("", (kept,), "x/c", "uid-c"))
+            node.policy("p", podSelector={}, policyTypes=["Ingress"], **ONLY_WEB)
+            node.policy("q", podSelector={}, ingress=[{"ports": [{"port": 4242}]}])
+            await until(lambda: allows(OTHER) and allows(kept) and allows("4242"), "all of it")
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(kind, method, fail)
+                patch.setattr(module, "ENFORCE_TIMEOUT_S", 0.2)
+                node.pod("b", OTHER, app="none")
+                api.collections[POLICIES].remove("x/q")
+                await until(lambda: "enforce network policy" in failing_tasks(), "a round fails")
+                assert await codes(node) == ["policy-not-enforced"]
+                with pytest.raises(NotEnforcedError, match="MemoryError"):
+                    await node.service.wait_enforced()
+                assert "10.32.0.1 : jump" in ruleset()
+            await until(lambda: not (allows(OTHER) or allows("4242")), "both changes are applied")
+            assert allows(kept)
+            await until(lambda: not failing_tasks(), "it has recovered")
+            node.pod("b", OTHER, app="web")
+            await until(lambda: allows(OTHER), "the new sets follow the pods")
+
+
+@pytest.mark.slow
+@in_netns
+async def test_no_policy_is_blamed_when_nft_cannot_be_started() -> None:
+    transact, attempts = nft.transact, []
+
+    async def rarely(commands, **options) -> None:
+        if "198.51.100.1" in str(commands):  # the trial without policies gets a process
+            attempts.append(options)
+            raise NftError("run", "nft", "Resource temporarily unavailable", errno.EAGAIN)
+        await transact(commands, **options)
+
+    with serving() as api:
+        async with running(api) as node:
+            node.pod("a")
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(nft, "transact", rarely)
+                peer = {"ipBlock": {"cidr": "198.51.100.1/32"}}
+                node.policy("p", podSelector={}, ingress=[{"from": [peer]}])
+                await until(lambda: {"check": True} in attempts, "the policy is tried alone")
+            await until(lambda: allows("198.51.100.1"), "the policy is installed")
+
+
+@pytest.mark.slow
+@in_netns
+async def test_a_flush_is_repaired_after_the_watch_has_failed() -> None:
+    with serving() as api:
+        async with running(api) as node:
+            node.pod("a")
+            node.policy("p", podSelector={})
+            await until(lambda: "to itself" in ruleset(), "it is isolated")
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(enforcer, "_is_ours", fail)
+                sh("nft flush ruleset")
+                await until(lambda: "watch the rules of network policy" in failing_tasks(), "fails")
+            await until(lambda: "to itself" in ruleset(), "the rules are back")
+
+
+@pytest.mark.slow
+@in_netns
+async def test_a_watch_that_raises_is_stale_and_loses_no_change() -> None:
+    with serving() as api:
+        async with running(api) as node:
+            node.pod("a")
+            await node.service.wait_enforced([LOCAL])
+            with pytest.MonkeyPatch.context() as patch:
+                patch.setattr(Reflector, "line", fail)
+                node.policy("p", podSelector={})
+                await until(lambda: bool(failing_tasks()), "the watch fails")
+                assert await codes(node) == ["policy-stale"]
+            await until(lambda: "to itself" in ruleset(), "it is isolated")

@@ -52,15 +52,21 @@ class NodeCache:
         for node in self._nodes.values():
             follower(None, node)
 
-    def subscribe(self, part: Callable[[ClusterNode], object] = lambda node: node) -> Trigger:
-        """Return a trigger that is set when ``part`` of a Node changes, appears or disappears."""
-        trigger = Trigger()
+    def on_change(
+        self, callback: Callable[[], None], part: Callable[[ClusterNode], object]
+    ) -> None:
+        """Call ``callback`` when ``part`` of a Node changes, appears or disappears."""
 
         def compare(old: ClusterNode | None, new: ClusterNode | None) -> None:
             if (old and part(old)) != (new and part(new)):
-                trigger.set()
+                callback()
 
         self._followers.append(compare)
+
+    def subscribe(self, part: Callable[[ClusterNode], object] = lambda node: node) -> Trigger:
+        """Return a trigger that is set as :meth:`on_change` says."""
+        trigger = Trigger()
+        self.on_change(trigger.set, part)
         return trigger
 
     def subscribe_own(self) -> Trigger:
@@ -113,14 +119,18 @@ class NodeCache:
         await reflect(self._api, self._store, self._changed)
 
     def _changed(self) -> None:
-        changes = self._store.take_changes()
+        changes, error = self._store.take_changes(), None
         # this Node first, since followers do not trust a list that lacks it
         for name, new in sorted(changes.items(), key=lambda each: each[0] != self.name):
             old = self._nodes.pop(name, None)
             if new is not None:
                 self._nodes[name] = new
                 self._had_own |= name == self.name
-            if old != new:
-                for follower in self._followers:
+            for follower in self._followers if old != new else ():
+                try:
                     follower(old, new)
+                except Exception as err:  # noqa: BLE001  the others must not miss a deleted Node
+                    error = err
         self._api.backoff.nodes = len(self._nodes)
+        if error is not None:
+            raise error

@@ -113,6 +113,7 @@ class OwnNode:
     ) -> None:
         self._api = api
         self._cache = cache
+        self._changed = cache.subscribe_own()
         self._facts = facts
         self._backoff = Backoff(*BACKOFF_S, rng)
         #: The last failure; "" after a success.
@@ -120,7 +121,6 @@ class OwnNode:
 
     async def run(self) -> None:
         """Compare and repair until cancelled."""
-        changed = self._cache.subscribe_own()
         written: object = None
         repeat_at, started_at = 0.0, anyio.current_time()
         while True:
@@ -143,7 +143,7 @@ class OwnNode:
                     written = desired, sets_condition
                     if await self._write(desired, _condition(own) if sets_condition else None):
                         repeat_at = anyio.current_time() + self._backoff.next_delay()
-            await changed.wait(wait_s)
+            await self._changed.wait(wait_s)
 
     async def _write(
         self, annotations: Mapping[str, str | None], condition: Mapping[str, str] | None

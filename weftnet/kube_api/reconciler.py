@@ -61,7 +61,7 @@ class LocalNode(LocalPeer, Protocol):
         """Return the members that the last run has stored."""
 
     async def store_members(self, members: list[Member]) -> None:
-        """Store the members for the next run. Raises WeftError."""
+        """Store the members for the next run."""
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
@@ -93,7 +93,7 @@ class LocalNode(LocalPeer, Protocol):
         """Return the warnings that are worth an Event."""
 
 
-class Reconciler:
+class RingKeeper:
     """The task that seeds the ring, takes over removed peers' addresses, and keeps the ConfigMap.
 
     ``namespace`` is that of the ConfigMap. ``may_seed`` is explained at :class:`Planner`.

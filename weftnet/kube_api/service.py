@@ -14,29 +14,33 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import anyio
 
-from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.timer_scale import scaled
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.events import NodeEvents
 from weftnet.kube_api.node_cache import NodeCache
 from weftnet.kube_api.nodes import Candidates, ClusterNode, contacts_of, peers_of
 from weftnet.kube_api.own_node import Facts, OwnNode
-from weftnet.kube_api.reconciler import LocalNode, Reconciler
+from weftnet.kube_api.reconciler import LocalNode, RingKeeper
 
 log = logging.getLogger(__name__)
 
-#: Polling interval for new warnings, and delay before a failed update of the peers is retried.
+#: Polling interval for new warnings, and for members that are gone.
 _POLL_S: Final = scaled(30.0)
 #: A poll for warnings examines every peer, so it is rarer in a large cluster.
 _POLL_S_PER_NODE: Final = 0.02
 #: Polling interval for failures of the contacts in a thin mesh.
 _CONTACTS_POLL_S: Final = 2.0
+
+
+def _as_peer(node: ClusterNode) -> object:
+    return node.addresses, node.is_down
 
 
 class ClusterService:
@@ -66,10 +70,21 @@ class ClusterService:
         self._node_cache = NodeCache(api, node)
         self._events = NodeEvents(api, node)
         self._own_node = OwnNode(api, self._node_cache, facts, self._rng)
-        self._reconciler = Reconciler(
+        self._reconciler = RingKeeper(
             api, namespace, self._node_cache, local, self._events, self._rng, may_seed=may_seed
         )
         self._members = self._reconciler.members
+        self._candidates = Candidates(self.nodes)
+        self._node_cache.follow(self._candidates.node_changed)
+        #: The addresses to dial, and those that are dialled; None before the first time.
+        self._wanted: list[str] | None = None
+        self._peers: list[str] | None = None
+        self._connected = anyio.Event()
+        #: The failing contacts for which they were chosen; None in a full mesh.
+        self._failing: frozenset[str] | None = None
+        self._nodes_changed = self._node_cache.subscribe(_as_peer)
+        self._stored = local.load_members()
+        self._reported: set[str] = set()
 
     def problem(self) -> str:
         """Return the current problem with the API; "" if there is none."""
@@ -117,43 +132,51 @@ class ClusterService:
 
     async def run(self) -> None:
         """Run all parts until cancelled."""
-        connected = anyio.Event()
+        peers = Reconciler(
+            "connect to the other Nodes",
+            self._sync_peers,
+            interval_s=lambda: None if self._failing is None else _CONTACTS_POLL_S,
+        )
+        members = Reconciler(
+            "store the members of the cluster",
+            self._store_members,
+            # a peer that is gone is forgotten without another change of the Nodes
+            interval_s=lambda: _POLL_S if self._members.gone else None,
+        )
+        warnings = Reconciler(
+            "report its warnings as Events",
+            self._report_warnings,
+            interval_s=lambda: max(_POLL_S, len(self.nodes) * _POLL_S_PER_NODE),
+        )
+        self._node_cache.on_change(peers.request, _as_peer)
+        self._node_cache.on_change(members.request, lambda node: (node.uid, node.peer))
         async with self._api.session(), anyio.create_task_group() as tasks:
             tasks.start_soon(self._node_cache.run)
-            tasks.start_soon(self._sync_peers, connected)
-            tasks.start_soon(self._own_node.run)
-            tasks.start_soon(self._store_members)
-            tasks.start_soon(self._report_warnings)
-            await connected.wait()  # one of the peers may already have a ring
-            await self._reconciler.run()
+            tasks.start_soon(partial(peers.run, at_once=True))
+            tasks.start_soon(keep_running, "update its Node", self._own_node.run)
+            tasks.start_soon(partial(members.run, at_once=True))
+            tasks.start_soon(warnings.run)
+            await self._connected.wait()  # one of the peers may already have a ring
+            await keep_running("reclaim the addresses of removed Nodes", self._reconciler.run)
 
-    async def _sync_peers(self, connected: anyio.Event) -> None:
-        """Connect to the other nodes when they change; set ``connected`` after the first time."""
-        nodes_changed = self._node_cache.subscribe(lambda node: (node.addresses, node.is_down))
-        candidates = Candidates(self.nodes)
-        self._node_cache.follow(candidates.node_changed)
-        current: list[str] | None = None
-        while True:
-            retry_s, failing = None, self._failing_contacts()
+    async def _sync_peers(self) -> None:
+        """Connect to the other nodes, if they have changed."""
+        failing, name = self._failing_contacts(), self._node_cache.name
+        if failing != self._failing or self._nodes_changed.is_set():
+            self._failing = failing
+            self._nodes_changed.clear()
             if self._node_cache.own is not None:
-                nodes, name = self._node_cache.nodes.values(), self._node_cache.name
-                wanted = (
-                    peers_of(nodes, name)
+                self._wanted = (
+                    peers_of(self.nodes.values(), name)
                     if failing is None
-                    else contacts_of(candidates.of(name), name, failing)
+                    else contacts_of(self._candidates.of(name), name, failing)
                 )
-                if wanted != current:
-                    if await self._connect(wanted):
-                        current = wanted
-                        connected.set()
-                    else:
-                        retry_s = _POLL_S
-            if failing is None or retry_s is not None:
-                await nodes_changed.wait(retry_s)
-                continue
-            while not await nodes_changed.wait(_CONTACTS_POLL_S):
-                if self._failing_contacts() != failing:
-                    break
+        if (wanted := self._wanted) is not None and wanted != self._peers:
+            if self._sync_targets:
+                await self._local.connect(wanted)
+                log.info("peers updated from the Node list", extra=kv(count=len(wanted)))
+            self._peers = wanted
+            self._connected.set()
 
     def _failing_contacts(self) -> frozenset[str] | None:
         """Return the addresses that fail, if a few contacts suffice; None if they do not."""
@@ -163,38 +186,19 @@ class ClusterService:
             return None
         return self._local.failing_peers()
 
-    async def _connect(self, peers: list[str]) -> bool:
-        if self._sync_targets:
-            try:
-                await self._local.connect(peers)
-            except WeftError as err:
-                log.warning("cannot update peers from the Node list", extra=kv(reason=err))
-                return False
-            log.info("peers updated from the Node list", extra=kv(count=len(peers)))
-        return True
-
     async def _store_members(self) -> None:
-        changed = self._node_cache.subscribe(lambda node: (node.uid, node.peer))
-        stored = self._local.load_members()
-        while True:
-            if self._node_cache.own is not None:
-                if (seen := list(self._members.seen.values())) != stored:
-                    with suppress(WeftError):  # a full disk is reported elsewhere
-                        await self._local.store_members(seen)
-                        stored = seen
-                await anyio.sleep(self._node_cache.store_interval_s)
-            # a peer that is gone is forgotten without another change of the Nodes
-            await changed.wait(_POLL_S if self._members.gone else None)
+        if self._node_cache.own is not None:
+            if (seen := list(self._members.seen.values())) != self._stored:
+                await self._local.store_members(seen)
+                self._stored = seen
+            await anyio.sleep(self._node_cache.store_interval_s)
 
     async def _report_warnings(self) -> None:
-        known: set[str] = set()
-        while True:
-            await anyio.sleep(max(_POLL_S, len(self._node_cache.nodes) * _POLL_S_PER_NODE))
-            texts = [each.line for each in await self._local.warnings()]
+        texts = [each.line for each in await self._local.warnings()]
+        for text in texts:
+            if text not in self._reported:
+                log.warning("pod network", extra=kv(warning=text))
+        self._reported = set(texts)
+        if (own := self._node_cache.own) is not None:
             for text in texts:
-                if text not in known:
-                    log.warning("pod network", extra=kv(warning=text))
-            known = set(texts)
-            if (own := self._node_cache.own) is not None:
-                for text in texts:
-                    await self._events.record("PodNetwork", text, own.uid, warning=True)
+                await self._events.record("PodNetwork", text, own.uid, warning=True)

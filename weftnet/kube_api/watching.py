@@ -22,6 +22,7 @@ import anyio
 import msgspec
 
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.kube_api.api import TIMEOUT_S, Api, SharedWatch
 from weftnet.kube_api.errors import NOT_FOUND, ApiError, SilentWatchError, decode
 from weftnet.kube_api.reflector import ApiRequest, Changed, Reflector
@@ -55,10 +56,22 @@ def share(api: Api, store: Store[Any], on_change: Callable[[], object]) -> Share
 
 async def reflect(api: Api, store: Store[Any], on_change: Callable[[], object]) -> None:
     """Keep a store up to date until cancelled; call ``on_change`` after each change."""
-    shared = share(api, store, on_change)
+    shared, has_failed = share(api, store, on_change), False
+
+    async def follow() -> None:
+        nonlocal has_failed
+        try:
+            for each in list(shared.subscribers.values()) if has_failed else ():
+                each()  # it may have missed a change
+            await _reflect(api, shared)
+        except Exception as err:  # the stores count as stale until they are listed again
+            shared.reflector.failed(f"{type(err).__name__}: {err}", 0, anyio.current_time())
+            has_failed = shared.is_behind = True
+            raise
+
     try:
         async with shared.turn, api.session():
-            await _reflect(api, shared)
+            await keep_running(f"watch {store.source.path}", follow)
     finally:
         shared.reflector.remove(store)
         del shared.subscribers[store]

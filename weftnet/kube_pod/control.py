@@ -16,7 +16,8 @@ import anyio
 from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView, Remedies
-from weftnet.base.errors import CniError
+from weftnet.base.errors import CniError, ConfigError
+from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
 from weftnet.cni.codes import Code
@@ -157,8 +158,9 @@ class KubeControl(MeshControl):
         if options.host_keys:
             return ClusterKeys(mesh, store, options.db_prefix, self._owner_names)
         if store.setting(SETTING) is not None:
-            KeyFiles(options.db_prefix).remove()
-            store.forget_setting(SETTING)
+            with contextlib.suppress(ConfigError):  # a key without the setting is never used
+                KeyFiles(options.db_prefix).remove()
+            store.set_or_defer(SETTING, None)
         return None
 
     def parts(self, api: Part) -> list[Part]:
@@ -168,7 +170,9 @@ class KubeControl(MeshControl):
             cluster.append(Part(self._annotated.run))
         cluster += [] if self._gate is None else [Part(self._gate.run)]
         cluster.append(Part(partial(self._stored.run, self.mesh.change_password)))
-        return [*super().parts(api), Part(partial(self._guard.run, self._store)), *cluster]
+        guard = partial(self._guard.run, self._store)
+        cluster.append(Part(partial(keep_running, "confirm the owner of its state", guard)))
+        return [*super().parts(api), *cluster]
 
     def services(self) -> Services:
         """Return the services of this node, with network policy."""

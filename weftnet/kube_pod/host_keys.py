@@ -1,7 +1,8 @@
 """The shell of :mod:`weftnet.kube_pod.node_roster`: its watches, its stored copy, and its status.
 
 The key belongs to the state. A node whose state is new, or was set aside as that of a clone, makes
-a new key.
+a new key. So does one whose key is damaged. While the disk refuses a new key, the node keeps it in
+memory: its Node lists whichever key it has.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import logging
 import random
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 import anyio
@@ -18,6 +20,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
@@ -25,6 +28,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.contract.members import Member, MembersView, Role
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
+from weftnet.crypto.host_key import PrivateKey
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.node_cache import NodeCache
@@ -32,10 +36,11 @@ from weftnet.kube_api.nodes import HOST_KEY, PATH, ClusterNode
 from weftnet.kube_api.store import Source, Store
 from weftnet.kube_api.watching import reflect
 from weftnet.kube_pod.node_roster import OUTSIDE, Cached, Listed, Lock, NodeRoster
-from weftnet.members import status, storage
+from weftnet.members import status
 from weftnet.mesh import events
 from weftnet.mesh.connection.key_handshake import Hello, Keyless
 from weftnet.migration.take_over import has_taken_over
+from weftnet.state import key_files
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore
@@ -65,7 +70,7 @@ class ClusterKeys:
     ``owners`` returns the peers that own addresses. Call :meth:`follow` before :meth:`run`.
 
     Raises:
-        ConfigError: the key or the state cannot be read or written.
+        ConfigError: the key or the state cannot be read.
     """
 
     def __init__(
@@ -77,14 +82,15 @@ class ClusterKeys:
     ) -> None:
         self._service, self._mesh, self._store, self._owners = mesh, mesh.node, store, owners
         has_password = mesh.node.options.password is not None
-        if (cached := _load(store)) is None:
-            key = storage.replace_key(KeyFiles(db_prefix))
+        self._key_file = KeyFiles(db_prefix).key
+        cached = self._stored = _load(store)
+        key = None if cached is None else _read_key(self._key_file)
+        self._is_key_stored = key is not None
+        if cached is None:
             is_new = store.is_new and not has_taken_over(store)
             was_open = not (has_password or PasswordRecord(db_prefix).exists())
             cached = Cached(Lock.LOCKED if is_new else Lock.UNLOCKED, was_open)
-            _write(store, cached)
-        else:
-            key = storage.load_key(KeyFiles(db_prefix))
+        key = key or PrivateKey.generate()
         self.roster = NodeRoster(key, cached, has_password=has_password)
         #: The text by which this host is listed.
         self.own = str(Listed(mesh.node.options.name, key.public))
@@ -92,14 +98,21 @@ class ClusterKeys:
         self._is_following = self._is_unconfined = False
         #: The Nodes whose routers have no key.
         self._keyless: set[str] = set()
-        self._changed, self._unstored, self._urgent = Trigger(), Trigger(), Trigger()
+        self._has_changed = False
+        self._urgent = Trigger()
+        self._updates = Reconciler("follow the host keys", self._update, interval_s=self._poll_s)
+        self._saving = Reconciler("store its host key", self._save)
+        try:
+            self._write(cached)
+        except ConfigError:
+            self._saving.request()
         mesh.set_roster(self.roster)
         mesh.signals.mesh_event.connect(self._refuse_token)
 
     def annotation(self) -> str:
         """Return the text by which this host's Node lists its key and its lock."""
         if not self._is_following and self._advance():  # the lock is known only after that
-            self._changed.set()
+            self._request_update()
         return f"{self.own} {self.roster.lock}"
 
     def follow(self, api: Api, nodes: NodeCache, namespace: str) -> None:
@@ -112,17 +125,30 @@ class ClusterKeys:
     async def run(self) -> None:
         """Keep the list up to date until cancelled."""
         assert self._outside is not None
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(reflect, self._api, self._outside, self._outside_changed)
-            tasks.start_soon(self._save)
-            if self._nodes.name:
-                tasks.start_soon(self._test_confinement)
-            while True:
-                is_settled = self._is_following and self.roster.lock is Lock.LOCKED
-                has_changed = await self._changed.wait(None if is_settled else _POLL_S)
-                if self._advance() or has_changed:
-                    self._service.set_roster(self.roster)
-                    self._unstored.set()
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(reflect, self._api, self._outside, self._outside_changed)
+                tasks.start_soon(self._saving.run)
+                if self._nodes.name:
+                    tasks.start_soon(keep_running, "test its rights", self._test_confinement)
+                await self._updates.run()
+        finally:
+            with suppress(ConfigError):
+                self._write(self.roster.cached)
+
+    def _request_update(self) -> None:
+        self._has_changed = True
+        self._updates.request()
+
+    def _poll_s(self) -> float | None:
+        return None if self._is_following and self.roster.lock is Lock.LOCKED else _POLL_S
+
+    async def _update(self) -> None:
+        self._has_changed |= self._advance()
+        if self._has_changed:
+            self._service.set_roster(self.roster)
+            self._has_changed = False
+            self._saving.request()
 
     # --- the list --------------------------------------------------------------------------------
 
@@ -141,7 +167,7 @@ class ClusterKeys:
                 self._remove(old.name)
         else:
             self._is_following = False
-        self._changed.set()
+        self._request_update()
 
     def _put(self, node: ClusterNode) -> None:
         # a Node that was rolled back has a stale annotation, whose lock must not count
@@ -175,7 +201,7 @@ class ClusterKeys:
                 self._remove(source)
         for source, text in hosts.items():
             self.roster.put(source, text)
-        self._changed.set()
+        self._request_update()
 
     def _advance(self) -> bool:
         """Read all Nodes if that is due, and lock or unlock; return True for a change."""
@@ -184,12 +210,13 @@ class ClusterKeys:
             return False
         before = roster.lock
         if not was_following:
-            self._is_following, self._keyless = True, set()
+            self._keyless = set()
             for source in roster.sources(outside=False).difference(self._nodes.nodes):
                 self._remove(source)
             for node in self._nodes.nodes.values():
                 self._put(node)
             roster.adopt(keyless_nodes=bool(self._keyless))
+            self._is_following = True
         if roster.lock is not Lock.LOCKED:
             roster.advance(bool(self._keyless or self._keyless_peers()), self._mesh.now())
         if roster.lock is not before:
@@ -204,25 +231,19 @@ class ClusterKeys:
         return set(self.roster.without_keys(names))
 
     async def _save(self) -> None:
-        """Store a revocation or a lock at once, and other changes at intervals and at the end."""
-        stored = self.roster.cached
-        try:
-            while True:
-                await self._unstored.wait()
-                self._urgent.clear()
-                try:
-                    cached = self.roster.cached
-                    await run_in_thread(_write, self._store, cached)
-                except ConfigError:  # a full disk is reported elsewhere
-                    self._unstored.set()
-                    await anyio.sleep(_POLL_S)
-                    continue
-                stored = cached
-                await self._urgent.wait(self._nodes.store_interval_s)
-        finally:
-            with suppress(ConfigError):
-                if (cached := self.roster.cached) != stored:
-                    _write(self._store, cached)
+        """Store a revocation or a lock at once, and other changes at intervals."""
+        self._urgent.clear()
+        await run_in_thread(self._write, self.roster.cached)
+        await self._urgent.wait(self._nodes.store_interval_s)
+
+    def _write(self, cached: Cached) -> None:
+        """Store a new key, and only then the list, which says that the key is this node's."""
+        if not self._is_key_stored:
+            key_files.write(self._key_file, self.roster.key.to_pem())
+            self._is_key_stored = True
+        if cached != self._stored:
+            self._store.set_or_defer(SETTING, msgspec.json.encode(cached).decode())
+            self._stored = cached
 
     def _refuse_token(self, event: events.Event) -> None:
         if isinstance(event, events.JoinRequested):
@@ -350,5 +371,9 @@ def _load(store: StateStore) -> Cached | None:
         return Cached(Lock.LOCKED, was_open=False)
 
 
-def _write(store: StateStore, cached: Cached) -> None:
-    store.set_setting(SETTING, msgspec.json.encode(cached).decode())
+def _read_key(path: Path) -> PrivateKey | None:
+    try:
+        return PrivateKey.from_pem(key_files.read(path) or b"")
+    except ValueError:
+        log.warning("the host key is missing or damaged, and is replaced", extra=kv(file=path))
+        return None

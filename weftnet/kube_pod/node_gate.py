@@ -29,13 +29,13 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.api.node_view import Membership
-from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
-from weftnet.base.trigger import Notification, Trigger
+from weftnet.base.trigger import Notification
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_warnings import WARNING_S
 from weftnet.kube_api.api import Api
@@ -111,7 +111,7 @@ class NodeGate:
     """The :class:`weftnet.mesh.listener.Gate` of a node in a cluster. The constructor blocks.
 
     Raises:
-        ConfigError: the state cannot be read or written.
+        ConfigError: the state cannot be read.
     """
 
     refusal = f"not a Node of the cluster, and not in {VARIABLE}"
@@ -129,8 +129,9 @@ class NodeGate:
         self._refusals = Refusals()
         self._held = 0
         self._changed = Notification()
-        self._wants_sharing = Trigger()
-        self._wants_saving = Trigger()
+        self._sharing = Reconciler("share the outside peers", self._share)
+        self._saving = Reconciler("store the addresses of the Nodes", self._save)
+        self._listing = Reconciler("admit the addresses of the Nodes", self._list_nodes)
         self._is_following = False
         self._shared: frozenset[str] = frozenset()
         #: Neighbours that are no longer admitted → since when.
@@ -145,7 +146,7 @@ class NodeGate:
     async def accept(self, ip: str) -> bool:
         """Decide about an inbound connection; wait briefly for the Node of an unknown address."""
         if not self.admits(ip) and self._held < _HELD_MAX:
-            self._wants_sharing.set()  # other nodes may have kept this peer
+            self._sharing.request()  # other nodes may have kept this peer
             self._held += 1
             with anyio.move_on_after(HOLD_S):
                 while not self.admits(ip):
@@ -190,29 +191,27 @@ class NodeGate:
 
     async def run(self) -> None:
         """Follow the Nodes and the neighbours until cancelled."""
+        nodes = self._nodes
+        nodes.on_change(self._listing.request, lambda node: node.name == nodes.name or None)
+        nodes.follow(self._node_changed)
+        self._listing.request()
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._follow_nodes)
-            tasks.start_soon(self._save)
+            tasks.start_soon(self._listing.run)
+            tasks.start_soon(self._saving.run)
             if self._rule.networks is None:
-                tasks.start_soon(self._share)
-            while True:
-                await anyio.sleep(_POLL_S)
-                self._check_neighbours()
-                if self._rule.kept - self._stored.kept:
-                    self._wants_saving.set()
+                tasks.start_soon(self._sharing.run)
+            await Reconciler(
+                "check its neighbours", self._check_neighbours, interval_s=_POLL_S
+            ).run()
 
-    async def _follow_nodes(self) -> None:
+    async def _list_nodes(self) -> None:
         """Follow the Nodes while this one is among them; other lists are not to be trusted."""
-        own_changed = self._nodes.subscribe_own()
-        self._nodes.follow(self._node_changed)
-        while True:
-            if self._nodes.own is not None and not self._is_following:
-                self._is_following = True
-                nodes = self._nodes.nodes.values()
-                self._rule.set_nodes(ip for node in nodes for ip in node.addresses)
-                self._changed.notify_all()
-                self._wants_saving.set()
-            await own_changed.wait()
+        if self._nodes.own is not None and not self._is_following:
+            self._rule.set_nodes(ip for node in self._nodes.nodes.values() for ip in node.addresses)
+            self._is_following = True
+            self._changed.notify_all()
+            self._saving.request()
+            self._sharing.request()
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         self._is_following &= self._nodes.own is not None
@@ -220,9 +219,9 @@ class NodeGate:
         if self._is_following and before != after:
             self._rule.change_node(before, after)
             self._changed.notify_all()
-            self._wants_saving.set()
+            self._saving.request()
 
-    def _check_neighbours(self) -> None:
+    async def _check_neighbours(self) -> None:
         """Keep the outside peers that are connected, and disconnect from deleted Nodes."""
         if not self._rule.has_nodes:
             return
@@ -231,8 +230,10 @@ class NodeGate:
             conn: ip for conn, ip in self._mesh.neighbour_addresses().items() if ip not in nodes
         }
         self._rule.connected(others.values(), time.time())
+        if self._rule.kept - self._stored.kept:
+            self._saving.request()
         if self._rule.kept != self._shared:
-            self._wants_sharing.set()
+            self._sharing.request()
         self._lingering = {
             ip: self._lingering.get(ip, now) for ip in others.values() if not self.admits(ip)
         }
@@ -242,29 +243,20 @@ class NodeGate:
 
     async def _share(self) -> None:
         """Exchange the kept peers with the cluster when ours change or an unknown peer dials."""
-        api = Api(self._settings.server)
-        while not self._rule.has_nodes:
-            await self._changed.wait()
-        while True:
+        if self._rule.has_nodes:
+            api = Api(self._settings.server)
             try:
                 self._shared = await share_kept(api, self._settings.namespace, self._rule)
-            except ApiError as err:
+            except ApiError as err:  # as when another node has written in between
                 log.debug("outside peers not shared", extra=kv(reason=err))
             self._changed.notify_all()
             await anyio.sleep(_SHARE_S)
-            await self._wants_sharing.wait()
 
     async def _save(self) -> None:
-        while True:
-            await self._wants_saving.wait()
-            if (known := self._rule.known) != self._stored:
-                try:
-                    await run_in_thread(_write, self._store, known)
-                    self._stored = known
-                except ConfigError:  # a full disk is reported elsewhere
-                    self._wants_saving.set()
-                    await anyio.sleep(_POLL_S)
-            await anyio.sleep(self._nodes.store_interval_s)
+        if (known := self._rule.known) != self._stored:
+            await run_in_thread(_write, self._store, known)
+            self._stored = known
+        await anyio.sleep(self._nodes.store_interval_s)
 
 
 def _load(store: StateStore) -> Known:
@@ -287,7 +279,7 @@ def _load(store: StateStore) -> Known:
 
 
 def _write(store: StateStore, known: Known) -> None:
-    store.set_setting(_SETTING, msgspec.json.encode(known).decode())
+    store.set_or_defer(_SETTING, msgspec.json.encode(known).decode())
 
 
 class _Meta(msgspec.Struct, rename="camel"):

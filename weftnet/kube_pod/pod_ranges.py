@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import IPv4Address, IPv4Network
 from typing import Final
 
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.names import PeerName
-from weftnet.base.trigger import Trigger
+from weftnet.base.reconciler import Reconciler
 from weftnet.containers.attachments import Attachments
 from weftnet.contract.features import Feature
 from weftnet.control.membership.mesh_service import MeshService
@@ -118,8 +118,13 @@ class RangeTracker:
         #: The addresses of no pods that need no confirmation any more.
         self._confirmed: set[int] | None = None
         self._is_settled = False
-        self._own_changed = Trigger()
-        self._changed = Trigger()
+        self._publishing = Reconciler(
+            "describe its addresses to other nodes",
+            self._follow_host,
+            interval_s=lambda: _FIRST_RECORD_S if self._own is None else None,
+            pause_s=_PUBLISH_PAUSE_S,
+        )
+        self._updates = Reconciler("follow the addresses of other nodes", self._follow_others)
         mesh.signals.directory_changed.connect(self._on_peers)
         mesh.signals.topology_changed.connect(lambda _: self._on_peers())
         if ipam is not None:
@@ -129,32 +134,32 @@ class RangeTracker:
 
     async def run(self) -> None:
         """Follow this host and the others until cancelled; call :meth:`update` before."""
-        self._kube.node_cache.follow(lambda *_: self._changed.set())
-        self._policy.own.changed.connect(self._own_changed.set)
+        self._kube.node_cache.follow(lambda *_: self._updates.request())
+        self._policy.own.changed.connect(self._publishing.request)
         async with anyio.create_task_group() as tasks:
             if self._ipam is not None:
-                tasks.start_soon(self._follow_host)
-            while True:
-                await self._changed.wait()
-                begun_s = time.thread_time()
-                self.update()
-                pause_s = (time.thread_time() - begun_s) * _PAUSE_FACTOR
-                await anyio.sleep(min(pause_s, CONFIRM_S / 2))
+                tasks.start_soon(partial(self._publishing.run, at_once=True))
+            await self._updates.run()
+
+    async def _follow_others(self) -> None:
+        begun_s = time.thread_time()
+        self.update()
+        await anyio.sleep(min((time.thread_time() - begun_s) * _PAUSE_FACTOR, CONFIRM_S / 2))
 
     def _on_peers(self) -> None:
         self.peers = PeerKinds(self._mesh)
-        self._changed.set()
+        self._updates.request()
 
     def _on_own_ranges(self, own: Iterable[tuple[int, int]]) -> None:
         self._owned = [(start, end - 1) for start, end in own if start < end]
         self._policy.clean.set_owned(in_families(self._owned, self._plan))
-        self._own_changed.set()
+        self._publishing.request()
 
     def _on_ipam(self, change: Change) -> None:
-        self._own_changed.set()
+        self._publishing.request()
         has_moved = any(self._tokens.get(each.token) != each.peer for each in change.entries)
         if has_moved or change.tokens_gone or change.reset:
-            self._changed.set()
+            self._updates.request()
 
     # --- this Node's record ----------------------------------------------------------------------
 
@@ -174,10 +179,7 @@ class RangeTracker:
         self._confirmed |= others
 
     async def _follow_host(self) -> None:
-        while True:
-            self._publish()
-            await anyio.sleep(_PUBLISH_PAUSE_S)
-            await self._own_changed.wait(_FIRST_RECORD_S if self._own is None else None)
+        self._publish()
 
     def _publish(self, request: int = 0) -> None:
         """Describe this host, once its pods are known and it has its address."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
@@ -14,8 +15,8 @@ from msgspec.structs import replace
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CniError, NftError
 from weftnet.base.names import format_peer
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.shared_run import SharedRun
-from weftnet.base.trigger import Trigger
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import Code
 from weftnet.cni.request import Request
@@ -80,6 +81,7 @@ class PolicyPart:
                 kube.node,
                 options.bridge,
                 state,
+                options.control_socket,
                 lookup,
                 modes,
                 canonical_addresses(resolvers),
@@ -112,11 +114,14 @@ class PolicyPart:
             self._ranges.update()
             tasks.start_soon(self._ranges.run)
             events = NodeEvents(self._kube.api, self._kube.node)
-            tasks.start_soon(self.service.stale_events.run, events, self._kube.node_cache)
+            stale = partial(self.service.stale_events.run, events, self._kube.node_cache)
+            tasks.start_soon(keep_running, "report stale policies as Events", stale)
             tasks.start_soon(self._follow_nodes)
             await tasks.start(self.service.run)
             self._attachments.registry.watch(lambda _: self._update_pods())
-            tasks.start_soon(self.cluster_denials.run)
+            tasks.start_soon(
+                keep_running, "fetch the denials of other nodes", self.cluster_denials.run
+            )
             if self._ends_connections:
                 tasks.start_soon(self._end_connections)
             task_status.started()
@@ -201,20 +206,21 @@ class PolicyPart:
     async def _follow_nodes(self) -> None:
         """Pass on the addresses of changed Nodes, those of a whole list at once."""
         changes: dict[str, Host | None] = {}
-        changed = Trigger()
+
+        async def apply() -> None:
+            self.service.change_nodes(changes)
+            self._nodes_listed.set()
+            changes.clear()
+
+        updates = Reconciler("follow the addresses of Nodes", apply)
 
         def note(old: ClusterNode | None, new: ClusterNode | None) -> None:
             if node := new or old:
                 changes[node.name] = None if new is None else _host_of(new)
-                changed.set()
+                updates.request()
 
         self._kube.node_cache.follow(note)
-        await changed.wait()
-        while True:
-            self.service.change_nodes(changes)
-            self._nodes_listed.set()
-            changes.clear()
-            await changed.wait()
+        await updates.run()
 
     async def has_taken_over(self) -> None:
         """Wait until our policies are enforced, and no controller of Weave Net runs any more."""

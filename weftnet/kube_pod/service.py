@@ -23,6 +23,7 @@ from weftnet.base.backoff import Backoff
 from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
 from weftnet.base.text import list_some
@@ -152,12 +153,13 @@ class KubeService:
         """Serve until cancelled. No error of the API server or the host ends the service."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._cluster.run)
-            tasks.start_soon(self._readiness.run)
-            await self._setup.run()
-            while True:
-                await anyio.sleep(_POLL_S)
-                await run_in_thread(self._files.repair)
-                await self._range_check.refresh()
+            tasks.start_soon(keep_running, "report the pod's readiness", self._readiness.run)
+            await keep_running("begin to serve pods", self._setup.run)
+            await Reconciler("check CNI files and routes", self._check, interval_s=_POLL_S).run()
+
+    async def _check(self) -> None:
+        await run_in_thread(self._files.repair)
+        await self._range_check.refresh()
 
     async def admit(self) -> None:
         """Raise CniError unless the node has begun to serve pods, or does so in a moment."""
@@ -338,7 +340,7 @@ class PodNetworkSetup:
         while True:
             try:
                 reason = await step()
-            except WeftError as err:
+            except (WeftError, OSError) as err:
                 reason = in_pod_terms(str(err))
             if not reason:
                 return
@@ -422,9 +424,9 @@ class ClusterMember:
             return []
 
     async def store_members(self, members: list[Member]) -> None:
-        """Store the members for the next run. Raises ConfigError."""
+        """Store the members for the next run."""
         text = msgspec.json.encode(members).decode()
-        await run_in_thread(self._store.set_setting, _MEMBERS, text)
+        await run_in_thread(self._store.set_or_defer, _MEMBERS, text)
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""

@@ -91,7 +91,13 @@ class StateGuard:
         self._confirmed = anyio.Event()
         if self._record is not None:
             with ThreadPoolExecutor(1) as pool:  # this thread's event loop is blocked by this call
-                pool.submit(self._check_at_start, self._record).result()
+                try:
+                    check = pool.submit(self._check_at_start, self._record)
+                except RuntimeError as err:  # no free process ID; run() asks the API server
+                    self._problem = str(err)
+                    self._suspicion = self._record.foreign or self._suspect(self._record)
+                else:
+                    check.result()
 
     @property
     def is_suspicious(self) -> bool:
@@ -129,8 +135,11 @@ class StateGuard:
             while read_authorities(self._api.server) == known:  # noqa: ASYNC110  polls a file
                 await anyio.sleep(_POLL_S)
 
+    def _suspect(self, record: _Record) -> str:
+        return record.owner.suspicion(self._settings.node, read_authorities(self._api.server))
+
     def _check_at_start(self, record: _Record) -> None:
-        suspicion = record.owner.suspicion(self._settings.node, read_authorities(self._api.server))
+        suspicion = self._suspect(record)
         timeout_s = _SUSPICIOUS_START_S if suspicion else _START_S
         verdict = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
         if foreign := record.foreign if verdict is None else verdict.foreign:
@@ -153,22 +162,23 @@ class StateGuard:
         return None
 
     async def _store_verdict(self, store: StateStore) -> Verdict:
-        """Return the API server's verdict once it is on disk, however long that takes."""
+        """Store and return the API server's verdict, however long it takes to arrive."""
         backoff = Backoff(*BACKOFF_S, random.SystemRandom())
         stored = None if self._record is None else self._record.owner
         while True:
             try:
                 verdict = await check_owner(self._api, self._settings.node, stored)
-                owner = stored if verdict.foreign and stored else verdict.owner
-                if (record := _Record(owner, verdict.foreign)) != self._record:
-                    await run_in_thread(_save, store, record)
-                    self._record = record
-            except (ApiError, ConfigError) as err:
+            except ApiError as err:
                 self._problem = str(err)
-                await anyio.sleep(getattr(err, "retry_after_s", 0.0))
+                await anyio.sleep(err.retry_after_s)
                 await self._api.backoff.sleep(backoff.next_delay())
-            else:
-                return verdict
+                continue
+            owner = stored if verdict.foreign and stored else verdict.owner
+            if (record := _Record(owner, verdict.foreign)) != self._record:
+                text = msgspec.json.encode(record).decode()
+                await run_in_thread(store.set_or_defer, _SETTING, text)
+                self._record = record
+            return verdict
 
     def _stop_node(self) -> None:
         """Stop the router too, which would restore the old bridge under a restarted control."""
@@ -185,10 +195,6 @@ def _load(db_prefix: str) -> _Record | None:
         return None if text is None else msgspec.json.decode(text, type=_Record)
     except (ConfigError, msgspec.DecodeError):
         return None  # no evidence; the start reports a file that cannot be used
-
-
-def _save(store: StateStore, record: _Record) -> None:
-    store.set_setting(_SETTING, msgspec.json.encode(record).decode())
 
 
 def set_aside(options: ControlOptions, networks: Path) -> Path:

@@ -16,7 +16,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-import anyio
 import msgspec
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
@@ -24,6 +23,7 @@ from nacl.secret import SecretBox
 from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
@@ -118,11 +118,14 @@ class StoredSettings:
 
     async def run(self, change_password: Callable[[Password], None]) -> None:
         """Follow the volumes until cancelled."""
-        while self._box is not None or _SETTINGS_DIR in self._environ:
-            await anyio.sleep(_POLL_S)
+
+        async def follow() -> None:
             if password := await run_in_thread(self.check, time.monotonic()):
                 log.info("passwords changed", extra=kv(accepts_old=password.old is not None))
                 change_password(password)
+
+        if self._box is not None or _SETTINGS_DIR in self._environ:
+            await Reconciler("follow its Secret and settings", follow, interval_s=_POLL_S).run()
 
     def check(self, now: float) -> Password | None:
         """Read the volumes, and renew the warnings; return the passwords if they have changed."""

@@ -14,7 +14,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.log import kv
-from weftnet.base.trigger import Trigger
+from weftnet.base.reconciler import Reconciler
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.events import timestamp
@@ -41,25 +41,26 @@ class Conditions:
     def __init__(self, api: Api, policies: Callable[[], Iterable[Policy]]) -> None:
         self._api = api
         self._policies = policies
-        self._changed = Trigger()
+        self._checks = Reconciler("write the conditions of policies", self._check)
 
     def request_check(self) -> None:
         """Request a check of the conditions, since policies may have changed."""
-        self._changed.set()
+        self._checks.request()
 
     async def run(self) -> None:
         """Write missing and outdated conditions until cancelled."""
-        while True:
-            await self._changed.wait()
-            if self._outdated():
-                await anyio.sleep(random.uniform(0, _DELAY_S))
-            for policy in self._outdated():
-                try:
-                    await self._write(policy)
-                except ApiError as err:  # the next change of any policy tries again
-                    log.warning(
-                        "cannot set the policy's condition", extra=kv(policy=policy, reason=err)
-                    )
+        await self._checks.run()
+
+    async def _check(self) -> None:
+        if self._outdated():
+            await anyio.sleep(random.uniform(0, _DELAY_S))
+        for policy in self._outdated():
+            try:
+                await self._write(policy)
+            except ApiError as err:  # the next change of any policy tries again
+                log.warning(
+                    "cannot set the policy's condition", extra=kv(policy=policy, reason=err)
+                )
 
     def _outdated(self) -> list[Policy]:
         return [each for each in self._policies() if each.condition != message_for(each)]

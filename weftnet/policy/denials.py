@@ -17,11 +17,13 @@ import socket
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol
 
 import anyio
 
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.kube_api.errors import ApiError
 from weftnet.linux.packet_filter.packet_log import LoggedPacket, NflogSocket
@@ -45,7 +47,6 @@ _TENANTS_MAX: Final = 4096
 #: Processor time that counts as one denial: finding the rule in a huge policy takes long.
 _COST_S: Final = 0.001
 _REPEAT_S: Final = 60.0
-_RETRY_S: Final = 30.0
 _SEEN_MAX: Final = 10_000
 #: A rule may name thousands of addresses.
 _REASON_LEN_MAX: Final = 500
@@ -98,8 +99,9 @@ class Denials:
         """Read the kernel's log until cancelled; retry if another program is bound to it."""
         async with anyio.create_task_group() as tasks:
             if self._lookup is not None:
-                tasks.start_soon(self._request_pods, self._lookup)
-            await self._read_log()
+                request = partial(self._request_pods, self._lookup)
+                tasks.start_soon(keep_running, "name the pods of denied packets", request)
+            await keep_running("read the log of denied packets", self._read_log)
 
     async def _request_pods(self, lookup: PodLookup) -> None:
         paused_until = -math.inf
@@ -121,14 +123,9 @@ class Denials:
                 self._added.notify_all()
 
     async def _read_log(self) -> None:
-        while True:
-            try:
-                with NflogSocket(LOG_GROUP) as packets:
-                    while True:
-                        self.add(await packets.wait())
-            except OSError as err:
-                log.warning("cannot read the log of denied packets", extra=kv(reason=err.strerror))
-            await anyio.sleep(_RETRY_S)
+        with NflogSocket(LOG_GROUP) as packets:
+            while True:
+                self.add(await packets.wait())
 
     def add(self, packets: Iterable[LoggedPacket]) -> None:
         """Add the connections to which these packets belong."""

@@ -7,6 +7,7 @@ from typing import Final
 
 import anyio
 
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.policy.knowledge.api_cache import ApiCache, ApiChanges
@@ -44,8 +45,10 @@ class OwnPods:
         self._unbound_ports: dict[str, set[str]] = {}
         #: Emitted when :meth:`addresses` may have changed.
         self.changed = Signal[[]]()
-        self._changed = Trigger()
-        self.changed.connect(self._changed.set)
+        self._corrections = Reconciler(
+            "announce the addresses of its pods", self._correct, debounce_s=_CORRECT_PAUSE_S
+        )
+        self.changed.connect(self._corrections.request)
         self._mesh_changed = Trigger()
         self._peers = 0
 
@@ -106,10 +109,11 @@ class OwnPods:
     async def run(self) -> None:
         """Correct what the API shows of this Node's pods, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._repeat)
-            while True:
-                await self._changed.wait(debounce_s=_CORRECT_PAUSE_S)
-                self._channel.correct(self._cache.own.values(), self._is_in_range)
+            tasks.start_soon(keep_running, "repeat the addresses of its pods", self._repeat)
+            await self._corrections.run()
+
+    async def _correct(self) -> None:
+        self._channel.correct(self._cache.own.values(), self._is_in_range)
 
     async def _repeat(self) -> None:
         while True:

@@ -25,11 +25,11 @@ import anyio
 import anyio.from_thread
 from msgspec.structs import replace
 
-from weftnet.base.errors import NetlinkError, WeftError
+from weftnet.base.errors import WeftError
 from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.linux import tcp_abort
 from weftnet.linux.addresses import host_addresses
 from weftnet.linux.netlink import NetlinkSocket
@@ -48,7 +48,6 @@ _WITH_PORTS: Final = {socket.IPPROTO_TCP: TCP, socket.IPPROTO_UDP: UDP, socket.I
 #: of changes takes at most a fifth of a core.
 _PAUSE_S: Final = 0.25
 _PAUSE_FACTOR: Final = 4
-_RETRY_S: Final = 5.0
 _CACHED_MAX: Final = 1 << 15
 
 #: The policies that select a pod, and the domain names that they allow.
@@ -197,7 +196,8 @@ class Revoker:
         self._open_netns = open_netns
         #: The addresses that the next sweep has to check, None for all.
         self._changed: set[str] | None = None
-        self._trigger = Trigger()
+        self._sweeps = Reconciler("end denied connections", self._sweep_changed)
+        self._catches_up_until = 0.0
         self._awaits_addresses = False
 
     def notify(self, changed: Collection[str] | None) -> None:
@@ -208,7 +208,7 @@ class Revoker:
             self._changed.update(changed)
         else:
             return
-        self._trigger.set()
+        self._sweeps.request()
 
     async def run(self, catch_up_s: float = BRIEF_S) -> None:
         """Sweep at once, and after each change, until cancelled.
@@ -216,23 +216,22 @@ class Revoker:
         A crash loses the addresses that peers announced last. Peers and API get ``catch_up_s`` to
         report them again, and no longer, since a pod that cannot start never gets an address.
         """
-        deadline = anyio.current_time() + catch_up_s
+        self._catches_up_until = anyio.current_time() + catch_up_s
         self.notify(None)
-        while True:
-            await self._trigger.wait()
-            changed, self._changed = self._changed, set()
-            is_early = anyio.current_time() < deadline
-            self._awaits_addresses = is_early and self._enforced.lacks_addresses()
-            if self._awaits_addresses:
-                self.notify(None)
-            try:
-                cpu_s = await run_in_thread(self._timed_sweep, changed)
-            except NetlinkError as err:
-                log.warning("cannot end denied connections, will retry", extra=kv(err=str(err)))
-                self.notify(None)
-                await anyio.sleep(_RETRY_S)
-            else:
-                await anyio.sleep(max(_PAUSE_S, cpu_s * _PAUSE_FACTOR))
+        await self._sweeps.run()
+
+    async def _sweep_changed(self) -> None:
+        is_early = anyio.current_time() < self._catches_up_until
+        self._awaits_addresses = is_early and self._enforced.lacks_addresses()
+        changed, self._changed = self._changed, set()
+        if self._awaits_addresses:
+            self.notify(None)
+        try:
+            cpu_s = await run_in_thread(self._timed_sweep, changed)
+        except Exception:
+            self._changed = None
+            raise
+        await anyio.sleep(max(_PAUSE_S, cpu_s * _PAUSE_FACTOR))
 
     def _timed_sweep(self, changed: Collection[str] | None) -> float:
         """Sweep in a worker thread, and return the CPU time."""

@@ -4,6 +4,9 @@
 
 A pod that changes on another node changes only elements of live sets. The compiler runs when
 policies, namespaces, hosts or this host's pods have changed.
+
+A round that raises may have applied only a part of its changes. So the next one computes everything
+anew, since a lost change could let a denied packet pass.
 """
 
 from __future__ import annotations
@@ -74,17 +77,22 @@ class Rounds:
         self.is_partial = False
         #: The addresses whose pods the last round has changed; None if any verdict may differ.
         self.changed: frozenset[str] | None = None
+        #: The inputs of a round that has not ended.
+        self._unfinished: tuple[ApiChanges, Mapping[str, Claims]] | None = None
 
     def run(self, api: ApiChanges, announced: Mapping[str, Claims], host: HostState) -> Tables:
         """Apply what has changed; return the same tables if only elements differ."""
         with self.lock:
+            if (failed := self._unfinished) is not None:
+                api, announced = self._start_over(failed, api, announced)
+            self._unfinished = api, announced
             local, known = self.local, self._index.pods
             found = self._addresses.change(api.pods, announced, host.attached)
             pods = {key: pod for key, pod in found.items() if known.get(key) != pod}
             versions = (each for key, pod in pods.items() for each in (known.get(key), pod) if each)
             addresses = frozenset(address for each in versions for address in each.addresses)
             self._index.change(pods, api.namespaces)
-            are_new = self._update_rules(api, host)
+            are_new = self._update_rules(api, host) or failed is not None
             is_same = not are_new and replace(host, attached=self._host.attached) == self._host
             self._host = host
             self.changed = addresses if is_same and api.is_partial == self.is_partial else None
@@ -92,8 +100,28 @@ class Rounds:
             if not is_same or self.local is not local or any(each.key in pods for each in local):
                 self._compile()
             self.compiler.domains.update()
-            self.has_run = True
+            self.has_run, self._unfinished = True, None
             return self.tables
+
+    def _start_over(
+        self,
+        failed: tuple[ApiChanges, Mapping[str, Claims]],
+        api: ApiChanges,
+        announced: Mapping[str, Claims],
+    ) -> tuple[ApiChanges, Mapping[str, Claims]]:
+        """Drop all that was computed; return all inputs so far as changes."""
+        addresses, index, (lost, lost_claims) = self._addresses, self._index, failed
+        self._addresses, self._index = PodAddresses(), PodIndex()
+        self._addresses.moves = addresses.moves
+        self.compiler = Compiler(self._index, self.compiler.domains)
+        whole = replace(
+            api,
+            pods={**addresses.known, **lost.pods, **api.pods},
+            namespaces={**index.namespaces, **lost.namespaces, **api.namespaces},
+            policies={**self._policies, **lost.policies, **api.policies},
+            nodes={**lost.nodes, **api.nodes},
+        )
+        return whole, {**addresses.announced, **lost_claims, **announced}
 
     def _update_rules(self, api: ApiChanges, host: HostState) -> bool:
         before = self.written

@@ -4,7 +4,7 @@
     peers ────────┼─▶ round ─▶ enforcer ─▶ kernel
     attachments ──┘
 
-Every change sets the same trigger. A round takes what has changed since the last one, and the
+Every change requests a round. A round takes what has changed since the last one, and the
 transaction changes only what differs. A change during a round begins another.
 
 Until the policies are known, from the API or from the last run, the rules in the kernel are left
@@ -25,9 +25,10 @@ import anyio
 import msgspec
 from anyio.abc import TaskStatus
 
-from weftnet.base.errors import NetlinkError, NftError, WeftError
+from weftnet.base.errors import NftError, WeftError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
@@ -40,6 +41,7 @@ from weftnet.linux.packet_filter.nft_parts import describe
 from weftnet.policy import faults
 from weftnet.policy.conditions import Conditions
 from weftnet.policy.denials import Denials
+from weftnet.policy.domains.journal import Journal
 from weftnet.policy.domains.learned import MINIMUM_S
 from weftnet.policy.domains.service import DomainService, Enforcement
 from weftnet.policy.kernel.chains import ACCEPTED, AUDITED, DENIED, counter_name
@@ -60,6 +62,7 @@ from weftnet.policy.own_pods import OwnPods
 from weftnet.policy.queries.live import Knowledge
 from weftnet.policy.rounds import HostState, Rounds
 from weftnet.policy.rules.modes import Modes
+from weftnet.policy.saved_file import SavedFile
 from weftnet.policy.stale_events import StaleEvents
 from weftnet.policy.stale_flows import CleanAddresses, StaleFlows
 from weftnet.policy.status import PolicyCount, PolicyView
@@ -115,16 +118,18 @@ class OtherControllers:
 
     async def run(self) -> None:
         """Poll until cancelled."""
-        while True:
-            try:
-                found = await find_other_controllers()
-            except NftError as err:
-                log.debug("cannot check for other controllers", extra=kv(err=str(err)))
-            else:
-                if new := set(found) - set(self.names):
-                    log.warning("another policy controller", extra=kv(name=", ".join(sorted(new))))
-                self.names = found
-            await anyio.sleep(_CONTROLLERS_POLL_S)
+        await Reconciler(
+            "check for other policy controllers",
+            self._check,
+            interval_s=_CONTROLLERS_POLL_S,
+            expected=(NftError,),  # a round reports that nft does not work
+        ).run(at_once=True)
+
+    async def _check(self) -> None:
+        found = await find_other_controllers()
+        if new := set(found) - set(self.names):
+            log.warning("another policy controller", extra=kv(name=", ".join(sorted(new))))
+        self.names = found
 
 
 class NotEnforcedError(WeftError):
@@ -135,7 +140,8 @@ class PolicySettings(msgspec.Struct, frozen=True):
     """The settings of policy enforcement.
 
     ``node`` is the name of this host's Node. ``bridge`` is the bridge of the pods, ``state`` the
-    directory of the saved snapshot.
+    directory of the saved snapshot. ``socket`` is the control socket, next to which the files go
+    that the disk refuses.
     ``resolvers`` are DNS servers besides the cluster's, for rules with domain names. These allow
     an address for ``domain_minimum_s`` after its last use.
     """
@@ -144,6 +150,7 @@ class PolicySettings(msgspec.Struct, frozen=True):
     node: str
     bridge: str
     state: Path
+    socket: Path
     lookup: PodLookup
     modes: Modes = Modes()
     resolvers: tuple[str, ...] = ()
@@ -164,12 +171,17 @@ class PolicyService:
     ) -> None:
         self._settings = settings
         self._own_host = own_host
-        self._changed = Trigger()
+        self._reconciler = Reconciler(
+            "enforce network policy",
+            self._reconcile,
+            interval_s=lambda: self._refusals.retry_s(),  # noqa: PLW0108  it is made later
+        )
         #: Set when somebody waits for the next round.
         self._urgent = Trigger()
         self._api_changed = Notification()
-        saved = snapshot.load(settings.state / snapshot.FILE)
-        self._saver = Saver(settings.state / snapshot.FILE, self._snapshot)
+        file = SavedFile(settings.state / snapshot.FILE, settings.socket)
+        saved = snapshot.load(file.current)
+        self._saver = Saver(file, self._snapshot)
         self._cache = ApiCache(settings.api, settings.node, saved, self._on_api_change)
         self._channel = channel(self)
         self._stale_flows = StaleFlows()
@@ -184,14 +196,15 @@ class PolicyService:
                 self._stale_flows.lost(address, pod)
         self._conditions = Conditions(settings.api, lambda: self._cache.cluster_policies)
         enforcement = Enforcement(
-            self._changed.set, partial(self.next_round, urgent=True), self._namespace_at
+            self._reconciler.request, partial(self.next_round, urgent=True), self._namespace_at
         )
+        journal = Journal(settings.state, settings.socket)
         self.domains = DomainService(
-            settings.api, settings.state, settings.resolvers, enforcement, settings.domain_minimum_s
+            settings.api, journal, settings.resolvers, enforcement, settings.domain_minimum_s
         )
         self._enforcer = Enforcer(self.domains.divert)
         self.rounds = Rounds(settings.modes, self.domains.sets)
-        self._refusals = Refusals(self._enforcer, self.rounds.compiler)
+        self._refusals = Refusals(self._enforcer, lambda: self.rounds.compiler)
         self.own = OwnPods(self._cache, self.rounds, self._channel, settings.lookup.is_in_range)
         self.stale_events = StaleEvents(self._cache)
         self._other_controllers = OtherControllers()
@@ -226,7 +239,7 @@ class PolicyService:
             self._stale_flows.taken(address, here[address])
         self._here = here
         self.own.set_attached(self._attached)
-        self._changed.set()
+        self._reconciler.request()
 
     def change_nodes(self, nodes: Mapping[str, Host | None]) -> None:
         """Apply the addresses of changed Nodes by name, None for a deleted one; at first of all."""
@@ -279,7 +292,7 @@ class PolicyService:
                 await self._wait_while(cache.awaits_list, pods, LIST_S)
             await self.next_round(urgent=True)
             return await self._require_parts(new)
-        raise self._not_enforced(self._enforcer.problem or "the kernel has not taken the rules yet")
+        raise self._not_enforced(self._problem or "the kernel has not taken the rules yet")
 
     async def _require_parts(self, new: Iterable[Attached]) -> None:
         """Raise NotEnforcedError for pods under a policy that this kernel cannot fully enforce."""
@@ -316,7 +329,7 @@ class PolicyService:
         """Wait until the kernel has all that is known now; an ``urgent`` round begins at once."""
         self._requested += 1
         wanted = self._requested
-        self._changed.set()
+        self._reconciler.request()
         if urgent:
             self._urgent.set()
         while self._done < wanted:
@@ -324,6 +337,10 @@ class PolicyService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Enforce the policies until cancelled. The rules stay in the kernel afterwards."""
+        bridge = Reconciler("check the bridge's filter", self._poll_bridge, interval_s=self._poll_s)
+        refresh = Reconciler("expire announced addresses", self._refresh, interval_s=_POLL_S)
+        flows = partial(self._stale_flows.run, self.next_round)
+        confirm = partial(self.confirmations.confirm, self._apply_request)
         async with anyio.create_task_group() as tasks:
             for task in (
                 self._cache.run,
@@ -331,14 +348,14 @@ class PolicyService:
                 self.denials.run,
                 self.domains.run,
                 self._conditions.run,
-                self._poll_bridge,
-                self._refresh,
+                partial(bridge.run, at_once=True),
+                partial(refresh.run, at_once=True),
                 self._saver.run,
                 self._other_controllers.run,
-                self._reconcile,
-                self.clean.run,
-                partial(self._stale_flows.run, self.next_round),
-                partial(self.confirmations.confirm, self._apply_request),
+                self._enforce,
+                partial(keep_running, "list the connections of its addresses", self.clean.run),
+                partial(keep_running, "delete the connections of ended pods", flows),
+                partial(keep_running, "confirm the new pods of other nodes", confirm),
                 self.own.run,
             ):
                 tasks.start_soon(task)
@@ -373,10 +390,15 @@ class PolicyService:
         domains, stale_s = self.domains.counts(), self._cache.stale_s()
         return PolicyView(counts, pods, repairs, self._warnings(), domains, stale_s)
 
+    @property
+    def _problem(self) -> str:
+        """Why the rules in the kernel are not the current ones; "" if they are."""
+        return self._enforcer.problem or self._reconciler.last_error
+
     def _warnings(self) -> tuple[NodeWarning, ...]:
         closed = self.rounds.compiler.closed
         return (
-            *faults.of_kernel(self._enforcer.problem, closed, self._bypassing()),
+            *faults.of_kernel(self._problem, closed, self._bypassing()),
             *(faults.of_missing(self._enforcer.missing) if self.rounds.tables.pods else ()),
             *faults.of_cache(self._cache),
             *self.domains.warnings(),
@@ -391,7 +413,7 @@ class PolicyService:
 
     def on_knowledge(self) -> None:
         """Request a round, and a new snapshot."""
-        self._changed.set()
+        self._reconciler.request()
         self._saver.request()
 
     def on_claim(self, address: str, pod: PodRef, *, has: bool) -> None:
@@ -417,28 +439,31 @@ class PolicyService:
         self._conditions.request_check()
         self._api_changed.notify_all()
 
-    async def _reconcile(self) -> None:
-        if not self._cache.is_known or await self._enforcer.has_tables():
-            while not self._cache.is_known:
-                await self._changed.wait()
+    async def _enforce(self) -> None:
+        """Run the rounds. Earlier rules may be newer than the file, so first wait for the API."""
+        cache = self._cache
+        if not cache.is_known or await self._enforcer.has_tables():
+            while not cache.is_known:
+                await self._api_changed.wait()
             with anyio.move_on_after(SYNC_TIMEOUT_S):
-                while not (self._cache.synced or self._cache.problem()):
-                    await self._changed.wait(_QUICK_POLL_S)
-            self._changed.set()
-        while True:
-            await self._changed.wait(self._refusals.retry_s())
-            self._urgent.clear()
-            if self._attached is None or not self._cache.is_known:
-                continue
-            number, synced = self._requested, self._cache.synced
-            if await self._round(self._attached):
-                self._done = number
-                if synced:
-                    self.established.set()
-                self._finished.notify_all()
-                await self._urgent.wait(_PAUSE_S)
-            else:
-                self._changed.set()
+                while not (cache.synced or cache.problem()):
+                    with anyio.move_on_after(_QUICK_POLL_S):
+                        await self._api_changed.wait()
+        await self._reconciler.run(at_once=True)
+
+    async def _reconcile(self) -> None:
+        self._urgent.clear()
+        if self._attached is None or not self._cache.is_known:
+            return
+        number, synced = self._requested, self._cache.synced
+        if await self._round(self._attached):
+            self._done = number
+            if synced:
+                self.established.set()
+            self._finished.notify_all()
+            await self._urgent.wait(_PAUSE_S)
+        else:
+            self._reconciler.request()
 
     async def _round(self, attached: tuple[Attached, ...]) -> bool:
         """Apply what has changed; return whether the kernel has taken it."""
@@ -456,18 +481,17 @@ class PolicyService:
             self.ranges.possible,
             self.ranges.only_pods,
         )
-        closed = self.rounds.compiler.closed
+        closed, has_failed, self._has_failed = self.rounds.compiler.closed, self._has_failed, True
         try:
             await self._enforcer.apply(partial(self.rounds.run, api, claims, host))
         except NftError:  # the enforcer has logged the reason
-            self._has_failed = True
             if not await self._refusals.search():
                 await anyio.sleep(_RETRY_S)
             return False
         finally:
             self.own.after_round(api, claims)
         self._follow_moves()
-        self.applied.emit(None if self._has_failed else self.rounds.changed)
+        self.applied.emit(None if has_failed else self.rounds.changed)
         self._has_failed = False
         await self.domains.intercept()
         for name, policy in self.rounds.compiler.closed.items():
@@ -519,29 +543,21 @@ class PolicyService:
 
     async def _poll_bridge(self) -> None:
         """Poll whether bridged packets traverse the packet filter, and what the kernel lacks."""
-        while True:
-            await self._enforcer.probe_missing()
-            try:
-                found = await run_in_thread(bridges.read, self._settings.bridge)
-            except NetlinkError as err:
-                log.debug("cannot read the bridge", extra=kv(err=str(err)))
-                found = None
-            calls = (True, True) if found is None else (found.nf_call, found.nf_call6)
-            filtered = tuple(compress(Family, calls))
-            if filtered != self._filtered:
-                self._filtered = filtered
-                self._changed.set()
-            await anyio.sleep(
-                _POLL_S if Family.IPV4 in filtered and not self._bypassing() else _QUICK_POLL_S
-            )
+        await self._enforcer.probe_missing()
+        found = await run_in_thread(bridges.read, self._settings.bridge)
+        calls = (True, True) if found is None else (found.nf_call, found.nf_call6)
+        if (filtered := tuple(compress(Family, calls))) != self._filtered:
+            self._filtered = filtered
+            self._reconciler.request()
+
+    def _poll_s(self) -> float:
+        return _POLL_S if Family.IPV4 in self._filtered and not self._bypassing() else _QUICK_POLL_S
 
     async def _refresh(self) -> None:
         """Expire claims, and follow this host's addresses even while its Node cannot be written."""
-        while True:
-            self._update_own_host()
-            if self.rounds.has_run:  # or the restored claims would lack their pods
-                self._channel.expire()
-            await anyio.sleep(_POLL_S)
+        self._update_own_host()
+        if self.rounds.has_run:  # or the restored claims would lack their pods
+            self._channel.expire()
 
     def _update_own_host(self) -> None:
         host = node, _ = self._own_host()

@@ -106,7 +106,12 @@ class StaleFlows:
             self._pending.discard(each)
             self._former.pop(each, None)
         if addresses:
-            _, self._cost_s = await _timed(partial(delete_address_flows, addresses))
+            try:
+                _, self._cost_s = await _timed(partial(delete_address_flows, addresses))
+            except Exception:
+                for each in addresses:
+                    self._schedule(each, anyio.current_time())
+                raise
             self._walked_at = anyio.current_time()
 
     def _schedule(self, address: str, at: float) -> None:

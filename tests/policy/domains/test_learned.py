@@ -134,3 +134,14 @@ def test_a_long_journal_is_due_for_compaction(learned: LearnedAddresses, tmp_pat
     file.write(list(learned) * 2000)
     assert file.needs_rewrite(RESOLVERS, 1)
     assert not file.needs_rewrite(RESOLVERS, 2000)
+
+
+def test_the_journal_outlasts_a_disk_that_refuses_it(
+    learned: LearnedAddresses, tmp_path: Path
+) -> None:
+    places = tmp_path / "missing", tmp_path / "socket"
+    file = Journal(*places)
+    file.write([], RESOLVERS)
+    file.write(entries := list(learned))
+    assert entries
+    assert Journal(*places).load() == (RESOLVERS, entries)

@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.files import replace_file
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.rangeset import RangeSet
@@ -109,7 +109,12 @@ class AnnotationCache:
         self._plan = plan
         self._network = network
         self._path = directory / FILE
-        self._changed = Trigger()
+        self._updates = Reconciler(
+            "save the annotations of pods",
+            self._reconcile,
+            interval_s=lambda: _INTERIM_S / 4 if self._interim else None,
+            retry_s=(_PAUSE_S, _INTERIM_S / 4),
+        )
         self._saving = anyio.Lock()
         self._failure: tuple[float, ApiError] | None = None
         self._namespaces = Store(store.NAMESPACES, read_namespace, journal=True)
@@ -157,11 +162,12 @@ class AnnotationCache:
             tasks.start_soon(reflect, self._api, self._own, self.pods_changed.emit)
             for each in (self._namespaces, self._unreserved):
                 tasks.start_soon(reflect, self._api, each, self._watched)
-            while True:
-                await self._changed.wait(_INTERIM_S / 4 if self._interim else None)
-                self._update()
-                await self.save()
-                await anyio.sleep(_PAUSE_S + _PAUSE_PER_RANGE_S * len(self.skipped))
+            await self._updates.run()
+
+    async def _reconcile(self) -> None:
+        self._update()
+        await self.save()
+        await anyio.sleep(_PAUSE_S + _PAUSE_PER_RANGE_S * len(self.skipped))
 
     # --- reservations ----------------------------------------------------------------------------
 
@@ -180,7 +186,7 @@ class AnnotationCache:
         return True
 
     def _watched(self) -> None:
-        self._changed.set()
+        self._updates.request()
         if not self.synced.is_set() and self._namespaces.synced and self._unreserved.synced:
             self._update()
             self.synced.set()
@@ -230,22 +236,16 @@ class AnnotationCache:
 
     def save_soon(self) -> None:
         """Have the file written."""
-        self._changed.set()
+        self._updates.request()
 
-    async def save(self) -> bool:
-        """Write the file if its content has changed; return whether it is up to date."""
+    async def save(self) -> None:
+        """Write the file if its content has changed. Raises OSError."""
         async with self._saving:
             pods = {key: pod for key, pod in self._own.items.items() if pod.annotations}
             parts = self._parts | {"pods": _encoded(pods), "holdings": _encoded(self.holdings)}
             if parts != self._written:
-                content = msgspec.msgpack.encode(parts)
-                try:
-                    await run_in_thread(replace_file, self._path, content)
-                except OSError as err:
-                    log.warning("cannot save the annotations", extra=kv(file=self._path, err=err))
-                    return False
+                await run_in_thread(replace_file, self._path, msgspec.msgpack.encode(parts))
                 self._written = parts
-            return True
 
     # --- objects ---------------------------------------------------------------------------------
 

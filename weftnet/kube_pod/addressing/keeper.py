@@ -20,10 +20,9 @@ import anyio
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.backoff import Backoff
-from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.trigger import Trigger
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.attachments import Attachments
@@ -79,31 +78,42 @@ class LeaseKeeper:
         self._denied: set[int] = set()
         #: The selectors of the Leases that are to be swept.
         self._to_sweep: set[str] = set()
-        self._changed, self._unconfirmed, self._sweep_due = Trigger(), Trigger(), Trigger()
+        self._unconfirmed = Trigger()
+        self._wait_s: float | None = None
+        self._next_sweep = math.inf
+        self._rounds = Reconciler(
+            "update the Leases of addresses",
+            self._round,
+            interval_s=lambda: self._wait_s,
+            retry_s=BACKOFF_S,
+            expected=(ApiError,),
+        )
+        self._sweeps = Reconciler(
+            "check the Leases of other nodes",
+            self._sweep_due,
+            interval_s=lambda: self._next_sweep - anyio.current_time(),
+            retry_s=(BACKOFF_S[1], BACKOFF_S[1]),
+            expected=(ApiError,),
+        )
         ipam.committed.connect(self._committed)
         ipam.peer_removed.connect(self._peer_removed)
-        cache.pods_changed.connect(self._changed.set)
+        cache.pods_changed.connect(self._rounds.request)
         cache.range_released.connect(self._range_released)
         owners.peers_changed.connect(self._peers_changed)
         self.update()
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
-        backoff = Backoff(*BACKOFF_S, random.SystemRandom())
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(reflect, self._api, self._own, self._changed.set)
-            tasks.start_soon(self._confirm)
-            tasks.start_soon(self._sweep_when_due)
+            tasks.start_soon(reflect, self._api, self._own, self._rounds.request)
+            tasks.start_soon(keep_running, "confirm leased addresses", self._confirm)
             await self._cache.synced.wait()
-            while True:
-                try:
-                    wait_s = await self._reconcile()
-                except WeftError as err:
-                    log.warning("cannot update the Leases of addresses", extra=kv(err=err))
-                    await self._changed.wait(backoff.next_delay(), debounce_s=BACKOFF_S[0])
-                else:
-                    backoff.reset()
-                    await self._changed.wait(wait_s)
+            self._next_sweep = anyio.current_time() + _SWEEP_S
+            tasks.start_soon(self._sweeps.run)
+            await self._rounds.run(at_once=True)
+
+    async def _round(self) -> None:
+        self._wait_s = await self._reconcile()
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -182,7 +192,7 @@ class LeaseKeeper:
         self._denied &= self._holdings.keys()
         self._peers_changed()
         self._cache.save_soon()
-        self._changed.set()
+        self._rounds.request()
 
     def _committed(self, change: Change) -> None:
         if change.addrs_gone and (self._holdings or self._own.items):
@@ -327,29 +337,24 @@ class LeaseKeeper:
         with suppress(ValueError):  # a nickname
             labels = claims.of_peer(PeerName.parse(name))
         self._to_sweep.add(labels)
-        self._sweep_due.set()
+        self._sweeps.request()
 
     def _range_released(self, released: Range) -> None:
         if self._owners.is_first():
             self._to_sweep.add(claims.around([*range(*released, 256), released.end - 1]))
-            self._sweep_due.set()
+            self._sweeps.request()
 
-    async def _sweep_when_due(self) -> None:
-        await self._cache.synced.wait()
-        due = anyio.current_time() + _SWEEP_S
-        while True:
-            await self._sweep_due.wait(due - anyio.current_time())
-            if anyio.current_time() >= due:
-                due = anyio.current_time() + _SWEEP_S
-                if self._owners.is_first():
-                    self._to_sweep.add(claims.BLOCK)
-            while self._to_sweep:
-                try:
-                    await self._sweep(labels := self._to_sweep.pop())
-                except ApiError as err:
-                    log.warning("cannot check the Leases of other nodes", extra=kv(err=err))
-                    self._to_sweep.add(labels)
-                    await anyio.sleep(BACKOFF_S[1])
+    async def _sweep_due(self) -> None:
+        if anyio.current_time() >= self._next_sweep:
+            self._next_sweep = anyio.current_time() + _SWEEP_S
+            if self._owners.is_first():
+                self._to_sweep.add(claims.BLOCK)
+        while self._to_sweep:
+            try:
+                await self._sweep(labels := self._to_sweep.pop())
+            except Exception:
+                self._to_sweep.add(labels)
+                raise
 
     async def _sweep(self, labels: str) -> None:
         vacant: list[Claim] = []

@@ -17,8 +17,9 @@ import anyio
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
-from weftnet.base.trigger import Notification, Trigger
+from weftnet.base.trigger import Notification
 from weftnet.contract.features import Feature
 from weftnet.ipam.allocator.context import AddressState
 from weftnet.ipam.service import IpamService
@@ -79,31 +80,36 @@ class Owners(UnicastOnly):
         #: True while the mesh has a peer that knows only the ring.
         self.is_mixed = False
         #: Set it when the peers' records have changed; ``peers_changed`` follows.
-        self.records_changed = Trigger()
+        self._following = Reconciler("follow which peers have Leases", self._follow_peers)
         self.peers_changed = Signal[[]]()
         self._numbers = itertools.count(random.SystemRandom().getrandbits(60))
         self._awaited: dict[tuple[PeerName, int], Response | None] = {}
         self._received = Notification()
         self._unsent: list[tuple[PeerName, Response]] = []
-        self._queried = Trigger()
+        self._responding = Reconciler("respond about leased addresses", self._send_responses)
         self._channel = mesh.channel(CHANNEL, self)
         mesh.offer(Feature.LEASES)
         cache.skipped_changed.connect(self._reserve)
         self._reserve()
 
+    def records_changed(self) -> None:
+        """Handle a change of what the peers say about themselves."""
+        self._following.request()
+
     async def run(self) -> None:
         """Respond to queries and follow the peers until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._send_responses)
-            while True:
-                infos = self._mesh.peer_infos().values()
-                lacking = (Feature.LEASES not in each.features for each in infos)
-                if self.is_mixed != (any(lacking) or bool(self._mesh.legacy_peers())):
-                    self.is_mixed = not self.is_mixed
-                    self._reserve()
-                self.peers_changed.emit()
-                await anyio.sleep(_PAUSE_PER_PEER_S * len(infos))
-                await self.records_changed.wait()
+            tasks.start_soon(self._responding.run)
+            await self._following.run(at_once=True)
+
+    async def _follow_peers(self) -> None:
+        infos = self._mesh.peer_infos().values()
+        lacking = (Feature.LEASES not in each.features for each in infos)
+        if self.is_mixed != (any(lacking) or bool(self._mesh.legacy_peers())):
+            self.is_mixed = not self.is_mixed
+            self._reserve()
+        self.peers_changed.emit()
+        await anyio.sleep(_PAUSE_PER_PEER_S * len(infos))
 
     def _reserve(self) -> None:
         self._ipam.allocator.set_reserved(self._cache.skipped, exclusive=not self.is_mixed)
@@ -146,7 +152,7 @@ class Owners(UnicastOnly):
         match decode(data):
             case Query() as query if len(self._unsent) < _RESPONSES_MAX:
                 self._unsent.append((source, self._response(query)))
-                self._queried.set()
+                self._responding.request()
             case Response() as response if (source, response.number) in self._awaited:
                 self._awaited[source, response.number] = response
                 self._received.notify_all()
@@ -159,9 +165,7 @@ class Owners(UnicastOnly):
         return Response(query.number, is_certain, tuple(state.used), tuple(state.resting))
 
     async def _send_responses(self) -> None:
-        while True:
-            await self._queried.wait()
-            unsent, self._unsent = self._unsent, []
-            if await self._cache.save():
-                for peer, response in unsent:
-                    self._channel.send(peer, msgspec.msgpack.encode(response))
+        unsent, self._unsent = self._unsent, []
+        await self._cache.save()
+        for peer, response in unsent:
+            self._channel.send(peer, msgspec.msgpack.encode(response))

@@ -81,7 +81,7 @@ class AnnotatedPods:
         self._events = PodEvents(api, nodes.name)
         self._has_waited = False
         nodes.follow(self._node_changed)
-        mesh.signals.directory_changed.connect(owners.records_changed.set)
+        mesh.signals.directory_changed.connect(owners.records_changed)
         ipam.guard = self._guard
 
     async def run(self) -> None:

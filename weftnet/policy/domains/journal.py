@@ -15,17 +15,16 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.files import replace_file
 from weftnet.base.log import kv
 from weftnet.linux.boot import boot_id
 from weftnet.policy.domains.learned import Entry
 from weftnet.policy.domains.resolvers import Resolvers
 from weftnet.policy.rules.addresses import canonical_address, families_of
+from weftnet.policy.saved_file import SavedFile
 
 log = logging.getLogger(__name__)
 
 FILE: Final = "policy-domains.state"
-_LEN_MAX: Final = 256 << 20
 #: So many lines beyond twice the live entries make the file due for compaction.
 _SLACK: Final = 1000
 _encoder: Final = msgspec.json.Encoder()
@@ -37,10 +36,10 @@ class _Header(msgspec.Struct):
 
 
 class Journal:
-    """The file in a directory. Methods that read or write it block, and only log errors."""
+    """The :class:`SavedFile` in a directory. Methods block, and only log errors."""
 
-    def __init__(self, directory: Path) -> None:
-        self._path = directory / FILE
+    def __init__(self, directory: Path, socket: Path | None = None) -> None:
+        self._file = SavedFile(directory / FILE, socket)
         #: The header's content, None while the file cannot be appended to.
         self._resolvers: Resolvers | None = None
         self._lines = 0
@@ -48,10 +47,10 @@ class Journal:
 
     def load(self) -> tuple[Resolvers, list[Entry]]:
         """Return the resolvers and entries of the last run, up to the first damaged line."""
-        resolvers, entries = Resolvers(), []
+        resolvers, entries, path = Resolvers(), [], self._file.current
         try:
-            with suppress(FileNotFoundError), self._path.open("rb") as file:
-                first, _, rest = file.read(_LEN_MAX).partition(b"\n")
+            with suppress(FileNotFoundError):
+                first, _, rest = path.read_bytes().partition(b"\n")
                 header = msgspec.json.decode(first, type=_Header)
                 for address, _port in header.resolvers.all:
                     _check(address)
@@ -61,7 +60,7 @@ class Journal:
                     _check(entry.pod, entry.address)
                     entries.append(entry)
         except (OSError, msgspec.DecodeError, ValueError, RecursionError) as err:
-            log.warning("cannot read learned addresses", extra=kv(file=self._path, err=str(err)))
+            log.warning("cannot read learned addresses", extra=kv(file=path, err=str(err)))
         return resolvers, entries
 
     def needs_rewrite(self, resolvers: Resolvers, live: int) -> bool:
@@ -73,12 +72,12 @@ class Journal:
         lines = _encoder.encode_lines(entries)
         try:
             if resolvers is None:
-                with self._path.open("ab") as file:
+                with self._file.current.open("ab") as file:
                     file.write(lines)
                 self._lines += len(entries)
             else:
                 header = _encoder.encode_lines([_Header(boot_id(), resolvers)])
-                replace_file(self._path, header + lines)
+                self._file.replace(header + lines)
                 self._resolvers, self._lines = resolvers, len(entries)
         except OSError as err:
             if str(err) != self._problem:

@@ -87,9 +87,11 @@ def following_predecessor(state: Path) -> Iterator[None]:
         follower, done = _Follower(tables, state), threading.Event()
         follower.poll()
         thread = threading.Thread(target=follower.run, args=(done,), name="dns-diversion")
-        thread.start()
+        with suppress(RuntimeError):  # without a free process ID, the first poll has to do
+            thread.start()
         try:
             yield
         finally:
             done.set()
-            thread.join()
+            if thread.is_alive():
+                thread.join()

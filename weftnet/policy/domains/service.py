@@ -14,7 +14,6 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import suppress
 from http import HTTPStatus
-from pathlib import Path
 from typing import Final
 
 import anyio
@@ -23,6 +22,7 @@ import msgspec
 from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
 from weftnet.base.readiness import Readiness
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
@@ -167,13 +167,13 @@ class DomainService:
     def __init__(
         self,
         api: Api,
-        state: Path,
+        journal: Journal,
         resolvers: Collection[str],
         policy: Enforcement,
         minimum_s: float,
     ) -> None:
         self._policy = policy
-        self._journal = Journal(state)
+        self._journal = journal
         saved, entries = self._journal.load()
         self._resolvers = ResolverCache(api, resolvers, saved, policy.request)
         self._learned = LearnedAddresses(entries, time.monotonic(), minimum_s)
@@ -185,8 +185,8 @@ class DomainService:
         #: Held while the tables are changed, opened or closed.
         self._changing = anyio.Lock()
         self._opened = Trigger()
-        self._beaten = Trigger()
-        self._unsaved = Trigger()
+        self._checks = Reconciler("check the diversion of DNS responses", self._check)
+        self._commits = Reconciler("allow the addresses of domain names", self._commit)
         self._over_limit = 0
         self._problem = ""
 
@@ -194,8 +194,13 @@ class DomainService:
         """Read DNS responses until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._resolvers.run)
-            for task in (self._serve, self._check, self._commit, self._retry, self._sweep):
-                tasks.start_soon(task)
+            tasks.start_soon(keep_running, "read DNS responses", self._serve)
+            tasks.start_soon(self._checks.run)
+            tasks.start_soon(self._commits.run)
+            tasks.start_soon(
+                Reconciler("follow the resolvers", self._retry, interval_s=_RETRY_S).run
+            )
+            await Reconciler("expire learned addresses", self._sweep, interval_s=SWEEP_S).run()
 
     # --- for the rounds --------------------------------------------------------------------------
 
@@ -311,6 +316,12 @@ class DomainService:
                             self._interception = None
                             interception.close()
                             await run_in_thread(delete_tables)
+            except Exception:
+                self._reader.release()
+                self._reader.take_verdicts()  # their packets end with this queue
+                self._diverted = None
+                self._policy.request()  # the round opens another queue
+                raise
             finally:  # if cancelled, the tables stay for the next process
                 self._interception = None
                 interception.close()
@@ -322,12 +333,12 @@ class DomainService:
                 reader.resolvers = self._resolvers.current
                 if (now := time.monotonic()) >= beat_at:
                     interception.beat()
-                    self._beaten.set()
+                    self._checks.request()
                     beat_at = now + HEARTBEAT_S
                 reader.add(queue.packets(), now)
                 with self.sets.lock:
                     if reader.take_turn(now):
-                        self._unsaved.set()
+                        self._commits.request()
                 queue.decide(reader.take_verdicts())
                 if reader.is_busy:  # leave half of the time to all other tasks
                     await anyio.sleep(time.monotonic() - now)
@@ -337,10 +348,7 @@ class DomainService:
 
     async def _check(self) -> None:
         """Restore the tables after a flush or a reload of the host's ruleset."""
-        while True:
-            await self._beaten.wait()
-            if self._interception is None:
-                continue
+        if self._interception is not None:
             try:
                 await self._repair(self._interception)
             except OSError as err:
@@ -348,19 +356,17 @@ class DomainService:
 
     async def _commit(self) -> None:
         """Save what was learned, have it enforced, and let the responses pass."""
-        while True:
-            await self._unsaved.wait()
-            number, is_awaited = self._reader.begin_commit(), self._reader.has_pending
-            await self._save()
-            if not is_awaited:
-                continue
-            with anyio.move_on_after(HOLD_S) as waiting:
-                await self._policy.enforce()
-                self._reader.end_commit(number)
-            if waiting.cancelled_caught:
-                self._unsaved.set()
-            elif self._interception is not None:
-                self._interception.queue.decide(self._reader.take_verdicts())
+        number, is_awaited = self._reader.begin_commit(), self._reader.has_pending
+        await self._save()
+        if not is_awaited:
+            return
+        with anyio.move_on_after(HOLD_S) as waiting:
+            await self._policy.enforce()
+            self._reader.end_commit(number)
+        if waiting.cancelled_caught:
+            self._commits.request()
+        elif self._interception is not None:
+            self._interception.queue.decide(self._reader.take_verdicts())
 
     async def _save(self) -> None:
         resolvers = self._resolvers.current
@@ -373,29 +379,25 @@ class DomainService:
             await run_in_thread(self._journal.write, entries, header)
 
     async def _retry(self) -> None:
-        while True:
-            await anyio.sleep(_RETRY_S)
-            if self.sets.pods:
-                self._unsaved.set()
-            # a list of the resolvers that was refused causes no round by itself
-            if self._problem or self._diverted not in (None, self._wanted()):
-                self._policy.request()
+        if self.sets.pods:
+            self._commits.request()
+        # a list of the resolvers that was refused causes no round by itself
+        if self._problem or self._diverted not in (None, self._wanted()):
+            self._policy.request()
 
     async def _sweep(self) -> None:
         """Extend the entries that pods use, and only then let others expire."""
-        while True:
-            await anyio.sleep(SWEEP_S)
-            with self.sets.lock:
-                targets = self._learned.targets()
-            used = set[tuple[str, str]]()
-            try:
-                if targets:
-                    used = await run_in_thread(read_usage, self.sets.pods, targets)
-            except OSError as err:
-                log.warning("cannot read which learned addresses are used", extra=kv(err=str(err)))
-            with self.sets.lock:
-                self._learned.note_use(used, time.monotonic())
-                has_expired = self._learned.expire(time.monotonic())
-            if has_expired:
-                self._unsaved.set()
-                self._policy.request()
+        with self.sets.lock:
+            targets = self._learned.targets()
+        used = set[tuple[str, str]]()
+        try:
+            if targets:
+                used = await run_in_thread(read_usage, self.sets.pods, targets)
+        except OSError as err:
+            log.warning("cannot read which learned addresses are used", extra=kv(err=str(err)))
+        with self.sets.lock:
+            self._learned.note_use(used, time.monotonic())
+            has_expired = self._learned.expire(time.monotonic())
+        if has_expired:
+            self._commits.request()
+            self._policy.request()

@@ -21,6 +21,7 @@ import anyio
 
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft_counters import read_counters
@@ -64,6 +65,8 @@ class Enforcer:
         self._wanted: Tables | None = None
         #: The tables in the kernel, None if these are not known.
         self._present: Tables | None = None
+        #: True if the last computation has raised, and if a watch has begun before.
+        self._has_failed = self._has_watched = False
         self._own = OwnChanges()
         self._missing = nft.MissingParts()
         #: Open while the tables are watched.
@@ -85,24 +88,31 @@ class Enforcer:
             return
         async with self._lock:
             if await self._missing.have_appeared(at_once=at_once):
-                self._present = None
-                with suppress(NftError):  # logged, and watch tries again
-                    await self._install()
+                await self._replace()
 
     async def apply(self, compute: Callable[[], Tables]) -> None:
         """Compute tables in a worker thread, and apply them in place of the current ones.
 
-        Live sets may be changed only by ``compute``, during which no repair reads them.
+        Live sets may be changed only by ``compute``, during which no repair reads them. If it
+        raises, the current rules stay, and the next tables replace them whole.
 
         Raises:
             NftError: the kernel refused; the current rules stay, and :meth:`watch` tries again.
         """
         async with self._lock:
+            if self._has_failed:
+                self._present = None
+            self._has_failed = True
             self._wanted = await run_in_thread(compute)
+            self._has_failed = False
             await self._install()
 
     async def refusal(self, compute: Callable[[], Iterable[Table]]) -> str:
-        """Return why the kernel would refuse some tables; "" if it would take them."""
+        """Return why the kernel would refuse some tables; "" if it would take them.
+
+        Raises:
+            NftError: nft cannot be started.
+        """
 
         def commands() -> list[nft.Command]:
             return reduced([one for table in compute() for one in table.replace()], self.missing)
@@ -111,15 +121,17 @@ class Enforcer:
             async with self._lock:
                 await nft.transact(await run_in_thread(commands), check=True)
         except NftError as err:
+            if err.operation == "run" and err.errno:
+                raise
             return str(err)
         return ""
 
     async def has_tables(self) -> bool:
-        """Return whether the kernel has the tables, perhaps of an earlier process."""
+        """Return whether the kernel may have the tables, perhaps of an earlier process."""
         try:
             return any(each["chain"]["table"] == NAME for each in await nft.list_chains())
         except NftError:  # the first transaction reports it
-            return False
+            return True
 
     async def counters(self) -> dict[str, int]:
         """Return the number of packets that each of the tables' counters has counted.
@@ -138,14 +150,17 @@ class Enforcer:
 
     async def watch(self) -> None:
         """Repair the tables whenever another program has changed them, until cancelled."""
+        await keep_running("watch the rules of network policy", self._watch)
+
+    async def _watch(self) -> None:
+        is_repeated, self._has_watched = self._has_watched, True
         with ExitStack() as sockets:
-            try:
-                events = sockets.enter_context(NftEvents())
-                self._writer = sockets.enter_context(ElementWriter())
-            except OSError as err:
-                self._set_problem(f"watch nftables: {err.strerror or err}")
-                return
+            events = sockets.enter_context(NftEvents())
+            self._writer = sockets.enter_context(ElementWriter())
             sockets.callback(setattr, self, "_writer", None)
+            if is_repeated and self._wanted is not None:  # nobody has watched in between
+                async with self._lock:
+                    await self._replace()
             while True:
                 changes: list[TableChange] = []
                 lost = False
@@ -169,11 +184,7 @@ class Enforcer:
                     extra=kv(reason="changed by another program", attempt=self.repairs),
                 )
                 await self._pause_on_conflict()
-            self._present = None
-            try:
-                await self._install()
-            except NftError:  # already logged; the next round retries
-                return
+            await self._replace()
 
     def _is_external(self, changes: list[TableChange], lost_until: int | None) -> bool:
         """Return whether another program may have changed the tables."""
@@ -195,6 +206,11 @@ class Enforcer:
         recent.append(now)
 
     # --- under the lock --------------------------------------------------------------------------
+
+    async def _replace(self) -> None:
+        self._present = None
+        with suppress(NftError):  # logged, and watch tries again
+            await self._install()
 
     async def _install(self) -> None:
         if self._prepare is not None:

@@ -8,6 +8,7 @@ from typing import Final
 
 import anyio
 
+from weftnet.base.errors import NftError
 from weftnet.policy.kernel.compiler import Compiler
 from weftnet.policy.kernel.enforcer import Enforcer
 from weftnet.policy.rules.model import Policy
@@ -22,7 +23,7 @@ Trial = Callable[[Sequence[Policy]], Awaitable[str]]
 class Refusals:
     """The policies that the kernel has refused."""
 
-    def __init__(self, enforcer: Enforcer, compiler: Compiler) -> None:
+    def __init__(self, enforcer: Enforcer, compiler: Callable[[], Compiler]) -> None:
         self._enforcer = enforcer
         self._compiler = compiler
         #: The policy's name in the API → the policy, the reason, and when to try again.
@@ -43,7 +44,10 @@ class Refusals:
 
     async def search(self) -> bool:
         """Search the last tables for policies that the kernel refuses; return whether it has."""
-        found = await find_refused(self._compiler.installed(), self._trial)
+        try:
+            found = await find_refused(self._compiler().installed(), self._trial)
+        except NftError:  # no fault of a policy
+            return False
         until = anyio.current_time() + RETRY_S
         for policy, reason in found:
             key = f"{policy.namespace}/{policy.name}" if policy.namespace else policy.name
@@ -51,7 +55,7 @@ class Refusals:
         return bool(found)
 
     async def _trial(self, policies: Sequence[Policy]) -> str:
-        return await self._enforcer.refusal(partial(self._compiler.trial, policies))
+        return await self._enforcer.refusal(partial(self._compiler().trial, policies))
 
 
 async def find_refused(policies: Sequence[Policy], trial: Trial) -> list[tuple[Policy, str]]:

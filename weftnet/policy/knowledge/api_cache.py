@@ -16,6 +16,7 @@ import anyio
 import msgspec
 
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
 from weftnet.kube_api import store
 from weftnet.kube_api.api import Api
@@ -235,8 +236,8 @@ class ApiCache:
                 tasks.start_soon(reflect, api, each, self._shared[each])
             tasks.start_soon(reflect, api, self._policies, self._replan)
             tasks.start_soon(reflect, api, self._cluster_policies, self._on_cluster_policies)
-            tasks.start_soon(self._watch_scopes)
-            tasks.start_soon(self.verifier.run)
+            tasks.start_soon(keep_running, "watch the pods of other Nodes", self._watch_scopes)
+            tasks.start_soon(keep_running, "verify the policies of new pods", self.verifier.run)
             await self._nodes_selected.wait()
             await reflect(api, self._nodes, self._on_nodes)
 

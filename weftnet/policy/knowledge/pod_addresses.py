@@ -71,7 +71,8 @@ class PodAddresses:
         self.known: dict[str, KnownPod] = {}
         #: Address → the pods for which the API shows it.
         self._shown: dict[str, tuple[str, ...]] = {}
-        self._announced: dict[str, Claims] = {}
+        #: The claims that other nodes have announced, by address.
+        self.announced: dict[str, Claims] = {}
         self._own: dict[str, PodRef] = {}
         #: Pod → the addresses that were announced or attached under its name.
         self._claimed: dict[str, set[str]] = {}
@@ -103,7 +104,7 @@ class PodAddresses:
         holders = {each: self.holder(each) for each in addresses}
         for key, each in known.items():
             self._show(key, each)
-        self._claim(self._announced, announced)
+        self._claim(self.announced, announced)
         self._claim(self._own, own)
         moves = ((each, old, self.holder(each)) for each, old in holders.items())
         self.moves += ((each, old, new) for each, old, new in moves if old != new)
@@ -126,7 +127,7 @@ class PodAddresses:
             is_same = pod is None or claim.uid in ("", pod.uid)
             return claim.pod if is_same else f"{claim.pod}@{claim.uid}"
         shown = self._shown.get(address, ())
-        if claims := self._announced.get(address):
+        if claims := self.announced.get(address):
             valid = [(pod, has) for ref, has in claims.items() if (pod := self._running(ref))]
             announced = [each.pod for each, has in valid if has]
             left = {each.pod.key for each, has in valid if not has}
@@ -193,7 +194,7 @@ class PodAddresses:
                 self._claimed.setdefault(key, set()).add(address)
 
     def _claimants(self, address: str) -> set[str]:
-        refs = (self._own.get(address), *self._announced.get(address, ()))
+        refs = (self._own.get(address), *self.announced.get(address, ()))
         return {each.pod for each in refs if each is not None}
 
     def _local(self) -> tuple[LocalPod, ...]:

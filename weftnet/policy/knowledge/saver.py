@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
+from contextlib import suppress
 from typing import Final
 
 import anyio
 
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.policy.knowledge import snapshot
 from weftnet.policy.knowledge.snapshot import ClusterSnapshot
+from weftnet.policy.saved_file import SavedFile
 
 #: Minimum time between two writes. In large clusters, where something changes all the time, it
 #: grows so that a disk gets at most 1 MB a minute.
@@ -25,30 +27,41 @@ _URGENT_PAUSE_S_PER_BYTE: Final = 2e-6
 class Saver:
     """The writer of a file; ``current`` returns the state, None while it is not worth saving."""
 
-    def __init__(self, file: Path, current: Callable[[], ClusterSnapshot | None]) -> None:
+    def __init__(self, file: SavedFile, current: Callable[[], ClusterSnapshot | None]) -> None:
         self._file = file
         self._current = current
-        self._changed = Trigger()
+        self._is_unsaved = False
+        self._writes = Reconciler(
+            "save the network policies", self._save, retry_s=(_URGENT_PAUSE_S, _PAUSE_S)
+        )
         self._urgent = Trigger()
 
     def request(self, *, urgent: bool = False) -> None:
         """Request a write, since the state has changed."""
-        self._changed.set()
+        self._is_unsaved = True
+        self._writes.request()
         if urgent:
             self._urgent.set()
 
     async def run(self) -> None:
         """Write after each change, and once more when cancelled."""
         try:
-            while True:
-                await self._changed.wait()
-                self._urgent.clear()
-                if (state := self._current()) is not None:
-                    with anyio.CancelScope(shield=True):  # the request is taken
-                        length = await run_in_thread(snapshot.save, self._file, state)
-                    del state
-                    await anyio.sleep(max(_URGENT_PAUSE_S, length * _URGENT_PAUSE_S_PER_BYTE))
-                    await self._urgent.wait(max(_PAUSE_S, length * _PAUSE_S_PER_BYTE))
+            await self._writes.run()
         finally:
-            if self._changed.is_set() and (state := self._current()) is not None:
-                snapshot.save(self._file, state)
+            if self._is_unsaved and (state := self._current()) is not None:
+                with suppress(OSError):
+                    self._file.replace(snapshot.encode(state))
+
+    async def _save(self) -> None:
+        self._urgent.clear()
+        if (state := self._current()) is None:
+            return
+        self._is_unsaved = False
+        with anyio.CancelScope(shield=True):  # the request is taken
+            content = await run_in_thread(snapshot.encode, state)
+            error, length = await run_in_thread(self._file.replace, content), len(content)
+        del state, content
+        await anyio.sleep(max(_URGENT_PAUSE_S, length * _URGENT_PAUSE_S_PER_BYTE))
+        await self._urgent.wait(max(_PAUSE_S, length * _PAUSE_S_PER_BYTE))
+        if error is not None:  # only the substitute is up to date
+            raise error

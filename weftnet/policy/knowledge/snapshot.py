@@ -18,7 +18,6 @@ from typing import Final, TypeGuard, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.files import replace_file
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.policy.knowledge.node_records import NodeRecord
@@ -36,7 +35,6 @@ FORM: Final = 1
 #: A file that lacks pods which a rule may deny. Older releases would let these pods pass. They
 #: ignore this form, and leave the kernel's rules alone until they have listed all pods.
 PARTIAL_FORM: Final = 2
-_LEN_MAX: Final = 256 << 20
 _Snapshot = TypeVar("_Snapshot", bound="ClusterSnapshot")
 
 
@@ -91,8 +89,6 @@ class _Saved(ClusterSnapshot, frozen=True):
 def load(path: Path) -> ClusterSnapshot | None:
     """Read the state of the last run; return None if there is none. Blocks."""
     try:
-        if path.stat().st_size > _LEN_MAX:
-            raise ValueError("it is too large")
         found = _joined(msgspec.msgpack.decode(path.read_bytes(), type=_Saved))
     except FileNotFoundError:
         return None
@@ -102,17 +98,9 @@ def load(path: Path) -> ClusterSnapshot | None:
     return found if found.form in (FORM, PARTIAL_FORM) else None
 
 
-def save(path: Path, state: ClusterSnapshot) -> int:
-    """Write the state; return its number of bytes. Blocks.
-
-    The next start finds either the old state or this one.
-    """
-    content = msgspec.msgpack.encode(_split(state))
-    try:
-        replace_file(path, content)
-    except OSError as err:
-        log.warning("cannot save the policies", extra=kv(file=path, reason=err.strerror))
-    return len(content)
+def encode(state: ClusterSnapshot) -> bytes:
+    """Return the content of the file."""
+    return msgspec.msgpack.encode(_split(state))
 
 
 def _split(state: ClusterSnapshot) -> _Saved:
