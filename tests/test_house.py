@@ -59,7 +59,17 @@ ARROWS: dict[str, set[str]] = {
         "state",
         "ui",
     },
-    "migration": {"base", "cni", "containers", "contract", "host", "ipam", "linux", "state"},
+    "migration": {
+        "base",
+        "cni",
+        "containers",
+        "contract",
+        "host",
+        "ipam",
+        "linux",
+        "options",
+        "state",
+    },
     "docker": {
         "api",
         "base",
@@ -72,7 +82,7 @@ ARROWS: dict[str, set[str]] = {
         "networks",
         "state",
     },
-    "doctor": {"base", "cni", "contract", "host", "linux", "migration", "options"},
+    "doctor": {"base", "cni", "containers", "contract", "host", "linux", "migration", "options"},
     "control": {
         "api",
         "base",

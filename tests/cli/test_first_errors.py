@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import socket
 import sys
 
 import pytest
@@ -13,7 +15,6 @@ from weftnet.cli.commands import about
 from weftnet.cli.errors import print_error
 from weftnet.cli.main import main
 from weftnet.containers.runtimes import names
-from weftnet.containers.runtimes.docker import SocketDeniedError
 
 
 @pytest.mark.parametrize(
@@ -73,11 +74,11 @@ def test_a_group_without_its_command_prints_only_help(capsys) -> None:
 
 
 def test_a_runtimes_closed_socket_is_not_an_unknown_container(tmp_path, monkeypatch) -> None:
-    def refuse(*_: object, **__: object) -> None:
-        raise SocketDeniedError("permission denied")
+    def refuse(*_: object) -> None:
+        raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(names, "_docker_sockets", lambda _: [tmp_path])
-    monkeypatch.setattr(names, "inspect_by_socket", refuse)
+    monkeypatch.setattr(socket.socket, "connect", refuse)
     monkeypatch.setattr(names, "cri_sockets", list)
     monkeypatch.setenv("PATH", "")
     with pytest.raises(AccessDeniedError, match=f"permission denied for {tmp_path}"):

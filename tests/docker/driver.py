@@ -8,10 +8,11 @@ from ipaddress import ip_interface
 import httpx
 
 from weftnet.base.names import PeerName
+from weftnet.containers.runtimes.api_client import EngineError
 from weftnet.docker.app import build_app
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.endpoints import Endpoints
-from weftnet.docker.engine import EngineError, Ipam, NetworkInfo, Subnet
+from weftnet.docker.engine import Ipam, NetworkInfo, Subnet
 from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.networks.service import NetworkService

@@ -9,8 +9,9 @@ import pytest
 from tests.containers.fake_addresses import FakeAddresses
 from tests.docker.driver import ID, Driver
 from weftnet.base.errors import ConfigError
+from weftnet.containers.runtimes.api_client import EngineError
 from weftnet.contract.networks import NetworkRequest
-from weftnet.docker.engine import EngineError, Ipam, Member, NetworkInfo, Subnet
+from weftnet.docker.engine import Ipam, Member, NetworkInfo, Subnet
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio

@@ -9,12 +9,15 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
+from weftnet.base import http_request
 from weftnet.base.http_request import Response
 from weftnet.doctor import weave_docker
 from weftnet.doctor.weave_docker import dependents, examine_docker, examine_docker_host
 from weftnet.host.files import HostFiles
 
 API = ("/srv/api.sock", "127.0.0.1:6784")
+#: A host without systemd's units, whatever the one of the tests has.
+NOWHERE = HostFiles("/nonexistent")
 
 
 @pytest.mark.parametrize(
@@ -50,8 +53,8 @@ def test_versions_that_map_a_containers_own_address(
     monkeypatch: pytest.MonkeyPatch, version: object, warned: bool
 ) -> None:
     response = Response(200, json.dumps({"Version": version}).encode(), "/version")
-    monkeypatch.setattr(weave_docker, "request", lambda *_, **__: response)
-    checks = weave_docker.examine_docker_version(HostFiles())
+    monkeypatch.setattr(http_request, "request", lambda *_, **__: response)
+    checks = weave_docker.examine_docker_version(NOWHERE)
     assert [(each.state, "29.1" in each.remedy) for each in checks] == [("warn", True)] * warned
 
 
@@ -60,8 +63,8 @@ def found_in(responses: dict[str, bytes]) -> list[str]:
         return Response(200, responses.get(target, b"[]"), target)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(weave_docker, "request", request)
-        return dependents(HostFiles())
+        patch.setattr(http_request, "request", request)
+        return dependents(NOWHERE)
 
 
 def test_networks_of_the_swarm_plugin_under_any_name() -> None:

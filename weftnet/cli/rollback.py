@@ -17,7 +17,7 @@ from weftnet.cli.removal import Membership, Removal
 from weftnet.control.rollback_losses import losses
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
-from weftnet.migration.return_state import Docker, ReturnedState
+from weftnet.migration.return_state import ReturnedState, WeavesDocker
 from weftnet.migration.weave_file import is_weave_state
 from weftnet.state.database import StateInUseError
 from weftnet.state.file import wal_path
@@ -42,7 +42,7 @@ class Rollback:
         membership = Membership(self._node.db_prefix)
         found = list(filter(None, (membership.locked_out(), membership.last_admin())))
         if self._has_state():
-            docker = Docker(self._files)
+            docker = WeavesDocker(self._files)
             try:
                 with self._copy() as store:
                     found += losses(store, docker.containers or ())
@@ -67,7 +67,7 @@ class Rollback:
 
         ``is_running``: Weave Net has been started already, and reads no file any more.
         """
-        docker = Docker(self._files) if self._has_state() else None
+        docker = WeavesDocker(self._files) if self._has_state() else None
         if docker is None or (returned := self._read(docker)) is None:
             yield
         elif is_running:
@@ -82,7 +82,7 @@ class Rollback:
             if place and (ring := returned.state.ring) is not None:
                 print(f"Weave Net's state for {ring.universe.as_cidr_text()} is {place}")
 
-    def _read(self, docker: Docker) -> ReturnedState | None:
+    def _read(self, docker: WeavesDocker) -> ReturnedState | None:
         try:
             with StateStore.open(self._node.db_prefix) as store:
                 return ReturnedState.of(store, docker.containers or ())

@@ -1,7 +1,7 @@
 """The requests to Docker's API that the driver needs.
 
-A path without a version means the daemon's newest. The fields that are read have been there since
-API 1.24, except ``EnableIPv4`` and ``DefaultAddressPools``.
+The fields that are read have been there since API 1.24, except ``EnableIPv4`` and
+``DefaultAddressPools``.
 
 Source of truth: Docker Engine API, "Networks" and "Containers".
 """
@@ -12,7 +12,6 @@ import contextlib
 import json
 from collections.abc import Callable, Iterator
 from functools import partial
-from http import HTTPStatus
 from ipaddress import ip_network
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -21,11 +20,9 @@ from urllib.parse import quote
 import anyio
 import msgspec
 
-from weftnet.base.errors import WeftError
-from weftnet.base.http_request import Response
 from weftnet.base.ip import Network
 from weftnet.base.threads import run_in_thread
-from weftnet.containers.runtimes.api_client import request
+from weftnet.containers.runtimes.api_client import Docker, EngineError
 from weftnet.containers.runtimes.description import Description, read_description
 from weftnet.docker.messages import DRIVERS
 
@@ -38,10 +35,6 @@ _DEADLINE_S: Final = 10.0
 WAITING_MAX: Final = 8
 #: The API of Docker 28, the first with networks that have no IPv4.
 _OPTIONAL_IPV4: Final = [1, 48]
-
-
-class EngineError(WeftError):
-    """A request that Docker refused, or whose response cannot be read."""
 
 
 class Subnet(msgspec.Struct, rename="pascal", omit_defaults=True):
@@ -125,10 +118,11 @@ class Info(msgspec.Struct, rename="pascal"):
 
 
 class Engine:
-    """The Docker at ``socket``. Methods raise EngineError, or RequestError without a response."""
+    """The Docker at ``socket``. Methods raise what those of :class:`Docker` raise."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
+        self._docker = Docker(socket, timeout_s=_TIMEOUT_S)
         self._waiting = anyio.CapacityLimiter(WAITING_MAX)
 
     async def needs_ipv4(self) -> bool:
@@ -164,7 +158,7 @@ class Engine:
         """Remove a network and create another; a cancellation does not come between the two."""
 
         def both() -> None:
-            self._request("DELETE", f"/networks/{quote(ident)}")
+            self._docker.send("DELETE", f"/networks/{quote(ident)}")
             self._create(spec)
 
         await self._in_thread(both, waits=True)
@@ -215,16 +209,10 @@ class Engine:
         return [read_description(each) for each in await self._get(path, list[Any]) or ()]
 
     async def _get(self, path: str, kind: type[_T], *, waits: bool = False) -> _T | None:
-        response = await self._in_thread(partial(self._request, "GET", path), waits=waits)
-        if response.status == HTTPStatus.NOT_FOUND:
-            return None
-        try:
-            return msgspec.json.decode(response.content, type=kind)
-        except (msgspec.DecodeError, UnicodeDecodeError) as err:
-            raise EngineError(f"cannot read Docker's response to {response.path}: {err}") from err
+        return await self._in_thread(partial(self._docker.get, path, kind), waits=waits)
 
     async def _send(self, method: str, path: str, body: object = None) -> None:
-        await self._in_thread(partial(self._request, method, path, body), waits=True)
+        await self._in_thread(partial(self._docker.send, method, path, body), waits=True)
 
     async def _in_thread(self, call: Callable[[], _T], *, waits: bool) -> _T:
         """Run a call; those that may wait for a container's start leave threads to the others."""
@@ -234,22 +222,7 @@ class Engine:
     def _create(self, spec: NetworkSpec) -> None:
         # before API 1.44, Docker makes a second network of the same name unless asked to check
         body = msgspec.to_builtins(spec) | {"CheckDuplicate": True}
-        self._request("POST", "/networks/create", body)
-
-    def _request(self, method: str, path: str, body: object = None) -> Response:
-        content = "" if body is None else json.dumps(body)
-        headers = {} if method == "GET" else {"Content-Type": "application/json"}
-        response = request(
-            self.socket, method, path, headers=headers, content=content, timeout_s=_TIMEOUT_S
-        )
-        is_missing = (method, response.status) == ("GET", HTTPStatus.NOT_FOUND)
-        if response.status >= HTTPStatus.BAD_REQUEST and not is_missing:
-            try:
-                reason = msgspec.json.decode(response.content, type=dict[str, str])["message"]
-            except (msgspec.DecodeError, UnicodeDecodeError, KeyError):
-                reason = f"HTTP status {response.status}"
-            raise EngineError(" ".join(reason.split()))
-        return response
+        self._docker.send("POST", "/networks/create", body)
 
 
 @contextlib.contextmanager

@@ -12,18 +12,17 @@ import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
-from weftnet.base.http_request import RequestError, ServerDownError, request
 from weftnet.base.threads import run_in_thread
+from weftnet.containers.runtimes.api_client import Docker, DownError, EngineError, NoResponseError
 from weftnet.doctor.check import OK, WARN, Check
 from weftnet.host.files import HostFiles
 from weftnet.options.node import ControlOptions
 
 _DOCKER_SOCKET: Final = "/var/run/docker.sock"
-_TIMEOUT_S: Final = 10.0
 #: The proxy puts this program, from a volume at /w, before the entry point. It waits for ethwe.
 _WAITER: Final = "/w/w"
 _PROXY_SOCKET: Final = "/var/run/weave/weave.sock"
@@ -35,8 +34,6 @@ _PROXY: Final = "Docker proxy"
 #: The first release that writes a remote IPAM driver's address as IPv4-mapped, and the first that
 #: no longer does. Ref: moby, libnetwork/endpoint.go, getEtcHostsAddrs.
 _MAPS_FROM, _MAPS_UNTIL = (28, 0), (29, 1)
-
-_Item = TypeVar("_Item")
 
 
 class _Container(msgspec.Struct, rename="pascal"):
@@ -74,10 +71,8 @@ class _Version(msgspec.Struct, rename="pascal"):
 def examine_docker_version(files: HostFiles) -> list[Check]:
     """Warn of a Docker that puts ``::ffff:`` before containers' own addresses. Blocking."""
     try:
-        socket = Path(files.path(_DOCKER_SOCKET))
-        text = request(socket, "GET", "/version", timeout_s=_TIMEOUT_S).text
-        version = msgspec.json.decode(text, type=_Version).version
-    except (RequestError, msgspec.DecodeError, RecursionError):  # see examine_docker
+        version = (_docker(files, may_start=True).get("/version", _Version) or _Version()).version
+    except (NoResponseError, EngineError):  # see examine_docker
         return []
     found = re.match(r"(\d{1,4})\.(\d{1,4})(\.\d+)?", version)
     if found is None or not _MAPS_FROM <= (int(found[1]), int(found[2])) < _MAPS_UNTIL:
@@ -89,21 +84,22 @@ def examine_docker_version(files: HostFiles) -> list[Check]:
     return [Check("Docker version", WARN, detail, "upgrade to Docker 29.1 or later")]
 
 
-def examine_docker(files: HostFiles) -> list[Check]:
+def examine_docker(files: HostFiles, *, may_start: bool = True) -> list[Check]:
     """Ask this host's Docker; without one that this user may ask there is no check. Blocking."""
-    socket = Path(files.path(_DOCKER_SOCKET))
+    docker = _docker(files, may_start=may_start)
     try:
-        return [_proxy(socket), *_swarm_plugin(socket)]
-    except ServerDownError:
+        return [_proxy(docker), *_swarm_plugin(docker)]
+    except DownError:
         return []
-    except RequestError as err:
-        detail = f"Docker cannot be asked what depends on Weave Net: {err}"
+    except (NoResponseError, EngineError) as err:
+        detail = f"Docker cannot be asked what depends on Weave Net: {_joined([str(err)])}"
         return [Check("Docker", WARN, detail, "when 'docker ps' works, run 'weft doctor'")]
 
 
 def dependents(files: HostFiles) -> list[str]:
-    """Return a sentence with its remedy for each finding of :func:`examine_docker`. Blocking."""
-    return [check.sentence() for check in examine_docker(files) if check.state != OK]
+    """Return a sentence with its remedy for each finding; a stopped Docker has none. Blocking."""
+    checks = examine_docker(files, may_start=False)
+    return [check.sentence() for check in checks if check.state != OK]
 
 
 def examine_docker_host(environ: Mapping[str, str], api: Collection[str]) -> list[Check]:
@@ -122,8 +118,12 @@ def examine_docker_host(environ: Mapping[str, str], api: Collection[str]) -> lis
     return [Check("DOCKER_HOST", WARN, detail, remedy)]
 
 
-def _proxy(socket: Path) -> Check:
-    containers = _list(socket, "/containers/json?all=1", list[_Container])
+def _docker(files: HostFiles, *, may_start: bool) -> Docker:
+    return Docker(Path(files.path(_DOCKER_SOCKET)), may_start=may_start)
+
+
+def _proxy(docker: Docker) -> Check:
+    containers = docker.get("/containers/json?all=1", list[_Container]) or ()
     found = [each.label() for each in containers if each.command.partition(" ")[0] == _WAITER]
     if not found:
         return Check(_PROXY, OK, "no container depends on Weave Net's")
@@ -135,16 +135,16 @@ def _proxy(socket: Path) -> Check:
     )
 
 
-def _swarm_plugin(socket: Path) -> Iterator[Check]:
+def _swarm_plugin(docker: Docker) -> Iterator[Check]:
     name = "Swarm plugin"
     plugins = {
         each.name: each.enabled
-        for each in _list(socket, "/plugins", list[_Plugin])
+        for each in docker.get("/plugins", list[_Plugin]) or ()  # podman has no plugins
         if each.config.description == _SWARM_DESCRIPTION  # its name may be an alias
     }
     if networks := [
         each.name
-        for each in _list(socket, "/networks", list[_Network])
+        for each in docker.get("/networks", list[_Network]) or ()
         if each.driver in plugins or _SWARM_PLUGIN.fullmatch(each.driver)
     ]:
         yield Check(
@@ -156,21 +156,6 @@ def _swarm_plugin(socket: Path) -> Iterator[Check]:
     for plugin in filter(plugins.get, plugins):
         detail = f"the Docker plugin {_joined([plugin])} is enabled, and runs a Weave Net router"
         yield Check(name, WARN, detail, "turn it off with 'docker plugin disable'")
-
-
-def _list(socket: Path, target: str, kind: type[list[_Item]]) -> list[_Item]:
-    """Request a list. Raises RequestError if the response is none."""
-    response = request(socket, "GET", target, timeout_s=_TIMEOUT_S)
-    if response.status == 404:  # podman behind Docker's socket has no plugins
-        return []
-    if not response.is_success:
-        raise RequestError(f"HTTP status {response.status} for {response.path}")
-    try:
-        return (
-            [] if response.text.strip() == "null" else msgspec.json.decode(response.text, type=kind)
-        )
-    except (msgspec.DecodeError, RecursionError) as err:
-        raise RequestError(f"invalid response for {response.path}") from err
 
 
 def _joined(names: Sequence[str]) -> str:

@@ -11,11 +11,10 @@ ipam/allocator.go (pruneOwned), plugin/ipam/driver.go, and launch() in the scrip
 from __future__ import annotations
 
 import io
-import json
 import tarfile
 import time
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
@@ -24,8 +23,8 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file, sync_directory
-from weftnet.base.http_request import RequestError, ServerDownError, request
 from weftnet.containers.records import AttachmentStore
+from weftnet.containers.runtimes.api_client import Docker, DownError, EngineError, NoResponseError
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.host.files import HostFiles
 from weftnet.ipam.database import IpamStore
@@ -52,7 +51,7 @@ class _Listed(msgspec.Struct, rename="pascal"):
     names: list[str] | None = None
 
 
-class Docker:
+class WeavesDocker:
     """The Docker of a host, with its ``containers``; None if it has none, or that does not run.
 
     Raises:
@@ -60,47 +59,39 @@ class Docker:
     """
 
     def __init__(self, files: HostFiles) -> None:
-        self._socket = Path(files.path(str(DOCKER_SOCKET)))
+        socket = Path(files.path(str(DOCKER_SOCKET)))
+        self._docker = Docker(socket, may_start=True, timeout_s=_TIMEOUT_S)
         self.containers: set[str] | None = None
         self.has_weavedb = False
-        try:
-            listed = msgspec.json.decode(
-                self._call("GET", "/containers/json?all=1"), type=list[_Listed]
-            )
-        except msgspec.DecodeError as err:
-            raise ConfigError(f"Docker's list of containers is not valid: {err}") from err
-        except ConfigError as err:
-            if isinstance(err.__cause__, ServerDownError):
-                return
-            raise
-        self.containers = {each.id for each in listed}
-        self.has_weavedb = any(f"/{_CONTAINER}" in (each.names or ()) for each in listed)
+        with _asking("list its containers"), suppress(DownError):
+            if (listed := self._docker.get("/containers/json?all=1", list[_Listed])) is None:
+                raise EngineError("it has no such list")
+            self.containers = {each.id for each in listed}
+            self.has_weavedb = any(f"/{_CONTAINER}" in (each.names or ()) for each in listed)
 
     def store(self, content: bytes) -> None:
         """Put the state file where ``weave launch`` mounts it from."""
-        if not self.has_weavedb:  # the script would create it, from an image that is empty too
-            self._call("POST", f"/images/create?fromSrc=-&repo={_EMPTY_IMAGE}", _archive({}))
-            config = {
-                "Image": _EMPTY_IMAGE,
-                "Entrypoint": ["data-only"],
-                "Volumes": {_VOLUME: {}},
-                "Labels": {_LABEL: ""},
-            }
-            self._call("POST", f"/containers/create?name={_CONTAINER}", json.dumps(config))
-        target = f"/containers/{_CONTAINER}/archive?path={_VOLUME}"
-        self._call("PUT", target, _archive({FILE_NAME: content}))
+        send = self._docker.send
+        with _asking(f"store the state in the container {_CONTAINER}"):
+            if not self.has_weavedb:  # the script would create it, from an image that is empty too
+                send("POST", f"/images/create?fromSrc=-&repo={_EMPTY_IMAGE}", _archive({}))
+                config = {
+                    "Image": _EMPTY_IMAGE,
+                    "Entrypoint": ["data-only"],
+                    "Volumes": {_VOLUME: {}},
+                    "Labels": {_LABEL: ""},
+                }
+                send("POST", f"/containers/create?name={_CONTAINER}", config)
+            target = f"/containers/{_CONTAINER}/archive?path={_VOLUME}"
+            send("PUT", target, _archive({FILE_NAME: content}))
 
-    def _call(self, method: str, target: str, content: str | bytes = "") -> bytes:
-        headers = {"Content-Type": f"application/{'json' if isinstance(content, str) else 'x-tar'}"}
-        try:
-            response = request(
-                self._socket, method, target, headers=headers, content=content, timeout_s=_TIMEOUT_S
-            )
-        except RequestError as err:
-            raise ConfigError(f"Docker does not respond: {err}") from err
-        if not response.is_success:
-            raise ConfigError(f"Docker refuses {method} {response.path}: {response.text.strip()}")
-        return response.content
+
+@contextmanager
+def _asking(task: str) -> Iterator[None]:
+    try:
+        yield
+    except (NoResponseError, EngineError) as err:
+        raise ConfigError(f"Docker does not {task}: {err}") from err
 
 
 class ReturnedState(msgspec.Struct, frozen=True):
@@ -146,7 +137,7 @@ class ReturnedState(msgspec.Struct, frozen=True):
         return cls(state, tuple(unseen), taken_from(store))
 
     @contextmanager
-    def leaving(self, docker: Docker, directory: Path) -> Iterator[str]:
+    def leaving(self, docker: WeavesDocker, directory: Path) -> Iterator[str]:
         """Write the file before the block, which removes the node's state; yield where it is.
 
         Only one file is written, since a later take-over must not find an outdated copy. A host
@@ -170,7 +161,7 @@ class ReturnedState(msgspec.Struct, frozen=True):
                 staged.replace(path)
                 sync_directory(path.parent)
 
-    def _path(self, docker: Docker, default: Path) -> Path | None:
+    def _path(self, docker: WeavesDocker, default: Path) -> Path | None:
         """Choose the file's path; None for the volume of the script ``weave``."""
         origin = self.origin if self.origin and self.origin.parent.is_dir() else None
         if docker.containers is None:

@@ -16,7 +16,8 @@ from weftnet.containers.address_release import CheckAlive
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import runtime_state, runtimes
-from weftnet.docker.engine import Engine, EngineError
+from weftnet.containers.runtimes.api_client import EngineError
+from weftnet.docker.engine import Engine
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.settings import parse_ipam

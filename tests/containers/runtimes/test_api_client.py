@@ -11,9 +11,12 @@ import pytest
 from weftnet.base.errors import WeftError
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.sources import runtime_state
-from weftnet.containers.runtimes.api_client import open_stream
+from weftnet.containers.runtimes.api_client import Docker, EngineError
 from weftnet.containers.runtimes.description import fetch_hostnames
+from weftnet.containers.runtimes.events import open_stream
 from weftnet.docker.engine import Engine
+from weftnet.doctor.weave_docker import log_dependents
+from weftnet.options.node import ControlOptions
 
 IDENT = "c" * 64
 RUNNING = b'HTTP/1.1 200 OK\r\nContent-Length: 19\r\n\r\n{"State":{"Pid":7}}'
@@ -62,6 +65,42 @@ def test_no_poll_connects_to_a_stopped_docker(unit):
     with pytest.raises(WeftError, match="Docker is stopped"):
         anyio.run(open_stream, unit.path)
     unit.assert_nobody_waits()
+
+
+def test_a_node_that_replaces_weave_net_starts_no_stopped_docker(unit, tmp_path):
+    (tmp_path / "var").mkdir()
+    (tmp_path / "var/run").symlink_to("../run")
+    options = ControlOptions(adopt=True, host_root=str(tmp_path))
+    anyio.run(log_dependents, options)
+    unit.assert_nobody_waits()
+    unit.invocation.touch()
+    with ThreadPoolExecutor(1) as pool:
+        served = pool.submit(unit.serve, *[NO_NETWORKS] * 3)
+        anyio.run(log_dependents, options)
+        served.result()
+
+
+def test_a_command_may_start_a_stopped_docker(unit):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(unit.serve, NO_NETWORKS)
+        assert Docker(unit.path, may_start=True).get("/networks", list[str]) == []
+
+
+@pytest.mark.parametrize(
+    ("status", "content", "said"),
+    [
+        (500, b'{"message": "no\\n way"}', "^no way$"),
+        (403, b"denied by a plugin", "^denied by a plugin$"),
+        (502, b"", "^HTTP status 502$"),
+        (200, b"[7]", "^cannot read the response to /networks: Expected `str`"),
+    ],
+)
+def test_an_error_has_the_runtimes_words(unit, status, content, said):
+    response = b"HTTP/1.1 %d \r\nContent-Length: %d\r\n\r\n%s" % (status, len(content), content)
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(unit.serve, response)
+        with pytest.raises(EngineError, match=said):
+            Docker(unit.path, may_start=True).get("/networks", list[str])
 
 
 def test_requests_share_one_connection_for_each_run_of_docker(unit):

@@ -25,7 +25,7 @@ from weftnet.cli import client
 from weftnet.cli.container.installation import HOST, REMOVE, RETIRED
 from weftnet.cli.launch.child import Child
 from weftnet.cli.terminal import notify
-from weftnet.containers.runtimes.api_client import request
+from weftnet.containers.runtimes.api_client import Docker
 from weftnet.containers.runtimes.names import DOCKER_SOCKET
 from weftnet.options.common import DEFAULT_HTTP_ADDR
 
@@ -68,7 +68,7 @@ async def _watch(node: Child | None, scope: anyio.CancelScope) -> None:
 def _outlive_containers() -> None:
     """If dockerd is shutting down, wait for the end of the driver's endpoints."""
     with suppress(WeftError):  # its API ends before it stops the containers
-        request(DOCKER_SOCKET, "GET", "/_ping", timeout_s=_PING_S)
+        Docker(DOCKER_SOCKET, timeout_s=_PING_S).send("GET", "/_ping")
         return
     notify("Docker is stopping; the node stops after the containers on its networks")
     before: list[str] = []

@@ -27,7 +27,7 @@ from weftnet.containers.liveness.core import Observation, Rule, State
 from weftnet.containers.liveness.service import Liveness, Source, Subscriber
 from weftnet.containers.liveness.sources import inspect
 from weftnet.containers.records import Key
-from weftnet.containers.runtimes.docker import NoResponseError
+from weftnet.containers.runtimes.api_client import NoResponseError
 from weftnet.containers.runtimes.events import Connected, Event, Notice, Receiver
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.host.files import HostFiles

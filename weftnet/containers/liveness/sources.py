@@ -27,7 +27,8 @@ from weftnet.containers.liveness.core import Observation, Rule, State
 from weftnet.containers.liveness.service import Source
 from weftnet.containers.records import Key, has_link
 from weftnet.containers.registry import AttachmentRegistry
-from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
+from weftnet.containers.runtimes.api_client import EngineError, NoResponseError
+from weftnet.containers.runtimes.docker import inspect_by_socket
 from weftnet.containers.runtimes.names import DOCKER_SOCKET, PODMAN_SOCKET, cri_sockets
 from weftnet.host.files import HostFiles
 from weftnet.linux.boot import boot_id
@@ -168,7 +169,7 @@ def _locate(sockets: Iterable[Path], ident: str) -> tuple[State, Path | None]:
         for socket in filter(exists, sockets if RUNTIME_ID.fullmatch(ident) else ()):
             if (state := inspect(socket, ident).state) is not State.GONE:
                 return state, socket
-    except (NoResponseError, InspectError, OSError):
+    except (NoResponseError, EngineError, OSError):
         state = State.UNKNOWN  # the container may belong to this runtime
     return state, None
 
@@ -179,7 +180,7 @@ def inspect(socket: Path, ident: str) -> Observation:
         return Observation(State.GONE)
     state = found.get("State")
     if not isinstance(state, dict):
-        raise InspectError("the container's description has no state")
+        raise EngineError("the container's description has no state")
     pid = state.get("Pid")
     pid = max(pid, 0) if isinstance(pid, int) else 0
     name = str(found.get("Name") or "").lstrip("/")

@@ -1,9 +1,12 @@
-"""The node's connections to a container runtime, which must not start a Docker that was stopped.
+"""The one client of Docker's API, which podman serves too.
 
-After ``systemctl stop docker``, ``docker.socket`` still listens, and a connection starts the daemon
-again. So does one while the daemon stops its containers: it accepts none by then, and systemd finds
-the connection waiting. Therefore systemd is asked before each new connection. The stop may begin
-right after its response, so connections are reused: a request on an open one starts nothing.
+A path without a version means the newest version that the server knows.
+
+A node must not start a Docker that was stopped. After ``systemctl stop docker``, ``docker.socket``
+still listens, and a connection starts the daemon again. So does one while the daemon stops its
+containers: it accepts none by then, and systemd finds the connection waiting. Therefore systemd is
+asked before each new connection. The stop may begin right after its response, so connections are
+reused: a request on an open one starts nothing.
 
 Requests to podman are exempt, since its API service is meant to start on demand, and to end when it
 has no connection.
@@ -18,21 +21,24 @@ import os
 import subprocess
 import time
 from collections import deque
-from collections.abc import Mapping
 from contextlib import suppress
+from http import HTTPStatus
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar, get_origin
 
-import anyio
-from anyio.abc import SocketStream
+import msgspec
 
 from weftnet.base import http_request
-from weftnet.base.http_request import Connection, Response, ServerDownError
+from weftnet.base.errors import WeftError
+from weftnet.base.http_request import Connection, RequestError, Response, ServerDownError
 from weftnet.base.node_container import in_container
-from weftnet.base.threads import run_in_thread
 
+_T = TypeVar("_T")
+
+TIMEOUT_S: Final = 10.0
+_MESSAGE_LEN_MAX: Final = 300
 #: Time in which systemd notices that a daemon has ended.
-_SETTLE_S: Final = 1.0
+SETTLE_S: Final = 1.0
 _ASK_S: Final = 5.0
 _UNIT_DIRECTORIES: Final = ("etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system")
 _IDLE_MAX: Final = 4
@@ -41,7 +47,19 @@ _IDLE_MAX: Final = 4
 _stopping_until: dict[str, float] = {}
 
 
-class StoppedError(ServerDownError):
+class EngineError(WeftError):
+    """A request that a runtime refused, in its own words, or whose response cannot be read."""
+
+
+class NoResponseError(WeftError):
+    """A runtime that does not respond; the message is a phrase for a longer one."""
+
+
+class DownError(NoResponseError):
+    """A runtime whose socket is missing, closed, or ``denied`` to this user."""
+
+
+class StoppedError(DownError):
     """A runtime that systemd has stopped, or is stopping."""
 
 
@@ -71,11 +89,6 @@ class Activation:
         if self.is_dormant() or self._is_deactivating() or self.is_dormant():
             raise StoppedError("Docker is stopped")
 
-    async def settle(self) -> None:
-        """Wait after the end of a stream, until :meth:`is_dormant` knows of a daemon's end."""
-        if self.has_socket_unit():
-            await anyio.sleep(_SETTLE_S)
-
     def _is_deactivating(self) -> bool:
         """Ask systemd, since no file shows a stop in progress; False in a pod, which cannot ask."""
         if not (self._root == Path("/") or in_container()) or not self.has_socket_unit():
@@ -91,7 +104,7 @@ class Activation:
         except (OSError, subprocess.TimeoutExpired):
             return False
         if is_stopping := done.stdout.strip() == b"deactivating":
-            _stopping_until[self.name] = time.monotonic() + _SETTLE_S / 2
+            _stopping_until[self.name] = time.monotonic() + SETTLE_S / 2
         return is_stopping
 
     def has_socket_unit(self) -> bool:
@@ -102,40 +115,86 @@ class Activation:
         )
 
 
-async def open_stream(socket: Path) -> SocketStream:
-    """Open a connection for a runtime's events. Raises StoppedError or OSError."""
-    await run_in_thread(Activation(socket).require_running, abandon_on_cancel=True)
-    return await anyio.connect_unix(socket)
+class Docker:
+    """The Docker or podman at ``socket``. The methods block, and any thread may call them.
 
+    ``may_start``: a user asks, so systemd may start a stopped Docker, as it does for the command
+    ``docker``. ``timeout_s`` limits each step of a request.
 
-def request(
-    socket: Path,
-    method: str,
-    target: str,
-    *,
-    headers: Mapping[str, str] | None = None,
-    content: str = "",
-    timeout_s: float,
-) -> Response:
-    """Send a request like :func:`weftnet.base.http_request.request`, from any thread.
-
-    Raises StoppedError for a Docker that systemd has stopped, or is stopping.
+    Methods raise:
+        NoResponseError: the connection failed, or the response is late or not HTTP.
+        EngineError: the runtime refused, or its response cannot be decoded.
     """
-    activation = Activation(socket)
-    if activation.name == "podman" or not activation.has_socket_unit():
-        return http_request.request(
-            socket, method, target, headers=headers, content=content, timeout_s=timeout_s
-        )
-    idle = _idle_connections(socket)
-    if (connection := _take(idle)) is None:
-        activation.require_running()
-        connection = Connection(socket)
-    response = connection.request(method, target, headers or {}, content, timeout_s)
-    if len(idle) < _IDLE_MAX:
-        idle.append(connection)
-    else:
-        connection.close()
-    return response
+
+    def __init__(
+        self, socket: Path, *, may_start: bool = False, timeout_s: float = TIMEOUT_S
+    ) -> None:
+        self.socket = socket
+        self._may_start = may_start
+        self._timeout_s = timeout_s
+
+    def get(self, path: str, kind: type[_T]) -> _T | None:
+        """Request an object of this type; return None if the runtime does not have it."""
+        response = self._request("GET", path, {}, "")
+        if response.status == HTTPStatus.NOT_FOUND:
+            return None
+        if _checked(response).strip() == b"null" and get_origin(kind) is list:
+            return None  # Go encodes an empty list so
+        try:
+            return msgspec.json.decode(response.text, type=kind)
+        except (msgspec.DecodeError, RecursionError) as err:
+            raise EngineError(f"cannot read the response to {response.path}: {err}") from err
+
+    def send(self, method: str, path: str, body: object = None) -> None:
+        """Request a change. A ``body`` of bytes is a tar archive, and any other is sent as JSON."""
+        if isinstance(body, bytes):
+            content, kind = body, "x-tar"
+        else:
+            content, kind = b"" if body is None else msgspec.json.encode(body), "json"
+        _checked(self._request(method, path, {"Content-Type": f"application/{kind}"}, content))
+
+    def _request(
+        self, method: str, path: str, headers: dict[str, str], content: str | bytes
+    ) -> Response:
+        socket, timeout_s = self.socket, self._timeout_s
+        activation = Activation(socket)
+        try:
+            if self._may_start or activation.name == "podman" or not activation.has_socket_unit():
+                return http_request.request(
+                    socket, method, path, headers=headers, content=content, timeout_s=timeout_s
+                )
+            idle = _idle_connections(socket)
+            if (connection := _take(idle)) is None:
+                activation.require_running()
+                connection = Connection(socket)
+            response = connection.request(method, path, headers, content, timeout_s)
+        except ServerDownError as err:
+            error = DownError("permission denied" if err.denied else "not responding")
+            error.denied = err.denied
+            raise error from err
+        except RequestError as err:
+            raise NoResponseError(str(err)) from err
+        if len(idle) < _IDLE_MAX:
+            idle.append(connection)
+        else:
+            connection.close()
+        return response
+
+
+def _checked(response: Response) -> bytes:
+    """Return the content of a successful response; otherwise raise the runtime's error."""
+    # 304 means that the change was not needed, as for the start of a running container
+    if response.is_success or response.status == HTTPStatus.NOT_MODIFIED:
+        return response.content
+    message: object = response.text
+    with suppress(msgspec.DecodeError, RecursionError, KeyError):
+        message = msgspec.json.decode(response.text, type=dict[str, object])["message"]
+    raise EngineError(one_line(str(message)) or f"HTTP status {response.status}")
+
+
+def one_line(text: str) -> str:
+    """Return a runtime's message as one short line."""
+    return " ".join(text.split())[:_MESSAGE_LEN_MAX]
 
 
 @functools.cache

@@ -16,7 +16,8 @@ import msgspec
 from msgspec import inspect
 
 from weftnet.base.ip import Interface
-from weftnet.containers.runtimes.docker import InspectError, NoResponseError, inspect_by_socket
+from weftnet.containers.runtimes.api_client import EngineError, NoResponseError
+from weftnet.containers.runtimes.docker import inspect_by_socket
 
 LABEL: Final = "weftnet.names"
 _COMPOSE: Final = "com.docker.compose."
@@ -206,7 +207,7 @@ def fetch_hostnames(sockets: Iterable[Path], ident: str) -> tuple[str, ...]:
     for socket in filter(Path.exists, sockets):
         try:
             found = inspect_by_socket(socket, ident)
-        except (NoResponseError, InspectError):
+        except (NoResponseError, EngineError):
             continue
         if found is not None:
             return hostnames(found)
@@ -239,7 +240,7 @@ def runtime_paths(found: Mapping[str, Any], socket: Path | None) -> dict[str, st
     same: its service ends when idle, while its containers go on.
     """
     if socket is not None:
-        with suppress(NoResponseError, InspectError):
+        with suppress(NoResponseError, EngineError):
             found = inspect_by_socket(socket, str(found["Id"]), _LIBPOD, may_start=True) or found
     if found.get("PidFile") and found.get("StaticDir"):
         return {"pid_file": str(found["PidFile"]), "directory": str(found["StaticDir"])}

@@ -1,8 +1,6 @@
 """Inspection of a Docker or podman container, through a Unix socket or by the command ``podman``.
 
-Podman serves Docker's API, too. A request path without a version means the newest version
-that the server knows. So one request suits every release of both; the fields that are read here
-have never changed.
+One request suits every release of both: the fields that are read here have never changed.
 
 Source of truth: Docker Engine API, "Inspect a container"; podman-container-exists(1) for the exit
 codes.
@@ -14,33 +12,24 @@ import json
 import os
 import pwd
 import subprocess
-from collections.abc import Callable, Mapping
-from http import HTTPStatus
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
 import msgspec
 
-from weftnet.base.errors import WeftError
+from weftnet.containers.runtimes.api_client import (
+    TIMEOUT_S,
+    Docker,
+    EngineError,
+    NoResponseError,
+    one_line,
+)
 
-_TIMEOUT_S: Final = 10.0
 #: podman's exit codes: 125 for a command that failed, and 1 if ``container exists`` finds none.
 _FAILED: Final = 125
 _UNKNOWN: Final = 1
-_MESSAGE_LEN_MAX: Final = 300
-
-
-class NoResponseError(WeftError):
-    """A runtime that does not respond; the message is a phrase for a longer one."""
-
-
-class SocketDeniedError(NoResponseError):
-    """A runtime's socket that this user may not open."""
-
-
-class InspectError(WeftError):
-    """A runtime's error on inspecting a container; the message is the runtime's own."""
 
 
 class User(msgspec.Struct, frozen=True):
@@ -73,36 +62,11 @@ def inspect_by_socket(
 ) -> dict[str, Any] | None:
     """Inspect a container; return None if the runtime at ``socket`` does not know the container.
 
-    ``prefix`` comes before the request's path, and chooses another API. ``may_start``: a user
-    asks, so systemd may start a stopped Docker, as it does for the command ``docker``.
-
-    Raises:
-        NoResponseError: the connection fails, or the response is not HTTP.
-        InspectError: the response is neither a container nor "there is no such container".
+    ``prefix`` comes before the request's path, and chooses another API. For ``may_start`` and the
+    errors, see :class:`Docker`.
     """
-    # imported late: hosts without a runtime save its memory
-    from weftnet.base.http_request import RequestError, Response, request
-
-    send: Callable[..., Response] = request
-    if not may_start:  # commands do without this module, which imports anyio
-        from weftnet.containers.runtimes import api_client
-
-        send = api_client.request
-
     target = f"{prefix}/containers/{quote(name)}/json"
-    try:
-        response = send(socket, "GET", target, timeout_s=_TIMEOUT_S)
-    except RequestError as err:
-        if err.denied:
-            raise SocketDeniedError("permission denied") from err
-        raise NoResponseError("not responding") from err
-    if response.status == HTTPStatus.NOT_FOUND:
-        return None
-    found = _object(response.text)
-    if response.status == HTTPStatus.OK and found is not None:
-        return found
-    message = response.text if found is None else str(found.get("message", response.text))
-    raise InspectError(_one_line(message) or f"HTTP status {response.status}")
+    return Docker(socket, may_start=may_start).get(target, dict[str, Any])
 
 
 def inspect_by_podman(podman: str, name: str, user: User | None = None) -> dict[str, Any] | None:
@@ -112,7 +76,7 @@ def inspect_by_podman(podman: str, name: str, user: User | None = None) -> dict[
 
     Raises:
         NoResponseError: the command cannot be run, takes too long, or fails for every request.
-        InspectError: podman has failed for this container.
+        EngineError: podman has failed for this container.
     """
     done = _run(user, podman, "inspect", "--type", "container", "--format", "json", name)
     if done.returncode == 0 and (found := _object(done.stdout)) is not None:
@@ -123,11 +87,11 @@ def inspect_by_podman(podman: str, name: str, user: User | None = None) -> dict[
     ):
         return None
     lines = done.stderr.strip().splitlines()
-    message = _one_line(lines[-1] if lines else f"exit status {done.returncode}")
+    message = one_line(lines[-1] if lines else f"exit status {done.returncode}")
     if _run(user, podman, "ps", "--quiet").returncode != 0:
         # podman lacks a part that all of its commands need, so it can have no containers
         raise NoResponseError(message)
-    raise InspectError(message)
+    raise EngineError(message)
 
 
 def _run(user: User | None, *argv: str) -> subprocess.CompletedProcess[str]:
@@ -149,11 +113,11 @@ def _run(user: User | None, *argv: str) -> subprocess.CompletedProcess[str]:
             text=True,
             errors="replace",
             check=False,
-            timeout=_TIMEOUT_S,
+            timeout=TIMEOUT_S,
             **as_user,
         )
     except subprocess.TimeoutExpired as err:
-        raise NoResponseError(f"no response in {_TIMEOUT_S:g} s") from err
+        raise NoResponseError(f"no response in {TIMEOUT_S:g} s") from err
     except OSError as err:
         raise NoResponseError(err.strerror or str(err)) from err
 
@@ -166,7 +130,3 @@ def _object(text: str) -> dict[str, Any] | None:
     if isinstance(found, list) and len(found) == 1:
         found = found[0]
     return found if isinstance(found, dict) else None
-
-
-def _one_line(text: str) -> str:
-    return " ".join(text.split())[:_MESSAGE_LEN_MAX]

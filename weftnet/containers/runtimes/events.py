@@ -21,12 +21,15 @@ from typing import Final
 import anyio
 import httptools
 import msgspec
+from anyio.abc import SocketStream
 
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
+from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
-from weftnet.containers.runtimes.api_client import Activation, open_stream
+from weftnet.containers.runtimes.api_client import SETTLE_S, Activation
 from weftnet.containers.runtimes.path_watch import PathWatch
 
 log = logging.getLogger(__name__)
@@ -134,6 +137,12 @@ class EventDecoder:
         self.ended = True
 
 
+async def open_stream(socket: Path) -> SocketStream:
+    """Open a connection for a runtime's events. Raises StoppedError or OSError."""
+    await run_in_thread(Activation(socket).require_running, abandon_on_cancel=True)
+    return await anyio.connect_unix(socket)
+
+
 class _Stream:
     """The subscribers of one socket, and the task that follows it until ``scope`` is cancelled."""
 
@@ -144,9 +153,13 @@ class _Stream:
         self._socket = socket
 
     async def run(self, scope: anyio.CancelScope) -> None:
+        with scope:
+            await keep_running(f"follow the events of {self._socket}", self._reconnect)
+
+    async def _reconnect(self) -> None:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         activation = Activation(self._socket)
-        with scope, closing(PathWatch()) as watch:
+        with closing(PathWatch()) as watch:
             while True:
                 watch.watch([self._socket, *activation.paths])
                 delay_s = None
@@ -155,7 +168,8 @@ class _Stream:
                     await self._follow()
                     if anyio.current_time() - began > _STABLE_S:
                         backoff.reset()
-                    await activation.settle()
+                    if activation.has_socket_unit():  # until systemd knows of the daemon's end
+                        await anyio.sleep(SETTLE_S)
                     delay_s = backoff.next_delay()
                 with anyio.move_on_after(delay_s):
                     await watch.wait()

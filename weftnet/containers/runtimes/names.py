@@ -19,15 +19,9 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
+from weftnet.containers.runtimes.api_client import EngineError, NoResponseError
 from weftnet.containers.runtimes.description import hostnames
-from weftnet.containers.runtimes.docker import (
-    InspectError,
-    NoResponseError,
-    SocketDeniedError,
-    User,
-    inspect_by_podman,
-    inspect_by_socket,
-)
+from weftnet.containers.runtimes.docker import User, inspect_by_podman, inspect_by_socket
 from weftnet.linux.interface_names import check_container_id
 
 NAMED: Final = Path("/var/run/netns")
@@ -89,10 +83,10 @@ class _Search(msgspec.Struct):
             found = inspect()
         except NoResponseError as err:
             self.asked.append(f"{who} ({err})")
-            if isinstance(err, SocketDeniedError):
+            if err.denied:
                 self.denied = who
             return None
-        except InspectError as err:
+        except EngineError as err:
             self.errors.append(f'{who} says "{err}"')
             return None
         self.asked.append(who)
@@ -245,7 +239,7 @@ def cri_sockets(
 def _docker_netns(ident: str) -> str:
     try:
         found = inspect_by_socket(DOCKER_SOCKET, ident) if _exists(DOCKER_SOCKET) else None
-    except (NoResponseError, InspectError):
+    except (NoResponseError, EngineError):
         return ""
     return "" if found is None else _container(found).netns
 
