@@ -88,10 +88,7 @@ class CniNetworks:
             self._found += dict.fromkeys(self._attached(records))
         if stored is None:
             stored = " ".join(sorted({one.name for one, _ in self._found} - {DEFAULT_NETWORK}))
-            try:
-                self._state.set_setting(_INHERITED, stored)
-            except ConfigError as err:  # a node starts with a full disk, too
-                log.warning("inherited CNI networks not stored", extra=kv(err=err))
+            self._state.set_or_defer(_INHERITED, stored)
         self._inherited = set(stored.split())
 
     async def announce_inherited(self) -> None:

@@ -41,7 +41,7 @@ from weftnet.cni.config import (
 from weftnet.cni.environment import parse_environment
 from weftnet.cni.ipams import DelegateError
 from weftnet.cni.orphans import Orphans
-from weftnet.cni.pending_releases import PendingRelease, PendingReleases
+from weftnet.cni.pending_releases import PendingRelease, PendingReleases, file_name
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.readiness import LastReady, Readiness
 from weftnet.cni.request import (
@@ -54,6 +54,7 @@ from weftnet.linux.errors import (
     InterfaceExistsError,
     NetnsError,
     NetnsGoneError,
+    lacks_resources,
 )
 from weftnet.state.store import StateWriteError
 
@@ -183,7 +184,7 @@ class Dispatcher:
                     if command in _PER_ATTACHMENT:
                         await held.enter_async_context(self._locks.hold(call.container_id))
                         if command != "DEL":
-                            await self._release_first(call.container_id)
+                            await self._release_first(call.container_id, request)
                     if command == "STATUS":
                         self._require_ready(call)
                     result = await _run(plugin, call)
@@ -241,10 +242,16 @@ class Dispatcher:
             extra=kv(container=call.container_id, ifname=call.ifname, err=error),
         )
 
-    async def _release_first(self, container_id: str) -> None:
-        """Run the pending releases of a container, before it gets a new address."""
+    async def _release_first(self, container_id: str, request: Request) -> None:
+        """Run the pending releases of a container, before it gets a new address.
+
+        Raises:
+            CniError: the release of this ADD's interface stays pending, and would undo the ADD.
+        """
+        is_add = request.variables["CNI_COMMAND"] == "ADD"
         for entry in await self._pending.of_container(container_id):
-            await self._release(entry)
+            if not await self._release(entry) and is_add and entry.path.name == file_name(request):
+                raise CniError(Code.TRY_AGAIN, "an earlier DEL of this interface is still pending")
 
     async def drain(self) -> int:
         """Run the pending releases; return the number of those that remain pending."""
@@ -270,7 +277,11 @@ class Dispatcher:
                 log.warning("release failed, will retry", extra=details)
                 return False
             log.warning("release dropped, its request is invalid", extra=details)
-        await self._pending.done(entry)
+        try:
+            await self._pending.done(entry)
+        except OSError as err:
+            log.warning("release stays pending", extra=kv(file=entry.path.name, err=err))
+            return False
         return True
 
 
@@ -337,6 +348,8 @@ def translate(error: WeftError) -> CniError:
         case ClaimConflictError():
             code = Code.ADDRESS_IN_USE
         case AllocationError() | NftError():
+            code = Code.TRY_AGAIN
+        case _ if lacks_resources(error):
             code = Code.TRY_AGAIN
     return CniError(code, str(error))
 

@@ -25,6 +25,7 @@ from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.result import Result, decode
 from weftnet.host.files import HostFiles
 from weftnet.ipam.mapping import AddressMapping
+from weftnet.linux.errors import NO_TASK
 
 if TYPE_CHECKING:
     from weftnet.ipam.service import IpamService
@@ -170,6 +171,8 @@ async def _start(argv: list[str], environment: dict[str, str]) -> anyio.abc.Proc
                 cwd="/",
             )
         except OSError as err:
+            if err.errno == errno.EAGAIN:
+                raise CniError(Code.TRY_AGAIN, f"cannot run {argv[-1]}", NO_TASK) from err
             if err.errno != errno.ETXTBSY or not left:
                 reason = err.strerror or str(err)
                 raise CniError(Code.GENERAL, f"cannot run {argv[-1]}", reason) from err

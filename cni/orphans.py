@@ -63,9 +63,6 @@ class Orphans:
     """The stored DELs below the directory ``state``, each with a watch under its file's name.
 
     ``is_busy`` returns whether a call for a container is in progress.
-
-    Raises:
-        OSError: a directory cannot be created or read.
     """
 
     def __init__(
@@ -79,7 +76,8 @@ class Orphans:
         self.pending = state / "pending-del"
         self._calls, self._pods = state / "cni-calls", state / PODS_DIRECTORY
         for directory in (self.pending, self._calls, self._pods):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with suppress(OSError):  # each writer tries again
+                directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._files = files
         self._is_busy = is_busy
         #: File → path of the namespace, its device and inode, and the start of its process.
@@ -89,7 +87,7 @@ class Orphans:
                 variables = decode_request(path.read_bytes()[:REQUEST_LEN_MAX]).variables
                 start = variables.get(_START, "")
                 self._netns[path.name] = variables["CNI_NETNS"], variables[_IDENT], start
-            except (RemoteProtocolError, KeyError) as err:
+            except (OSError, RemoteProtocolError, KeyError) as err:
                 log.error(
                     "file ignored, it does not hold a CNI call", extra=kv(file=path.name, err=err)
                 )
@@ -157,6 +155,7 @@ class Orphans:
         if self._is_busy(stored.name.partition("@")[0]):
             return False  # the DEL would run after an ADD that is in progress, and undo it
         try:
+            self.pending.mkdir(mode=0o700, exist_ok=True)
             stored.replace(self.pending / stored.name)
         except OSError as err:
             if os.path.lexists(stored) or not isinstance(err, FileNotFoundError):
@@ -168,8 +167,7 @@ class Orphans:
 class CniAddresses:
     """The :class:`weftnet.containers.allocations.OtherIpams` of CNI, with their ``records``.
 
-    Raises:
-        ConfigError: the records in ``directory``, that of the node's state, cannot be read.
+    ``directory`` is that of the node's state.
     """
 
     def __init__(self, directory: Path, state: StateStore, files: HostFiles) -> None:
@@ -198,8 +196,7 @@ class CniAddresses:
     async def release_earlier_boots(self, addresses: IpamService | None) -> None:
         """Release the addresses that other plugins' containers had before a reboot.
 
-        Raises:
-            ConfigError: the state file cannot be read or written.
+        What the disk refuses is left to :class:`Orphans`, which watches the same containers.
         """
         await run_in_thread(self._release_standalone)
         stored = await run_in_thread(self._state.setting, _BOOT_SETTING)
@@ -214,11 +211,8 @@ class CniAddresses:
                 except (OSError, WeftError) as err:
                     fields = kv(file=f"{record.key}.ipam", err=err)
                     log.warning("cannot release address", extra=fields)
-        if stored != boot_id():
-            await run_in_thread(self._store_boot)
-
-    def _store_boot(self) -> None:
-        self._state.set_setting(_BOOT_SETTING, boot_id())
+        # a deferred ID is stored with the first allocation, so no address of this boot seems older
+        await run_in_thread(self._state.set_or_defer, _BOOT_SETTING, boot_id())
 
     def _release_standalone(self) -> None:
         """Release other plugins' ``weft-host-local`` addresses of earlier boots."""
@@ -230,7 +224,8 @@ class CniAddresses:
         failed = self._release_all(directories)
         for record in gone:
             if (record.container, record.ifname) not in failed:
-                self.records.lent.remove(record.key)
+                with suppress(OSError):  # the next start finds the record again
+                    self.records.lent.remove(record.key)
 
     def _release_all(self, directories: dict[Path, set[Key]]) -> set[Key]:
         """Release the addresses of all keys; return the keys for which that failed."""

@@ -23,7 +23,6 @@ from typing import Final, Generic, TypeVar
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 
 _LEN_MAX: Final = 1 << 20
@@ -87,25 +86,20 @@ _Record = TypeVar("_Record", ExposeRecord, IpamRecord, LentRecord)
 
 
 class Records(Generic[_Record]):
-    """Records of one kind. Methods may be called from any thread.
-
-    Raises:
-        OSError: the directory cannot be created or read.
-    """
+    """Records of one kind. Methods may be called from any thread."""
 
     def __init__(self, directory: Path, suffix: str, kind: type[_Record]) -> None:
         self._directory = directory
         self._suffix = suffix
         self._lock = threading.Lock()
         self._known: dict[str, _Record] = {}
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         decoder: msgspec.json.Decoder[_Record] = msgspec.json.Decoder(kind)
         for path in directory.glob(f"[!.]*{suffix}"):
             try:
                 if path.stat().st_size > _LEN_MAX:
                     raise ValueError("too long")
                 record = decoder.decode(path.read_bytes())
-            except (ValueError, msgspec.DecodeError) as err:
+            except (OSError, ValueError, msgspec.DecodeError) as err:
                 log.error(
                     "file ignored, it does not hold an address record",
                     extra=kv(file=path.name, err=err),
@@ -137,6 +131,8 @@ class Records(Generic[_Record]):
         path = self._path(record.key)
         fresh = f"{path}.new"
         body = msgspec.json.encode(record)
+        if not self._known:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         try:
             fd = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             try:
@@ -194,16 +190,10 @@ class AddressRecords:
     """The records of all kinds: of bridges' addresses, of Weave's IPAM, and of host-local.
 
     ``state`` is the directory of the node's state; they are in its directory ``cni``.
-
-    Raises:
-        ConfigError: the directory cannot be created or read.
     """
 
     def __init__(self, state: Path) -> None:
         directory = state / "cni"
-        try:
-            self.exposed = Records(directory, ".expose", ExposeRecord)
-            self.given = IpamRecords(directory)
-            self.lent = Records(directory, ".lent", LentRecord)
-        except OSError as err:
-            raise ConfigError(f"--db-prefix: cannot use {state}: {err.strerror}") from err
+        self.exposed = Records(directory, ".expose", ExposeRecord)
+        self.given = IpamRecords(directory)
+        self.lent = Records(directory, ".lent", LentRecord)

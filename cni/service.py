@@ -33,6 +33,7 @@ from weftnet.base.errors import (
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
@@ -75,6 +76,8 @@ _BACKLOG: Final = 1024
 _ACCEPT_PAUSE_S: Final = 1.0
 _RETRY_FIRST_S: Final = 5.0
 _RETRY_MAX_S: Final = 60.0
+#: The longest time for which pending releases delay the start of the node.
+_FIRST_DRAIN_S: Final = 5.0
 
 #: The time limit for a whole request, which a stub has ready when it connects.
 _REQUEST_TIMEOUT_S: Final = 10
@@ -118,8 +121,7 @@ class CniService:
     their resolver settings. For ``admission`` and ``precondition`` see :class:`Dispatcher`, for
     ``naming`` and ``addressing`` :class:`WeaveNet`.
 
-    Raises:
-        ConfigError: the directories or the socket cannot be created.
+    While the socket cannot be created, the warning ``task-failing`` says why.
     """
 
     def __init__(
@@ -141,54 +143,54 @@ class CniService:
         self._named = named
         for_cni, for_podman = (None, None) if named is None else (named.cni, named.podman)
         self._held = ExitStack()
-        with self._held:
-            files, locks = attachments.host.files, KeyedLocks()
-            pods = sandboxes(partial(query_sandboxes, files.path))
-            try:
-                orphans = Orphans(settings.state, liveness, files, pods, locks.is_held)
-            except OSError as err:
-                raise ConfigError(
-                    f"--db-prefix: cannot use {settings.state}: {err.strerror}"
-                ) from err
-            pending = orphans.pending
-            self._pending = PendingReleases(pending)
-            local = HostLocal(files)
-            addresses = attachments.allocations.allocator
-            weave = None
-            if addresses is not None:
-                weave = WeaveIpam(addresses, records.given, attachments.registry.has_ident)
-            ipams = Ipams(weave, local, files)
-            bridges = Bridges(attachments.host.netlink, attachments.host.run)
-            gateways = Gateways(bridges, addresses, ipams, records.exposed, host, dns)
-            parts = (attachments, ipams, gateways, bridges, host.addresses.own, readiness, mtu, dns)
-            podman = PodmanNet(*parts, naming, named=for_cni)
-            podman.networks = for_podman
-            plugins: dict[str, Plugin] = {
-                "weave-net": WeaveNet(*parts, naming, addressing, settings.networks, for_cni),
-                DRIVER: podman,
-                "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
-            }
-            if weave is not None:
-                plugins["weave-ipam"] = weave
-            self._dispatcher = Dispatcher(
-                plugins,
-                self._pending,
-                LastReady(settings.socket),
-                readiness,
-                orphans,
-                locks,
-                admission,
-                precondition=precondition,
-            )
-            self._front = NetavarkFront(
-                self._dispatcher, addresses, host.addresses.own, pending, for_podman
-            )
-            listener = listen_unix(settings.socket, 0o600, "--control-socket", "control")
+        files, locks = attachments.host.files, KeyedLocks()
+        pods = sandboxes(partial(query_sandboxes, files.path))
+        orphans = Orphans(settings.state, liveness, files, pods, locks.is_held)
+        pending = orphans.pending
+        self._pending = PendingReleases(pending)
+        local = HostLocal(files)
+        addresses = attachments.allocations.allocator
+        weave = None
+        if addresses is not None:
+            weave = WeaveIpam(addresses, records.given, attachments.registry.has_ident)
+        ipams = Ipams(weave, local, files)
+        bridges = Bridges(attachments.host.netlink, attachments.host.run)
+        gateways = Gateways(bridges, addresses, ipams, records.exposed, host, dns)
+        parts = (attachments, ipams, gateways, bridges, host.addresses.own, readiness, mtu, dns)
+        podman = PodmanNet(*parts, naming, named=for_cni)
+        podman.networks = for_podman
+        plugins: dict[str, Plugin] = {
+            "weave-net": WeaveNet(*parts, naming, addressing, settings.networks, for_cni),
+            DRIVER: podman,
+            "weft-host-local": StandaloneHostLocal(local, records.lent, weave),
+        }
+        if weave is not None:
+            plugins["weave-ipam"] = weave
+        self._dispatcher = Dispatcher(
+            plugins,
+            self._pending,
+            LastReady(settings.socket),
+            readiness,
+            orphans,
+            locks,
+            admission,
+            precondition=precondition,
+        )
+        self._front = NetavarkFront(
+            self._dispatcher, addresses, host.addresses.own, pending, for_podman
+        )
+        self._path = settings.socket
+        self._socket: socket.socket | None = None
+        with suppress(ConfigError):  # run() tries again
+            self._listen()
+
+    def _listen(self) -> socket.socket:
+        if self._socket is None:
+            listener = listen_unix(self._path, 0o600, "--control-socket", "control")
             self._held.callback(listener.remove)
-            self._held.callback(listener.socket.close)
-            listener.socket.listen(_BACKLOG)  # all pods of a node may start at the same time
-            self._socket = listener.socket
-            self._held = self._held.pop_all()
+            self._socket = self._held.enter_context(listener.socket)
+            self._socket.listen(_BACKLOG)  # all pods of a node may start at the same time
+        return self._socket
 
     def close(self) -> None:
         """Close and remove the socket; attachments stay."""
@@ -196,26 +198,29 @@ class CniService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; try the pending releases before the first call."""
+        async with anyio.create_task_group() as tasks:
+            drained = anyio.Event()
+            tasks.start_soon(keep_running, "run pending releases", partial(self._drain, drained))
+            with anyio.move_on_after(_FIRST_DRAIN_S):
+                await drained.wait()
+            if self._named is not None:
+                await tasks.start(self._named.run)
+            server = CniServer(self._front)
+            tasks.start_soon(keep_running, "serve CNI calls", lambda: server.serve(self._listen()))
+            task_status.started()
+
+    async def _drain(self, drained: anyio.Event) -> None:
+        backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         with closing(PathWatch()) as watch:
             watch.watch_arrivals(self._pending.directory)
-            left = await self._dispatcher.drain()
-            async with anyio.create_task_group() as tasks:
-                if self._named is not None:
-                    await tasks.start(self._named.run)
-                tasks.start_soon(CniServer(self._front).serve, self._socket)
-                task_status.started()
-                await self._retry_pending(watch, left)
-
-    async def _retry_pending(self, watch: PathWatch, left: int) -> None:
-        backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
-        while True:
-            with anyio.move_on_after(backoff.next_delay() if left else None):
-                await watch.wait()
-            left = await self._dispatcher.drain()
-            if left:
-                log.warning("releases failed, will retry", extra=kv(count=left))
-            else:
-                backoff.reset()
+            while True:
+                if left := await self._dispatcher.drain():
+                    log.warning("releases failed, will retry", extra=kv(count=left))
+                else:
+                    backoff.reset()
+                drained.set()
+                with anyio.move_on_after(backoff.next_delay() if left else None):
+                    await watch.wait()
 
 
 class CniServer:

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.cni.codes import invalid
@@ -45,7 +46,6 @@ _CONFIGURATIONS: Final = (
 _VARIABLES: Final = ("CONTAINERS_CONF", "CONTAINERS_CONF_OVERRIDE")
 #: The setting with this prefix and a network's name is the directory in which its file was seen.
 _SEEN: Final = "podman-network:"
-_RETRY_S: Final = 5.0
 
 
 class _Listing(msgspec.Struct):
@@ -154,26 +154,21 @@ class PodmanNetworks:
                 async with self._lock:
                     await self._reconcile()
             task_status.started()
-            while True:
-                retry_s = None
-                try:
-                    async with self._lock:
-                        await self._reconcile()
-                except WeftError as err:
-                    log.warning("cannot follow podman's networks, will retry", extra=kv(err=err))
-                    retry_s = _RETRY_S
-                await self._wait(retry_s)
+            await keep_running("follow podman's networks", self._follow)
 
-    async def _wait(self, timeout_s: float | None) -> None:
+    async def _follow(self) -> None:
         async def notify() -> None:
             await self._watch.wait()
             self._changed.set()
 
-        async with anyio.create_task_group() as tasks:
-            if self._seen or self._expected:
-                tasks.start_soon(notify)
-            await self._changed.wait(timeout_s)
-            tasks.cancel_scope.cancel()
+        while True:
+            async with self._lock:
+                await self._reconcile()
+            async with anyio.create_task_group() as tasks:
+                if self._seen or self._expected:
+                    tasks.start_soon(notify)
+                await self._changed.wait()
+                tasks.cancel_scope.cancel()
 
     def _paths(self) -> list[Path]:
         directories = []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 from starlette.requests import Request
 
@@ -29,7 +31,8 @@ PAGES = ("/ip/c1", "/attach/c1", "/expose")
     ("error", "statuses"),
     [
         (ConfigError("no\nsuch"), (400, 400, 400)),
-        (StateWriteError("disk full"), (400, 400, 400)),
+        (StateWriteError("disk full"), (503, 503, 503)),
+        (NetlinkError("enter", "/x", "no thread", errno.EAGAIN), (503, 503, 503)),
         (AllocationError("no"), (400, 400, 503)),
         (NotHeldError("no"), (400, 400, 503)),
         (RequestCancelledError("no"), (400, 400, 503)),

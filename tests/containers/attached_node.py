@@ -133,6 +133,11 @@ class Node:
         assert found == Audit(), found
 
 
+def set_writable(state: StateStore, is_writable: bool, /) -> None:
+    """Have SQLite refuse every change, or take changes again."""
+    state.rows(f"PRAGMA query_only = {int(not is_writable)}")
+
+
 @asynccontextmanager
 async def running(
     directory: Path,
@@ -142,6 +147,7 @@ async def running(
     persistent: tuple[tuple[str, str], ...] = (),
     plan: AddressPlan = IPV4_ONLY,
     clock: Callable[[], float] = time.monotonic,
+    writable: bool = True,
 ) -> AsyncIterator[Node]:
     """Start a node on the state file in ``directory``; at the end it stops as if it were killed."""
     with StateStore.open(str(directory / "weft-")) as state, closing(Attacher()) as attacher:
@@ -168,6 +174,8 @@ async def running(
         async with anyio.create_task_group() as tasks:
             if service is not None:
                 await tasks.start(service.run)
+            if not writable:
+                set_writable(state, False)
             await tasks.start(containers.run)
             yield Node(state, containers, service, others.records, host)
             tasks.cancel_scope.cancel()

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import ipaddress
+import threading
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
-from tests.containers.attached_node import Fault
-from tests.containers.wires import Wire, addresses_in, interface, links_here, links_in
+from tests.containers.attached_node import Fault, on_a_host, running
+from tests.containers.wires import Wire, addresses_in, interface, links_here, links_in, new_netns
 from tests.native.namespace import in_new_netns
-from weftnet.base.errors import NetlinkError
+from weftnet.base.errors import NetlinkError, PlatformError
+from weftnet.cni.codes import Code
+from weftnet.cni.dispatch import translate
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.linux import link_requests as req
 from weftnet.linux.link_requests import Route
+from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import Response, RouteSocket
 from weftnet.linux.settings import interfaces as sysctl
 
@@ -103,3 +110,27 @@ def test_a_full_bridge_is_reported() -> None:
     answer = Response(req.join(7, "vethwepl0000000", 2), errno.EXFULL)
     with pytest.raises(NetlinkError, match="vethwepl0000000: the bridge has as many ports as"):
         answer.check()
+
+
+@on_a_host
+@pytest.mark.parametrize("threads", [0, 1, 2])
+async def test_an_attach_without_a_free_thread_leaves_nothing(tmp_path: Path, threads: int) -> None:
+    """The host's last process ID is taken after ``threads`` of the attach have run."""
+    left, run = iter(range(threads)), Netns.run
+
+    def run_while_any_is_left(netns: Netns, function: Callable[[], object]) -> object:
+        if next(left, None) is None:
+            threading.stack_size(1 << 60)  # which the C library refuses
+        return run(netns, function)
+
+    with new_netns() as one:
+        async with running(tmp_path) as node:
+            with pytest.MonkeyPatch.context() as patch, contextlib.ExitStack() as undo:
+                patch.setattr(Netns, "run", run_while_any_is_left)
+                undo.callback(threading.stack_size, 0)
+                with pytest.raises(PlatformError, match="no further process or thread") as caught:
+                    await node.attach("c1", one)
+            assert translate(caught.value).code == Code.TRY_AGAIN
+            assert (links_in(one), node.owned(), node.store.load()) == ({"lo"}, {}, [])
+            await node.attach("c1", one)
+            await node.clean()

@@ -12,6 +12,7 @@ import pytest
 from tests.containers.attached_node import hosted, on_a_host, running
 from tests.containers.wires import ip_json, make_bridge, new_netns
 from tests.waiting import until
+from weftnet.base.errors import NetlinkError
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import prepare
@@ -83,7 +84,8 @@ async def test_a_bridge_that_refuses_its_gateway_does_not_block_others(tmp_path:
             ip("link", "set", "backup", "mtu", "1200")  # too small for IPv6
             ip("addr", "flush", "dev", "storage")
             async with hosted(node):
-                assert not await addresses.reconcile()
+                with pytest.raises(NetlinkError):
+                    await addresses.reconcile()
             assert has("storage")
             assert node.state.setting("gateways") == f"storage={GATEWAY}"
 

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
 from ipaddress import IPv4Address, ip_address, ip_interface
 from pathlib import Path
 
@@ -20,6 +17,7 @@ from tests.containers.wires import (
     responds_to_ping,
     run_in,
     sysctl_in,
+    with_a_process,
 )
 from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
@@ -44,17 +42,6 @@ NUMBER, MAPPED = "10.32.1.1/24", "fd00:32::a20:101/120"
 
 def has(netns: Netns) -> list[str]:
     return addresses_in(netns) + sorted(addresses_in(netns, family="-6"))
-
-
-@contextmanager
-def with_a_process() -> Iterator[Netns]:
-    """Make a namespace that the node can open again by its path."""
-    with (
-        new_netns() as made,
-        made.run(lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)) as process,
-        Netns.open(f"/proc/{process.pid}/ns/net") as netns,
-    ):
-        yield netns
 
 
 def listed(record: Attachment) -> list[str]:

@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 
-from tests.containers.attached_node import BRIDGE_ADDRESS, on_a_host, running
+from tests.containers.attached_node import BRIDGE_ADDRESS, on_a_host, running, set_writable
 from tests.containers.wires import (
     addresses_in,
     links_here,
@@ -17,13 +18,16 @@ from tests.containers.wires import (
     make_bridge,
     new_netns,
     responds_to_ping,
+    with_a_process,
 )
 from tests.waiting import until
 from weftnet.containers.allocations import Allocations
 from weftnet.containers.attaching import Attaching
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.records import AttachmentStore
+from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
+from weftnet.state.store import StateWriteError
 
 
 def ip(*words: str, fds: tuple[int, ...] = ()) -> None:
@@ -76,6 +80,77 @@ async def test_a_port_renamed_while_down_keeps_its_container(tmp_path: Path) -> 
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
             assert "other" not in links_here()
             await node.clean()
+
+
+@on_a_host
+async def test_a_start_needs_no_write(tmp_path: Path) -> None:
+    with new_netns() as kept, new_netns() as unrecorded, new_netns() as new:
+        async with running(tmp_path) as node:
+            await node.attach("kept", kept)
+            with new_netns() as ended:
+                await node.attach("ended", ended)
+            node.store.delete(await node.attach("unrecorded", unrecorded))
+            node.state.set_setting("boot", "an earlier one")
+            await until(lambda: len(links_here()) == 4)
+        async with running(tmp_path, writable=False) as node:
+            registry = node.attachments.registry
+            assert [each.container for each in registry.records] == ["kept", "unrecorded"]
+            assert node.owned().keys() == {"kept", "ended", "unrecorded"}
+            assert responds_to_ping(kept, "10.32.1.3")
+            with pytest.raises(StateWriteError):
+                await node.attach("new", new)
+            set_writable(node.state, True)
+            await until(lambda: node.store.load() == registry.records)
+            assert node.owned().keys() == {"kept", "unrecorded"}
+            await node.clean()
+
+
+@on_a_host
+async def test_a_late_release_spares_a_container_that_has_returned(tmp_path: Path) -> None:
+    async with running(tmp_path) as node:
+        with new_netns() as one, new_netns() as other:
+            await node.attach("returns", one)
+            await node.attach("ended", other)
+        await until(lambda: len(links_here()) == 2)
+    with new_netns() as again:
+        async with running(tmp_path, writable=False) as node:
+            set_writable(node.state, True)
+            await node.attach("returns", again)
+            await until(lambda: len(node.store.load()) == 1)
+            assert node.owned() == {"returns": addresses_in(again)}
+            await node.clean()
+
+
+@on_a_host
+async def test_a_damaged_record_costs_no_container_its_address(tmp_path: Path) -> None:
+    with new_netns() as one, new_netns() as other:
+        async with running(tmp_path) as node:
+            await node.attach("c1", one)
+            with node.state.change() as connection:
+                connection.execute("UPDATE attachment SET addresses = 'none'")
+            node.state.set_setting("gateways", "storage=none")
+        async with running(tmp_path) as node:
+            await node.host.addresses.adopt({})
+            await node.attach("c2", other)
+            assert node.owned() == {"c1": ["10.32.1.1/24"], "c2": ["10.32.1.2/24"]}
+            assert node.store.load() == node.attachments.registry.records
+            assert responds_to_ping(other, "10.32.1.1")
+
+
+@on_a_host
+async def test_all_containers_get_a_new_mtu_without_a_write(tmp_path: Path) -> None:
+    with with_a_process() as one, with_a_process() as other:
+        async with running(tmp_path) as node, anyio.create_task_group() as tasks:
+            records = [await node.attach("c1", one), await node.attach("c2", other)]
+            node.state.set_setting("container_mtu", str(records[0].mtu))
+            set_writable(node.state, False)
+            tasks.start_soon(node.containers.mtus.run, lambda: 1300)
+            host = node.attacher.host
+            await until(lambda: {find_link(host, one.host_ifname).mtu for one in records} == {1300})
+            assert (await node.audit()).problems == []  # or the ports would be changed back
+            set_writable(node.state, True)
+            await until(lambda: [each.mtu for each in node.store.load()] == [1300, 1300])
+            tasks.cancel_scope.cancel()
 
 
 def lose(directory: Path) -> None:

@@ -137,3 +137,14 @@ class Wire:
         made = self.netns()
         self.attacher.attach(made, DesiredInterface(name, tuple(map(interface, addresses))))
         return made
+
+
+@contextmanager
+def with_a_process() -> Iterator[Netns]:
+    """Make a namespace that the node can open again by its path."""
+    with (
+        new_netns() as made,
+        made.run(lambda: subprocess.Popen(["cat"], stdin=subprocess.PIPE)) as process,
+        Netns.open(f"/proc/{process.pid}/ns/net") as netns,
+    ):
+        yield netns

@@ -71,7 +71,7 @@ async def test_addresses_last_as_long_as_the_network() -> None:
     for event in (": the state file is lost", f"ip link del weave; {BRIDGE}"):
         sh(event)
         async with node(store, SHOP) as host:
-            assert await host.addresses.reconcile()
+            await host.addresses.reconcile()
             assert (on_bridge(), host.exposed) == (ALL, [])
             assert sh("ip addrlabel").count("label 6783") == 1
     async with node(store) as host:
@@ -130,4 +130,4 @@ async def test_a_round_during_the_stop_logs_no_error() -> None:
     async with node(MemoryStore(), SHOP) as host:
         await host.addresses._allocator.stop()
         with TestCase().assertNoLogs("weftnet", "WARNING"):
-            assert not await host.addresses.reconcile()
+            await host.addresses.reconcile()

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import socket
+import subprocess
 from ipaddress import IPv4Interface, IPv4Network
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import anyio
@@ -12,13 +15,14 @@ import anyio.to_thread
 import pytest
 
 from tests.containers.fake_addresses import FakeAddresses
-from tests.host.exposing import BRIDGE, DEFAULT, Elsewhere, running
+from tests.host.exposing import BRIDGE, DEFAULT, Elsewhere, filter_problems, running
 from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
 from tests.native.namespace import in_new_netns
 from tests.waiting import until
 from weftnet.api.http_addr import loopback_ports
-from weftnet.base.errors import ConfigError, NetlinkError, RequestCancelledError
+from weftnet.base.errors import ConfigError, NetlinkError, NftError, RequestCancelledError
+from weftnet.base.reconciler import failing_tasks
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import FixedAddress, FromSubnet, parse_spec, parse_specs
 from weftnet.host.firewall.ports import Port
@@ -27,6 +31,8 @@ from weftnet.host.firewall.third_party import Backend
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
 from weftnet.ipam.idents import EXPOSE_IDENT
+from weftnet.linux.errors import lacks_resources
+from weftnet.state.store import StateStore
 
 
 def on_bridge() -> list[str]:
@@ -354,6 +360,52 @@ async def test_missing_nft_gives_a_warning() -> None:
         patch.setenv("PATH", "/nonexistent")
         async with running() as host:
             assert any("packet filter" in each for each in map(str, host.view().warnings))
+
+
+@pytest.mark.slow
+@in_netns
+async def test_a_start_that_cannot_run_nft_keeps_the_rules() -> None:
+    def no_process(*_: object, **__: object) -> None:
+        raise BlockingIOError(errno.EAGAIN, "Resource temporarily unavailable")
+
+    sh(BRIDGE)
+    addresses = FakeAddresses()
+    with (
+        TemporaryDirectory() as directory,
+        StateStore.open(f"{directory}/weft-") as state,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        async with running(addresses, state) as host:
+            await host.addresses.expose(DEFAULT, masquerade=False)
+        before = text()
+        patch.setattr(subprocess, "Popen", no_process)
+        async with running(addresses, state) as host:
+            assert "no further process or thread" in str(filter_problems(host)[0])
+            with pytest.raises(NftError) as caught:
+                await host.require_rules()
+            assert lacks_resources(caught.value)
+            patch.undo()
+            assert text() == before
+            await until(lambda: not filter_problems(host), "the rules are applied")
+            assert text() == before
+
+
+@pytest.mark.slow
+@in_netns
+async def test_a_setting_that_cannot_be_repaired_ends_nothing() -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.EIO, "refused")
+
+    sh(BRIDGE)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(bridges, "repair", fail)
+        async with running(FakeAddresses()) as host:
+            await host.addresses.expose(DEFAULT)
+            await until(lambda: "refused" in failing_tasks().get("configure the bridge", ""))
+            sh("ip addr flush dev weave")
+            await until(lambda: "10.32.0.1/12" in sh("ip addr show weave"), "the address is back")
+            patch.undo()
+            await until(lambda: not failing_tasks(), "the warning ends")
 
 
 @in_netns

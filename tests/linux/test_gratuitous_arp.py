@@ -36,6 +36,21 @@ def test_an_announcement_is_made_three_times() -> None:
         assert theirs.recv(100) == b""  # it is closed
 
 
+@pytest.mark.slow
+def test_without_a_thread_there_is_one_announcement_and_later_ones_are_repeated() -> None:
+    announcer = ArpAnnouncer()
+    for stack_size, count in ((1 << 60, 1), (0, 3)):  # the C library refuses the first size
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        threading.stack_size(stack_size)
+        try:
+            announcer.announce("one", ours, [b"frame"])
+        finally:
+            threading.stack_size(0)
+        with theirs:
+            theirs.settimeout(20)
+            assert list(iter(lambda: theirs.recv(100), b"")) == [b"frame"] * count  # noqa: B023
+
+
 def test_cancelling_closes_the_socket() -> None:
     announcer = ArpAnnouncer()
     pairs = {key: socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET) for key in "ab"}

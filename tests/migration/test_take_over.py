@@ -86,7 +86,7 @@ STEPS = {
     "before the transaction": (take_over, "_import"),
     "within the transaction": (take_over, "put_peers"),
     "before the file is renamed": (take_over, "rename"),
-    "before that is noted": (StateStore, "forget_setting"),
+    "before that is noted": (StateStore, "set_or_defer"),
 }
 
 

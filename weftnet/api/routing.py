@@ -30,7 +30,8 @@ from weftnet.base.errors import (
     OutOfBoundsError,
     PlatformError,
 )
-from weftnet.linux.errors import InterfaceExistsError
+from weftnet.linux.errors import InterfaceExistsError, lacks_resources
+from weftnet.state.store import StateWriteError
 
 JSON: Final = "application/json"
 #: The status of a request whose client has disconnected, as in nginx.
@@ -104,6 +105,7 @@ _STATUSES: Final[Mapping[type[Exception], tuple[int | None, int, int]]] = {
     ClaimConflictError: (400, 400, 400),
     NoAddressError: (503, 503, 503),
     NotStoredError: (503, 503, 503),
+    StateWriteError: (503, 503, 503),
     AllocationError: (400, 400, 503),
     InterfaceExistsError: (None, 409, 503),
     PlatformError: (None, 500, 503),
@@ -129,6 +131,8 @@ async def error_response(request: Request, error: Exception) -> Response:
         return PlainTextResponse(f"{error}\n", error.status, headers={"Connection": "close"})
     statuses = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
     status = statuses[_COLUMNS.get(request.scope["path"].split("/")[1], 0)]
+    if lacks_resources(error):
+        status = 503
     if status is None:
         raise error
     return PlainTextResponse(f"{printable(str(error))}\n", status)

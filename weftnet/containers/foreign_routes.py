@@ -9,15 +9,13 @@ Source of truth: docs/protocol/attachments.md#named-networks.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from weftnet.base.errors import WeftError
+from weftnet.base.attempts import attempt_all
 from weftnet.base.ip import Address, Family
-from weftnet.base.log import kv
-from weftnet.base.trigger import Trigger
+from weftnet.base.reconciler import Reconciler
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.linux import link_requests as req
@@ -26,8 +24,6 @@ from weftnet.linux.links import find_link
 from weftnet.linux.policy_routing import METRIC, change, marked_route, table_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.networks.service import NetworkService
-
-log = logging.getLogger(__name__)
 
 _PAUSE_S: Final = 0.05
 _RETRY_S: Final = 5.0
@@ -48,21 +44,25 @@ class ForeignRoutes:
         self._plan = attachments.allocations.mapping.plan
         self._bridge = bridge
         self._applied: dict[Attachment, set[_Route]] = {}
+        self._is_settled = False  # an earlier run may have left routes
 
     async def run(self) -> None:
         """Follow attachments and networks until cancelled. The registry has to be open."""
-        changed = Trigger()
-        self._registry.changed.connect(lambda _: changed.set())
-        self._service.changed.connect(changed.set)
-        is_settled = await self._reconcile()  # an earlier run may have left routes
-        while True:
-            await changed.wait(None if is_settled else _RETRY_S, debounce_s=_PAUSE_S)
-            has_foreign = any(one.outsiders for one in self._service.own())
-            if has_foreign or not is_settled or any(self._applied.values()):
-                is_settled = await self._reconcile()
+        rounds = Reconciler(
+            "route containers to foreign addresses",
+            self._reconcile,
+            debounce_s=_PAUSE_S,
+            retry_s=(_PAUSE_S, _RETRY_S),
+        )
+        self._registry.changed.connect(lambda _: rounds.request())
+        self._service.changed.connect(rounds.request)
+        await rounds.run(at_once=True)
 
-    async def _reconcile(self) -> bool:
-        """Apply the routes that have changed; return False after a failure."""
+    async def _reconcile(self) -> None:
+        """Apply the routes that have changed."""
+        has_foreign = any(one.outsiders for one in self._service.own())
+        if self._is_settled and not has_foreign and not any(self._applied.values()):
+            return
         by_container: dict[str, list[Attachment]] = {}
         for record in self._registry.records:
             if record.bridge == self._bridge and record.netns:
@@ -71,16 +71,15 @@ class ForeignRoutes:
         for record, routes in self._applied.items():
             if routes and (now := self._registry.get(*record.key)) is not None:
                 desired.setdefault(now, set())
-        before, self._applied = self._applied, {}
-        for record, routes in desired.items():
-            try:
-                if before.get(record) != routes:
-                    await self._host.run(self._apply, record, routes)
-                self._applied[record] = routes
-            except WeftError as err:
-                fields = kv(container=record.container, err=err)
-                log.warning("cannot change a container's routes, will retry", extra=fields)
-        return len(self._applied) == len(desired)
+        before, self._applied, self._is_settled = self._applied, {}, False
+
+        async def apply(record: Attachment, routes: set[_Route]) -> None:
+            if before.get(record) != routes:
+                await self._host.run(self._apply, record, routes)
+            self._applied[record] = routes
+
+        await attempt_all(apply(*each) for each in desired.items())
+        self._is_settled = True
 
     def _desired(self, records: list[Attachment]) -> Iterator[tuple[Attachment, set[_Route]]]:
         """Yield the routes of each interface on an open network, if the container has both."""

@@ -9,7 +9,6 @@ Source of truth: docs/protocol/attachments.md#named-networks.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
@@ -19,12 +18,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.attempts import attempt_all
+from weftnet.base.errors import ConfigError, NftError, NotStoredError
 from weftnet.base.ip import Address, Interface
 from weftnet.base.keyed_locks import KeyedLocks
-from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
-from weftnet.base.trigger import Trigger
 from weftnet.containers.attaching import ADDRESSES_MAX
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
@@ -34,14 +33,13 @@ from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall.ports import Published
 from weftnet.ipam.mapping import number_of
 from weftnet.networks.service import NetworkService
-
-log = logging.getLogger(__name__)
+from weftnet.state.store import StateWriteError
 
 ATTACH: Final = "attach"
 CNI: Final = "cni"
 PODMAN: Final = "podman"
 _PAUSE_S: Final = 0.2
-_RETRY_S: Final = 5.0
+_JOIN_S: Final = 5.0
 _ID_SHOWN_LEN: Final = 12
 _SHOWN_MAX: Final = 10
 
@@ -77,9 +75,15 @@ class NetworkReferences:
         #: The number of attaches under way, whose records do not show the network yet.
         self._pins: Counter[str] = Counter()
         self._locks = KeyedLocks()
-        self._changed = Trigger()
-        self._registry.changed.connect(lambda _: self._changed.set())
-        service.changed.connect(self._changed.set)
+        self._rounds = Reconciler(
+            "follow the networks of containers",
+            lambda: attempt_all(step() for step in (self.drop_unused, self._keep_used)),
+            debounce_s=_PAUSE_S,
+            retry_s=(_PAUSE_S, _JOIN_S),
+            expected=(NftError, NotStoredError, StateWriteError),
+        )
+        self._registry.changed.connect(lambda _: self._rounds.request())
+        service.changed.connect(self._rounds.request)
 
     @contextmanager
     def pinned(self, name: str) -> Iterator[None]:
@@ -89,7 +93,7 @@ class NetworkReferences:
             yield
         finally:
             self._pins -= Counter([name])
-            self._changed.set()
+            self._rounds.request()
 
     async def acquire(self, request: NetworkRequest, user: str) -> NamedNetwork:
         """Acquire a network, after any drop of it that is under way. Raises ConfigError."""
@@ -102,7 +106,7 @@ class NetworkReferences:
             if self.members(name):
                 await self._keep(name)
             await self.service.drop(name, user)
-        self._changed.set()
+        self._rounds.request()
 
     def members(self, name: str) -> list[Attachment]:
         """List the attachments on a network, also those of stopped containers."""
@@ -232,23 +236,15 @@ class NetworkReferences:
 
     async def run(self) -> None:
         """Follow the records until cancelled. The registry has to be open."""
-        while True:
-            done = await self.drop_unused()
-            done &= await self._keep_used()
-            await self._changed.wait(None if done else _RETRY_S, debounce_s=_PAUSE_S)
+        await self._rounds.run(at_once=True)
 
-    async def drop_unused(self) -> bool:
-        """Drop the networks whose last attachment has gone; return False after a failure."""
+    async def drop_unused(self) -> None:
+        """Drop the networks whose last attachment has gone. Raises WeftError."""
         referenced = [name for name, users in self.service.users().items() if ATTACH in users]
         by_subnet = self._by_subnet() if referenced else {}
-        try:
-            for name in referenced:
-                if not any(self._members(one, by_subnet) for one in self.service.named(name)):
-                    await self._drop_if_unused(name)
-        except WeftError as err:
-            log.warning("cannot release network, will retry", extra=kv(err=err))
-            return False
-        return True
+        for name in referenced:
+            if not any(self._members(one, by_subnet) for one in self.service.named(name)):
+                await self._drop_if_unused(name)
 
     async def _drop_if_unused(self, name: str) -> None:
         if not self._pins[name]:  # else the lock's holder may be waiting for peers
@@ -256,25 +252,23 @@ class NetworkReferences:
                 if not self._pins[name] and not self.members(name):
                     await self.service.drop(name, ATTACH)
 
-    async def _keep_used(self) -> bool:
+    async def _keep_used(self) -> None:
         """Acquire the networks that attachments are on by their addresses alone."""
-        if not self.service.networks():
-            return True
-        done, users = True, self.service.users()
-        for subnet, records in self._by_subnet().items():
-            if (network := self.isolated_at(subnet)) is None or network.conflict:
-                continue
-            if _needs_reference(records, users.get(network.name, ())):
-                try:
-                    async with self._locks.hold(network.name):
-                        await self._keep(network.name)
-                    if subnet not in self._joined.joined:
-                        await self.join(network, timeout_s=_RETRY_S)
-                except WeftError as err:
-                    fields = kv(name=network.name, err=err)
-                    log.warning("cannot join network, will retry", extra=fields)
-                    done = False
-        return done
+        if self.service.networks():
+            users = self.service.users()
+            await attempt_all(
+                self._keep_joined(network)
+                for subnet, records in self._by_subnet().items()
+                if (network := self.isolated_at(subnet)) is not None
+                and not network.conflict
+                and _needs_reference(records, users.get(network.name, ()))
+            )
+
+    async def _keep_joined(self, network: NamedNetwork) -> None:
+        async with self._locks.hold(network.name):
+            await self._keep(network.name)
+        if network.subnet not in self._joined.joined:
+            await self.join(network, timeout_s=_JOIN_S)
 
     async def _keep(self, name: str) -> None:
         for network in self.service.named(name):

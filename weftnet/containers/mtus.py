@@ -16,22 +16,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from weftnet.base.attempts import attempt_all
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.ip import IPV6_MTU_MIN
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
-from weftnet.base.trigger import Trigger
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import has_ipv6
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry, LockedContainer
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
+from weftnet.linux.errors import lacks_resources
 from weftnet.linux.links import Link, find_link, find_link_of, nsid_of
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.state.store import StateStore
+from weftnet.state.store import StateStore, StateWriteError
 
 log = logging.getLogger(__name__)
 
@@ -123,23 +125,24 @@ class MtuKeeper:
         self._state = state
         self._bridge = bridge
         self._mtu = 0
-        self._trigger = Trigger()
+        #: The attachments whose new MTU is not on the disk yet.
+        self._unstored: set[Key] = set()
+        self._usual: Callable[[], int] = int
+        self._rounds = Reconciler(
+            "change the MTU of containers",
+            self._reconcile,
+            interval_s=_POLL_S,
+            expected=(StateWriteError,),
+        )
 
     def request_check(self) -> None:
         """Request a check, since the router's MTU may have changed."""
-        self._trigger.set()
+        self._rounds.request()
 
     async def run(self, usual: Callable[[], int]) -> None:
         """Apply ``usual()``, the MTU of new containers or 0 for unknown, until cancelled."""
-        while True:
-            # the Docker driver may have renamed the record of an adopted one during the last pass
-            is_due = self._adopted and any(one.host_ifname in self._adopted for one in self._ours())
-            if (mtu := usual()) and (mtu != self._mtu or is_due):
-                try:
-                    await self._apply(mtu)
-                except WeftError as err:
-                    log.warning("cannot change the MTU of containers", extra=kv(err=str(err)))
-            await self._trigger.wait(_POLL_S)
+        self._usual = usual
+        await self._rounds.run(at_once=True)
 
     def warnings(self) -> tuple[NodeWarning, ...]:
         """Return a warning for containers with a smaller MTU than others, or a larger one."""
@@ -163,25 +166,32 @@ class MtuKeeper:
     def _ours(self) -> list[Attachment]:
         return [each for each in self._registry.records if each.bridge == self._bridge]
 
-    async def _apply(self, mtu: int) -> None:
+    async def _reconcile(self) -> None:
+        # the Docker driver may have renamed the record of an adopted one during the last round
+        is_due = self._adopted and any(one.host_ifname in self._adopted for one in self._ours())
+        if not (mtu := self._usual()) or (mtu == self._mtu and not is_due):
+            return
         stored = await self._host.run(self._state.setting, _SETTING) or ""
         before = int(stored) if stored.isdecimal() else 0
+
+        async def fit(container: str, ifname: str) -> None:
+            async with self._registry.lock(container) as locked:
+                if (record := locked.get(ifname)) is None:
+                    return
+                # one that an earlier run has adopted has no namespace, unless it is Docker's
+                is_adopted = record.host_ifname in self._adopted or not record.netns
+                follows = is_adopted or record.mtu == _fitted(before, record)
+                if follows and record.mtu != (new := _fitted(mtu, record)):
+                    await self._change(locked, netlink, namespaces, replace(record, mtu=new))
+                if record.key in self._unstored:
+                    await locked.stage(locked.get(ifname) or record)
+                    self._unstored.remove(record.key)
+                self._adopted.discard(record.host_ifname)
+
         with RouteSocket() as netlink:
             namespaces = Namespaces(netlink, self._host.files)
-            for container, ifname in [each.key for each in self._ours()]:
-                async with self._registry.lock(container) as locked:
-                    record = locked.get(ifname)
-                    if record is None:
-                        continue
-                    # one that an earlier run has adopted has no namespace, unless it is Docker's
-                    is_adopted = record.host_ifname in self._adopted or not record.netns
-                    self._adopted.discard(record.host_ifname)
-                    if not is_adopted and record.mtu != _fitted(before, record):
-                        continue
-                    if record.mtu != (new := _fitted(mtu, record)):
-                        await self._change(locked, netlink, namespaces, replace(record, mtu=new))
-        if before != mtu:
-            await self._host.run(self._state.set_setting, _SETTING, str(mtu))
+            await attempt_all(fit(*each.key) for each in self._ours())
+        await self._host.run(self._state.set_or_defer, _SETTING, str(mtu))
         self._mtu = mtu
 
     async def _change(
@@ -200,7 +210,10 @@ class MtuKeeper:
         try:
             await self._host.run(change)
         except WeftError as err:
+            if lacks_resources(err):
+                raise
             log.warning("cannot change the MTU of a container", extra=fields(err=str(err)))
             return
-        await locked.put(record)
+        locked.publish(record)  # whatever the disk does, or the port would be changed back
+        self._unstored.add(record.key)
         log.info("MTU of a container changed", extra=fields())

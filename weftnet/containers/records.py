@@ -11,18 +11,21 @@ Source of truth: docs/protocol/attachments.md#records-and-recovery.
 from __future__ import annotations
 
 import ipaddress
+import logging
 from typing import Any, Final
 
 import msgspec
 
-from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Interface
+from weftnet.base.log import kv
 from weftnet.containers.interfaces import DesiredInterface
 from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.devices import is_missing
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import NetnsId
 from weftnet.state.store import StateStore
+
+log = logging.getLogger(__name__)
 
 _COLUMNS: Final = (
     *("container", "ifname", "ident", "network", "bridge", "host_ifname", "mac", "mtu"),
@@ -103,16 +106,19 @@ class AttachmentStore:
         self._state = state
 
     def load(self) -> list[Attachment]:
-        """Read all records, oldest first.
+        """Read all records, oldest first, but no damaged one: recovery adopts its interface.
 
         Raises:
-            ConfigError: the file cannot be read, or a record in it is not valid.
+            ConfigError: the file cannot be read.
         """
         rows = self._state.rows(f"SELECT {_NAMES} FROM attachment ORDER BY made_at_s, container")
-        try:
-            return [_decode(dict(zip(_COLUMNS, row, strict=True))) for row in rows]
-        except ValueError as err:
-            raise ConfigError(f"--db-prefix: {self._state.path} is damaged: {err}") from err
+        records = []
+        for row in rows:
+            try:
+                records.append(_decode(dict(zip(_COLUMNS, row, strict=True))))
+            except ValueError as err:
+                log.warning("damaged record ignored", extra=kv(container=row[0], err=err))
+        return records
 
     def put(self, record: Attachment) -> None:
         """Write a record; it replaces the one with the same key."""

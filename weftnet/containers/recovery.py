@@ -7,8 +7,9 @@ to open a path. Recovery has two steps:
 1. :func:`prepare` runs before addresses are allocated. It finds the existing attachments and the
    addresses in use. The names of renamed host ends are restored. A veth pair
    that was never finished, because the node stopped meanwhile, is deleted.
-2. :func:`reconcile` runs once addresses can be allocated. It releases the addresses of containers
-   that are gone, claims those that are in use, and writes the records.
+2. :class:`Recovery` runs once addresses can be allocated. It releases the addresses of containers
+   that are gone, claims those that are in use, and writes the records. What the disk refuses is
+   repeated while the node runs; until then, the addresses of those containers stay allocated.
 
 An attachment without a record, as after the loss of the state file, is adopted with the addresses
 that its interface has, because they are in use. The same holds for attachments of Weave Net on a
@@ -24,14 +25,16 @@ import errno
 import logging
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Interface
+from itertools import chain
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import AllocationError, ConfigError
+from weftnet.base.attempts import attempt_all
+from weftnet.base.errors import AllocationError, ConfigError, NotStoredError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.containers.allocations import Allocations
@@ -171,7 +174,7 @@ def _is_id(text: str) -> bool:
 
 
 class Recovered(msgspec.Struct):
-    """The attachments that :func:`prepare` has found, for :func:`reconcile`.
+    """The attachments that :func:`prepare` has found, for :class:`Recovery`.
 
     ``alive`` has records of the existing attachments, ``gone`` records of those that no longer
     exist. ``adopted`` has the keys of existing attachments that had no record, ``persistent`` the
@@ -281,37 +284,84 @@ def _own_gateways(host: RouteSocket, bridge: str, owner_of: OwnerLookup) -> list
     ]
 
 
-async def reconcile(found: Recovered, attachments: Attachments) -> None:
-    """Release and claim addresses, write the records, and open the registry.
+class Recovery:
+    """The work that the attachments ``found`` leave to do; making this opens the registry.
 
-    An address that the allocator refuses to release or claim is logged; the next start tries again.
-
-    Raises:
-        ConfigError: the records cannot be written.
+    ``release_further`` releases the other addresses of a container, given the known records.
     """
-    host, allocations = attachments.host, attachments.allocations
-    failed = await host.run(allocations.other_ipams.release, found.gone)
-    for record in found.gone:
-        log.info("container is gone, releasing its addresses", extra=_fields(record))
-        try:
-            await allocations.release_all(record)
-        except AllocationError as err:
-            log.warning("cannot release address", extra=_fields(record, err))
-            continue
-        if record.key not in failed:  # otherwise the next start needs the record again
-            await host.run(found.store.delete, record)
-    for record in found.alive:
-        await _claim(allocations, record)
-        adopted = record.key in found.adopted
-        if adopted or record.under_way is not None:
-            log.warning(
-                "container found attached without a record"
-                if adopted
-                else "attachment found unfinished",
-                extra=_fields(record),
-            )
-            await host.run(found.store.put, record.finished())
-    attachments.registry.open(record.finished() for record in found.alive)
+
+    def __init__(
+        self,
+        found: Recovered,
+        attachments: Attachments,
+        release_further: Callable[[str, list[Attachment]], Awaitable[None]] | None = None,
+    ) -> None:
+        self._found = found
+        self._attachments = attachments
+        self._release_further = release_further
+        self._gone = {record.key: record for record in found.gone}
+        self._alive = {record.key: record for record in found.alive}
+        #: The containers that are gone, and whose addresses another IPAM still has.
+        self._in_other_ipams: set[Key] | None = None
+        attachments.registry.open(record.finished() for record in found.alive)
+
+    async def reconcile(self) -> None:
+        """Do what is left; the first call has to precede all attaches.
+
+        Raises:
+            WeftError: the first failure, after all attachments were tried.
+        """
+        if self._in_other_ipams is None:  # together, since each call reads whole directories
+            release = self._attachments.allocations.other_ipams.release
+            self._in_other_ipams = await self._attachments.host.run(release, self._found.gone)
+        gone, alive = [*self._gone.values()], [*self._alive.values()]
+        await attempt_all(chain(map(self._release, gone), map(self._keep, alive)))
+
+    async def _release(self, record: Attachment) -> None:
+        """Release the addresses of a container that is gone, unless it is attached again."""
+        attachments, registry = self._attachments, self._attachments.registry
+        host, allocations = attachments.host, attachments.allocations
+        async with registry.lock(record.container) as locked:
+            if locked.get(record.ifname) is None:
+                if self._release_further is not None:
+                    known = [*registry.records, *self._found.gone]
+                    await self._release_further(record.container, known)
+                if not self._is_reused(record):
+                    await allocations.release_all(record)
+                is_left = record.key in (self._in_other_ipams or ())
+                left = await host.run(allocations.other_ipams.release, [record]) if is_left else ()
+                if left:
+                    raise AllocationError(f"host-local keeps the addresses of {record.container}")
+                await host.run(self._found.store.delete, record)
+                log.info("container is gone, its addresses are free", extra=_fields(record))
+        del self._gone[record.key]
+
+    def _is_reused(self, record: Attachment) -> bool:
+        """Return whether another interface has come to hold addresses under a record's ident."""
+        attachments = self._attachments
+        others = (each for each in attachments.registry.records if each.ident == record.ident)
+        return (
+            record.ident in attachments.attaching
+            or record.ident in attachments.allocations.other_ipams.idents
+            or any(numbers_of(each.addresses) & numbers_of(record.addresses) for each in others)
+        )
+
+    async def _keep(self, found: Attachment) -> None:
+        """Claim the addresses of an existing attachment, and complete its record on disk."""
+        async with self._attachments.registry.lock(found.container) as locked:
+            if (record := locked.get(found.ifname)) is not None:
+                is_unchanged = record == found.finished()
+                await _claim(self._attachments.allocations, found if is_unchanged else record)
+                is_adopted = found.key in self._found.adopted
+                if is_adopted or found.under_way is not None:
+                    await locked.stage(record)
+                    log.warning(
+                        "container found attached without a record"
+                        if is_adopted
+                        else "attachment found unfinished",
+                        extra=_fields(record),
+                    )
+        del self._alive[found.key]
 
 
 async def _claim(allocations: Allocations, record: Attachment) -> None:
@@ -328,6 +378,8 @@ async def _claim(allocations: Allocations, record: Attachment) -> None:
         if number is not None and number not in held:
             try:
                 await allocations.allocator.claim(record.ident, number, no_error_on_unknown=True)
+            except NotStoredError:
+                raise
             except AllocationError as err:
                 log.error(
                     "container uses an address that cannot be claimed for it",

@@ -7,20 +7,22 @@ from collections.abc import Callable, Container
 from contextlib import ExitStack, closing
 from functools import partial
 from ipaddress import IPv4Address
+from typing import Final
 
 import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
-from weftnet.base.errors import WeftError
+from weftnet.base.errors import NotStoredError, WeftError
 from weftnet.base.ip import Address, Family
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.containers.address_release import AttachmentReleases, CheckAlive
 from weftnet.containers.allocations import OtherIpams
 from weftnet.containers.attachments import Attachments, AttachmentsView
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.foreign_routes import ForeignRoutes
-from weftnet.containers.interfaces import Attacher, logged
+from weftnet.containers.interfaces import Attacher
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.liveness.sources import sockets_of
 from weftnet.containers.local_networks import NetworkReferences
@@ -29,7 +31,7 @@ from weftnet.containers.mtus import MtuKeeper
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.persistent.operations import PersistentAttachments
 from weftnet.containers.records import Attachment, AttachmentStore, has_link
-from weftnet.containers.recovery import Recovered, prepare, reconcile
+from weftnet.containers.recovery import Recovered, Recovery, prepare
 from weftnet.containers.registry import ports_of
 from weftnet.containers.watch import PortWatch
 from weftnet.host.addresses.actions import Use
@@ -46,7 +48,9 @@ from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.networks.service import NetworkService
 from weftnet.options.node import ControlOptions
-from weftnet.state.store import StateStore
+from weftnet.state.store import StateStore, StateWriteError
+
+_RETRY_S: Final = (1.0, 5.0)
 
 
 def find_containers(
@@ -149,23 +153,26 @@ class ContainerService:
             references.service.changed.connect(publish)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Work until cancelled. The task counts as started when containers can be attached.
-
-        Raises:
-            ConfigError: the records of existing attachments cannot be written.
-        """
+        """Work until cancelled. The task counts as started when containers can be attached."""
         allocations = self.attachments.allocations
         await allocations.other_ipams.release_earlier_boots(allocations.allocator)
-        records = (*self._found.alive, *self._found.gone)
-        for container in {record.container for record in self._found.gone}:
-            with logged("cannot release address"):
-                await self.releases.release_further(container, records)
-        await reconcile(self._found, self.attachments)
+        recovery = Recovery(self._found, self.attachments, self.releases.release_further)
+        retries = Reconciler(
+            "finish the recovery of containers",
+            recovery.reconcile,
+            retry_s=_RETRY_S,
+            expected=(NotStoredError, StateWriteError),
+        )
+        try:
+            await recovery.reconcile()
+        except WeftError:
+            retries.request()
         self.releases.watches.request_check()
         async with anyio.create_task_group() as tasks:
+            tasks.start_soon(retries.run)
             tasks.start_soon(self._ports.run)
             tasks.start_soon(self.liveness.run)
-            tasks.start_soon(self._announcer.run)
+            tasks.start_soon(keep_running, "announce containers", self._announcer.run)
             task_status.started()
 
     async def maintain(self, mtu: Callable[[], int]) -> None:

@@ -22,6 +22,7 @@ import msgspec
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.text import list_some
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment
@@ -162,7 +163,7 @@ class PortWatch:
         self._registry = registry
         self._host = host
         self._waiting = anyio.CancelScope()
-        self._all_due = True  # ports may have changed while the node did not run
+        self._all_due = False
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
 
@@ -173,6 +174,10 @@ class PortWatch:
 
     async def run(self) -> None:
         """Check and repair ports after notifications of the kernel, until cancelled."""
+        await keep_running("repair the ports of containers", self._watch)
+
+    async def _watch(self) -> None:
+        self._all_due = True  # ports may have changed while nobody was watching
         with PortEvents() as events:
             checked_s = time.monotonic()
             while True:
@@ -183,19 +188,12 @@ class PortWatch:
                     with anyio.move_on_after(max(0.0, timeout_s)) as self._waiting:
                         changed_links = await events.wait()
                 now = time.monotonic()
-                try:
-                    if (
-                        self._all_due
-                        or changed_links is None
-                        or now >= checked_s + CHECK_INTERVAL_S
-                    ):
-                        self._all_due = False
-                        checked_s = now
-                        await self.check_all()
-                    else:
-                        await self._check_changed(changed_links, now)
-                except NetlinkError as err:
-                    log.warning("cannot check containers' ports", extra=kv(err=err))
+                if self._all_due or changed_links is None or now >= checked_s + CHECK_INTERVAL_S:
+                    self._all_due = False
+                    checked_s = now
+                    await self.check_all()
+                else:
+                    await self._check_changed(changed_links, now)
                 await anyio.sleep(_DEBOUNCE_S)
 
     async def check_all(self) -> list[str]:

@@ -25,6 +25,7 @@ from weftnet.docker.messages import (
 from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.subnets import SPACES
+from weftnet.linux.errors import lacks_resources
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,6 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlet
             return _respond(await handler(message))
         except WeftError as err:
             log.warning("request of Docker failed", extra=kv(call=call, err=err))
-            return _respond({"Err": str(err)}, 500)
+            return _respond({"Err": str(err)}, 503 if lacks_resources(err) else 500)
 
     return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])

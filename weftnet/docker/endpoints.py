@@ -13,6 +13,7 @@ Source of truth: docs/protocol/docker.md#endpoints, #routes.
 from __future__ import annotations
 
 import errno
+import logging
 import re
 import string
 import time
@@ -27,10 +28,10 @@ from msgspec.structs import replace
 from weftnet.base.errors import ClaimConflictError, ConfigError, WeftError
 from weftnet.base.ip import Family, Interface
 from weftnet.base.keyed_locks import KeyedLocks
+from weftnet.base.log import kv
 from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.containers.attaching import AttachRequest
-from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description, Membership
@@ -55,6 +56,8 @@ from weftnet.linux import link_requests as req
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.interface_names import DEFAULT_IFNAME
 from weftnet.linux.links import find_link, read_link
+
+log = logging.getLogger(__name__)
 
 #: The beginning of ``Attachment.network``; no name of a CNI network has a colon.
 _NETWORK_PREFIX: Final = "docker:"
@@ -353,8 +356,9 @@ class Endpoints:
 
     async def _delete(self, endpoint: Endpoint, done: anyio.Event) -> None:
         try:
-            with logged("cannot detach an endpoint of Docker"):
-                await self.remove(endpoint.port)
+            await self.remove(endpoint.port)
+        except Exception as err:  # noqa: BLE001  a failure must not end the process
+            log.error("cannot detach an endpoint of Docker", extra=kv(err=err))
         finally:
             endpoint.deleted = None
             done.set()

@@ -80,7 +80,7 @@ class Networks:
         self._adopts = adopts
         self._default_pools = DefaultPools(engine, reserved)
         if state.is_new:
-            state.set_setting(_UNLISTED, "1")
+            state.set_or_defer(_UNLISTED, "1")
         self._is_unlisted = state.setting(_UNLISTED) is not None
         self._writing = anyio.Lock()
         self._stored = json_table(state, _PREFIX, Network)
@@ -236,7 +236,7 @@ class Networks:
         for info in listed:
             await self.learn(info)
         if self._is_unlisted:
-            await run_in_thread(self._state.forget_setting, _UNLISTED)
+            await run_in_thread(self._state.set_or_defer, _UNLISTED, None)
             self._is_unlisted = False
         for ident in settled - {each.id for each in listed}:
             await self._forget(ident)

@@ -23,7 +23,7 @@ from anyio.abc import TaskGroup
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.errors import NftError, WeftError
+from weftnet.base.errors import NftError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
@@ -38,7 +38,7 @@ from weftnet.docker.layouts import Layout, described_setups, desired_layout
 from weftnet.docker.messages import EndpointRequest, PortBinding
 from weftnet.docker.placement import apply_layout, has_gateway, is_up, retire, set_altnames
 from weftnet.docker.ports import fixed_ports, ipv6_forwards, is_fixed, redirect_table
-from weftnet.linux.errors import NetnsError, NetnsGoneError
+from weftnet.linux.errors import NetnsError, NetnsGoneError, lacks_resources
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.settings import forwarding, sysctl
@@ -105,7 +105,8 @@ class Sandboxes:
             self._enter(endpoint, record.netns, record)
         for endpoint, record in records.items():
             if self._dns is not None and endpoint.sandbox:
-                await self._dns.join(record.netns, record)
+                with logged("cannot serve the names of a container"):
+                    await self._dns.join(record.netns, record)
 
     async def join(self, endpoint: Endpoint, path: str, record: Attachment) -> None:
         """Serve an endpoint in a namespace. If that exists, its names work when this returns."""
@@ -205,7 +206,7 @@ class Sandboxes:
         async def attempt() -> None:
             try:
                 await step(sandbox)
-            except (WeftError, TimeoutError) as err:
+            except Exception as err:  # noqa: BLE001  the next comparison with Docker repeats it
                 if endpoints and endpoints <= sandbox.joined.keys():  # not overtaken by a Leave
                     reason = str(err) or "Docker has not set up its interface"
                     for each in endpoints:
@@ -329,6 +330,8 @@ class Sandboxes:
                             redirect_table(layout.ports, layout.targets), netns=netns
                         )
                     except NftError as err:
+                        if lacks_resources(err):
+                            raise
                         message = "published ports reach only servers that listen on all addresses"
                         log.warning(message, extra=kv(netns=netns.path, err=err))
                 sandbox.redirected = layout

@@ -369,5 +369,6 @@ async def _logged(step: Callable[..., Awaitable[None]], *args: str) -> None:
     try:
         with suppress(StoppedError):
             await step(*args)
-    except WeftError as err:
-        log.warning("cannot synchronise with Docker", extra=kv(err=err))
+    except Exception as err:
+        is_bug = not isinstance(err, WeftError | OSError)
+        log.warning("cannot synchronise with Docker", extra=kv(err=err), exc_info=is_bug)

@@ -12,8 +12,9 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import AsyncIterator, Collection, Iterable, Set
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from typing import Final
 
@@ -22,12 +23,12 @@ import msgspec
 from anyio.abc import TaskStatus
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.base.errors import ConfigError, NetlinkError, NftError, PlatformError, WeftError
+from weftnet.base.errors import ConfigError, NftError, PlatformError
 from weftnet.base.ip import Family, Interface, Network
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -40,7 +41,7 @@ from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port, Ports, Published
 from weftnet.host.firewall.publisher import Publisher
-from weftnet.host.firewall.reconciler import Reconciler
+from weftnet.host.firewall.reconciler import FirewallKeeper
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.firewall.third_party import BACKEND_VARIABLE, Backend
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
@@ -67,7 +68,6 @@ _DEBOUNCE_S: Final = 0.05
 _CHECK_MIN_S: Final = 0.5
 #: Longest time between two checks of the bridge, since the kernel does not report changed sysctls.
 _CHECK_MAX_S: Final = 20.0
-_RETRY_S: Final = 5.0
 _REFUSING: Final = (
     "the node attaches no container until its rules are applied; to run without their protection, "
     f"set {BACKEND_VARIABLE}=none"
@@ -177,7 +177,7 @@ class HostService:
     ) -> None:
         self.settings = settings
         self._ranges = () if addresses is None else settings.plan.ranges(addresses.universe)
-        self._reconciler = Reconciler(settings.backend)
+        self._reconciler = FirewallKeeper(settings.backend)
         self.addresses = BridgeAddresses(
             settings.bridge, addresses, state, self._apply_bridge, self.require_rules, unknown
         )
@@ -191,9 +191,23 @@ class HostService:
         self._outbound: tuple[Network, ...] = ()
         self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
-        self._inputs_changed = Trigger()
-        self._stacked_changed = False
+        self._rules = Reconciler("apply the packet filter", self._apply_own, expected=(NftError,))
+        self._bridge_check = Reconciler(
+            "configure the bridge",
+            self._check_bridge,
+            interval_s=_CHECK_MAX_S,
+            debounce_s=_DEBOUNCE_S,
+            pause_s=_CHECK_MIN_S,
+            retry_s=(_CHECK_MIN_S, _CHECK_MAX_S),
+        )
+        self._has_new_links = False
+        self._advertisements = Reconciler(
+            "refuse router advertisements",
+            lambda: run_in_thread(bridges.refuse_advertisements_by, self._stacked),
+        )
         self._bridge_index = 0
+        #: The bridge as its last check has found it; None if it is missing.
+        self._bridge_state: bridges.BridgeState | None = None
         self._netfilter = BridgeNetfilter()
         #: Indexes of links that use the bridge as their lower device, such as VLANs.
         self._stacked: tuple[int, ...] = ()
@@ -212,22 +226,24 @@ class HostService:
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Install, watch and repair until cancelled. Never fails; :meth:`view` shows problems."""
-        has_prefix = self.settings.plan.prefix is not None
-        with LinkEvents(ipv6=has_prefix) as links:
-            await self.addresses.adopt(await self._read_previous())
-            async with anyio.create_task_group() as tasks:
-                if self.settings.filters_packets:
-                    await tasks.start(self._reconciler.run)
-                elif self.settings.packet_filter:  # switched off by the variable alone
-                    await uninstall(self.settings.bridge)
-                    log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
-                with suppress(NftError):  # logged, and the reconciler tries again
-                    await self._apply_own()
-                tasks.start_soon(self._apply_changes)
-                await tasks.start(self._lans.run)
-                await tasks.start(self.addresses.run)
-                task_status.started()
-                await self._watch_bridge(links)
+        await self.addresses.adopt(await self._read_previous())
+        async with anyio.create_task_group() as tasks:
+            if self.settings.filters_packets:
+                await tasks.start(self._reconciler.run)
+            elif self.settings.packet_filter:  # switched off by the variable alone
+                await uninstall(self.settings.bridge)
+                log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
+            try:
+                await self._apply_own()
+            except Exception:  # noqa: BLE001  the next round reports it
+                self._rules.request()
+            tasks.start_soon(self._rules.run)
+            tasks.start_soon(self._advertisements.run)
+            await tasks.start(self._lans.run)
+            await tasks.start(self.addresses.run)
+            tasks.start_soon(keep_running, "watch the host's links", self._watch_links)
+            tasks.start_soon(partial(self._bridge_check.run, at_once=True))
+            task_status.started()
 
     def set_local_ranges(self, ranges: Iterable[tuple[int, int]]) -> None:
         """Set the address ranges (start, end; end exclusive) that this peer owns; applied soon.
@@ -236,13 +252,13 @@ class HostService:
         """
         if self.settings.no_masq_local:
             self._owned = ruleset.cover(ranges)
-            self._inputs_changed.set()
+            self._rules.request()
 
     def set_ports(self, ports: Ports) -> None:
         """Set the containers by the host ends of their links; applied soon."""
         self._ports = dict(ports)
         self.addresses.set_ports(self._ports)
-        self._inputs_changed.set()
+        self._rules.request()
 
     def set_stored_ports(self, ports: Ports) -> None:
         """Set the containers of the previous process, whose rules hold until :meth:`set_ports`."""
@@ -262,7 +278,7 @@ class HostService:
             )
             if isolation != self._isolation:
                 self._isolation = isolation
-                self._inputs_changed.set()
+                self._rules.request()
 
     @asynccontextmanager
     async def admitting(self, name: str, port: Port) -> AsyncIterator[None]:
@@ -294,13 +310,13 @@ class HostService:
             yield
         finally:
             self._admitted.pop(name, None)
-            self._inputs_changed.set()
+            self._rules.request()
 
     def set_published(self, ports: Iterable[Published], source: str = "") -> None:
         """Set all published ports of one source, such as a runtime; applied soon."""
         if (desired := tuple(ports)) != self._publisher.desired.get(source, ()):
             self._publisher.desired[source] = desired
-            self._inputs_changed.set()
+            self._rules.request()
 
     async def apply_published(self) -> None:
         """Apply the rules for the published ports at once.
@@ -324,7 +340,7 @@ class HostService:
         """Add open subnets for whose containers the host routes unexposed; applied soon."""
         if (wanted := tuple(dict.fromkeys((*self._outbound, *subnets)))) != self._outbound:
             self._outbound = wanted
-            self._inputs_changed.set()
+            self._rules.request()
 
     def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
         """Set the addresses and ports of the neighbours' routers; applied soon."""
@@ -332,7 +348,7 @@ class HostService:
         routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
         if routers != self._routers:
             self._routers = routers
-            self._inputs_changed.set()
+            self._rules.request()
 
     def other_ports(self) -> list[str]:
         """List the ports of the bridge that other programs have made."""
@@ -509,11 +525,12 @@ class HostService:
             )
             await self._reconciler.apply(rules)
 
-    async def _read_previous(self) -> dict[Interface, bool]:
+    async def _read_previous(self) -> dict[Interface, bool | None]:
         """Take over the inputs of the previous process's rules before these are replaced.
 
-        Return the bridge's addresses, and whether each is masqueraded.
+        Return the bridge's addresses, and whether each is masqueraded; None if nft cannot be run.
         """
+        present: tuple[Interface, ...] = ()
         try:
             table = ruleset.table_name(self.settings.bridge)
             ports = BridgePorts(self.settings.bridge)
@@ -529,37 +546,37 @@ class HostService:
                     self._owned = tuple(sorted(nft.networks(listing, ruleset.LOCAL_SET)))
         except PlatformError as err:
             log.warning("state of the previous process not taken over", extra=kv(err=str(err)))
-            return {}
+            return dict.fromkeys(present)
         return {each: str(each.ip) not in plain for each in present}
 
-    async def _watch_bridge(self, links: LinkEvents) -> None:
-        links_changed = True
-        while True:
-            timeout_s = _CHECK_MAX_S
-            try:
-                self.addresses.set_bridge(await run_in_thread(self._repair_bridge))
-                if links_changed:
-                    self.links_changed.emit()
-                    links_changed = False
-            except NetlinkError as err:
-                log.error("bridge not configured", extra=kv(err=str(err)))
-                timeout_s = _RETRY_S
-            checked_at = anyio.current_time()
-            with anyio.move_on_after(timeout_s):
-                await links.wait()
-                links_changed = True
+    async def _watch_links(self) -> None:
+        with LinkEvents(ipv6=self.settings.plan.prefix is not None) as links:
+            while True:
+                self._has_new_links = True
+                self._bridge_check.request()
                 await anyio.sleep(_DEBOUNCE_S)
-                await anyio.sleep_until(checked_at + _CHECK_MIN_S)
+                await links.wait()
 
-    def _repair_bridge(self) -> bridges.BridgeState | None:
-        """Correct the bridge's settings; return its previous state, or None if it is missing."""
+    async def _check_bridge(self) -> None:
+        """Repair the bridge. Its addresses and ports are kept even if a setting is refused."""
+        has_new_links, self._has_new_links = self._has_new_links, False
+        try:
+            await run_in_thread(self._repair_bridge)
+        finally:
+            self.addresses.set_bridge(self._bridge_state)
+            if has_new_links:
+                self.links_changed.emit()
+
+    def _repair_bridge(self) -> None:
+        """Read the bridge's state, and correct its settings."""
         bridge = self.settings.bridge
         self._netfilter.repair()
+        before = bridges.read(bridge)
+        self._bridge_state = before = before if before and before.kind == "bridge" else None
         if self._stacked:
             bridges.refuse_advertisements_by(self._stacked)
-        before = bridges.read(bridge)
-        if before is None or before.kind != "bridge":
-            return None
+        if before is None:
+            return
         if before.index != self._bridge_index:
             bridges.ignore_link_local(before.index)
             self._bridge_index = before.index
@@ -570,31 +587,13 @@ class HostService:
         if changed:
             self.bridge_changes += len(changed)
             log.info("bridge configured", extra=kv(reason=", ".join(changed)))
-        return before
-
-    async def _apply_changes(self) -> None:
-        while True:
-            await self._inputs_changed.wait()
-            if self._stacked_changed:
-                self._stacked_changed = False
-                await self._refuse_advertisements()
-            try:
-                await self._apply_own()
-            except WeftError as err:  # the reconciler tries again
-                log.error("packet filter not changed", extra=kv(err=str(err)))
 
     def _ports_changed(self, ports: BridgePorts) -> None:
         self._other_ports = list(ports.ports.values())
         self._stacked = tuple(ports.stacked)
-        self._stacked_changed = True
-        self._inputs_changed.set()
+        self._advertisements.request()
+        self._rules.request()
         self.lans_changed.emit()
-
-    async def _refuse_advertisements(self) -> None:
-        try:
-            await run_in_thread(bridges.refuse_advertisements_by, self._stacked)
-        except NetlinkError as err:
-            log.warning("router advertisements not refused", extra=kv(err=str(err)))
 
 
 def make_host(

@@ -5,7 +5,19 @@ Any other error from the kernel is a plain :class:`weftnet.base.errors.NetlinkEr
 
 from __future__ import annotations
 
+import errno
+from typing import Final
+
 from weftnet.base.errors import ConfigError, PlatformError
+
+#: The reason for EAGAIN from clone(2), whose own text does not name the cause.
+NO_TASK: Final = "the host can start no further process or thread; see pids.max and TasksMax="
+_SHORTAGES: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+
+
+def lacks_resources(error: BaseException) -> bool:
+    """Return whether the host was short of tasks, memory or files, so that a retry may succeed."""
+    return isinstance(error, PlatformError) and error.errno in _SHORTAGES
 
 
 class NetnsError(ConfigError):

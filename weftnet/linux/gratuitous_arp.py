@@ -107,8 +107,20 @@ class _Waiting:
                 break  # the other frames would fail, too
 
 
+def _start(work: Callable[[], None], name: str) -> bool:
+    """Start a thread; return False if the host can start none."""
+    try:
+        threading.Thread(target=work, name=name, daemon=True).start()
+    except RuntimeError:
+        return False
+    return True
+
+
 class ArpAnnouncer:
-    """The sender of announcements and their repeats; its threads end when it is idle."""
+    """The sender of announcements and their repeats; its threads end when it is idle.
+
+    While the host can start no thread, there are no repeats, and callers wait for sockets to close.
+    """
 
     def __init__(self) -> None:
         self._condition = threading.Condition()
@@ -126,8 +138,9 @@ class ArpAnnouncer:
             waiting.over = len(self._waiting) >= _WAITING_MAX
             self._again_or_close(waiting)
             if self._waiting and not self._repeating:
-                self._repeating = True
-                threading.Thread(target=self._repeat, name="announcer", daemon=True).start()
+                self._repeating = _start(self._repeat, "announcer")
+                if not self._repeating:
+                    self.close()
 
     def cancel(self, key: str) -> None:
         """Cancel the repeats under ``key`` and soon close their sockets, which hold a namespace."""
@@ -155,9 +168,9 @@ class ArpAnnouncer:
             heapq.heappush(self._waiting, each)
         else:
             self._finished.append(each.sock)
+            self._closing = self._closing or _start(self._close, "announcer-close")
             if not self._closing:
-                self._closing = True
-                threading.Thread(target=self._close, name="announcer-close", daemon=True).start()
+                self._finished.pop().close()
         self._condition.notify()
 
     def _repeat(self) -> None:

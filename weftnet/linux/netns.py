@@ -25,7 +25,7 @@ from typing import Final, Generic, Self, TypeVar
 import msgspec
 
 from weftnet.base.errors import PlatformError
-from weftnet.linux.errors import NetnsError, NetnsGoneError
+from weftnet.linux.errors import NO_TASK, NetnsError, NetnsGoneError
 
 T = TypeVar("T")
 
@@ -115,9 +115,16 @@ class Netns:
             raise NetnsError(f"{self.path} is the host's own network namespace")
 
     def run(self, function: Callable[[], T]) -> T:
-        """Run ``function`` in a thread inside the namespace; return or raise what it does."""
+        """Run ``function`` in a thread inside the namespace; return or raise what it does.
+
+        Raises:
+            PlatformError: no thread can be started, or it cannot enter the namespace.
+        """
         thread = _NamespaceThread(self._fd, function)
-        thread.start()
+        try:
+            thread.start()
+        except RuntimeError as err:
+            raise PlatformError("enter", self.path, NO_TASK, errno.EAGAIN) from err
         thread.join()
         return thread.result()
 

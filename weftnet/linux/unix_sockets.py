@@ -11,6 +11,7 @@ import os
 import re
 import socket
 import stat
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -51,11 +52,9 @@ class UnixListener:
 
         This does not close the socket.
         """
-        try:
+        with suppress(OSError):  # the next start removes a stale file
             if self._identify() == self._identity:
                 self.path.unlink()
-        except FileNotFoundError:
-            pass
 
     def _identify(self) -> tuple[int, int, int]:
         entry = self.path.lstat()

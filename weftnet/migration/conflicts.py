@@ -9,6 +9,7 @@ Source of truth: docs/protocol/packet-filter.md#layout.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.host.files import HostFiles
 from weftnet.linux.devices import FAST_DATAPATH, PORT, USUAL_NAME
 from weftnet.linux.listeners import is_port_taken
+from weftnet.options.node import ControlOptions
 
 
 def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
@@ -27,6 +29,22 @@ def has_weave_net(files: HostFiles, net: Path = Path("/sys/class/net")) -> bool:
     from weftnet.migration.weave_file import at_default_paths
 
     return bool(at_default_paths(files))
+
+
+def takes_over(options: ControlOptions) -> bool:
+    """Return whether a start may replace Weave Net; ``--adopt`` stays stored after that."""
+    if not options.adopt:
+        return False
+    from weftnet.migration.weave_file import is_weave_state
+    from weftnet.state.store import state_path
+
+    path, files = state_path(options.db_prefix), HostFiles.of(options.host_root, options.proc_path)
+    return (
+        not os.path.exists(path)  # noqa: PTH110  False for a path that cannot be read
+        or is_weave_state(path)
+        or bool(options.adopt_db and os.path.lexists(files.path(options.adopt_db)))
+        or has_weave_net(files)
+    )
 
 
 def refuse_running(mesh: tuple[str, int], http_ports: Iterable[int]) -> None:

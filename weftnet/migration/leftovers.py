@@ -27,16 +27,19 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any, Final
 
 import anyio
 
 from weftnet.base.errors import NetlinkError, NftError, PlatformError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.host.firewall.ruleset import LOCAL_SET
 from weftnet.linux import netlink as nl
+from weftnet.linux.errors import lacks_resources
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import (
     find_iptables,
@@ -90,19 +93,26 @@ async def clean_up(
     ``filters``: the node may change the packet filter.
     """
     await router_ready.wait()
-    await _logged(remove_ipsec(bridge, with_rules=filters))
+    await _remove(partial(remove_ipsec, bridge, with_rules=filters))
     if replacements is not None:
         for applied in replacements:
             await applied()
-        await _logged(remove_rules(bridge))
+        await _remove(partial(remove_rules, bridge))
 
 
-async def _logged(removal: Awaitable[list[str]]) -> None:
-    try:
-        for what in await removal:
-            log.warning("leftover of Weave Net removed", extra=kv(what=what))
-    except PlatformError as err:
-        log.warning("leftovers of Weave Net not removed", extra=kv(err=str(err)))
+async def _remove(removal: Callable[[], Awaitable[list[str]]]) -> None:
+    """Run a removal; repeat it while the host cannot start the tools."""
+
+    async def attempt() -> None:
+        try:
+            for what in await removal():
+                log.warning("leftover of Weave Net removed", extra=kv(what=what))
+        except PlatformError as err:
+            if lacks_resources(err):
+                raise
+            log.warning("leftovers of Weave Net not removed", extra=kv(err=str(err)))
+
+    await keep_running("remove the leftovers of Weave Net", attempt)
 
 
 # Rules: pure -------------------------------------------------------------------------------------

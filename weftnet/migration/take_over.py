@@ -247,7 +247,7 @@ def _finish_rename(store: StateStore) -> None:
     path = Path(noted)
     if is_weave_state(path):
         rename(path, adopted_path(path))
-    store.forget_setting(_TO_RENAME)
+    store.set_or_defer(_TO_RENAME, None)
 
 
 def _check_renaming(path: Path) -> None:

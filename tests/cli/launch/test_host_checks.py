@@ -94,10 +94,17 @@ def test_a_take_over_tries_the_rules_first(
 
 
 @pytest.mark.netns
-def test_a_restart_with_adopt_is_not_refused_for_its_rules() -> None:
-    script = """
+@pytest.mark.parametrize("left", ["", "add table ip nat; add chain ip nat WEAVE"])
+def test_a_restart_with_adopt_is_not_refused_for_its_rules(left: str, tmp_path: Path) -> None:
+    """Weave Net's rules stay with ``--expect-npc``, and while the node's own are refused."""
+    script = f"""
+import subprocess
 from weftnet.cli.launch.host_checks import ControlOptions, check_take_over
-check_take_over(ControlOptions(adopt=True))
+from weftnet.state.store import StateStore
+if {left!r}:
+    subprocess.run(["nft", {left!r}], check=True)
+    StateStore.open("{tmp_path}/weft-").close()
+check_take_over(ControlOptions(adopt=True, db_prefix="{tmp_path}/weft-"))
 """
     with lacking("masquerade"):
         subprocess.run(["unshare", "--net", sys.executable, "-c", script], check=True)

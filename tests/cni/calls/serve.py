@@ -23,7 +23,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.liveness.service import Liveness
 from weftnet.containers.records import Attachment, AttachmentStore
-from weftnet.containers.recovery import prepare, reconcile
+from weftnet.containers.recovery import Recovery, prepare
 from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService, HostSettings
 from weftnet.state.store import StateStore
@@ -58,7 +58,7 @@ async def main(directory: Path, universe: str, default: str) -> None:
         settings = CniSettings(directory / "cni.sock", directory / "state", directory / "net.d")
         others = CniAddresses(settings.state, state, HostFiles())
         attachments = Attachments(store, attacher, allocator, others)
-        await reconcile(found, attachments)
+        await Recovery(found, attachments).reconcile()
         host = HostService(HostSettings(packet_filter=False), allocator)
         liveness = Liveness()
         service = CniService(

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+from pathlib import Path
 
 import pytest
 
-from tests.cni.calls.runtime import Node, Pod
+from tests.cni.calls.runtime import Node, Pod, running
 from tests.waiting import until_sync
 from weftnet.cni.pending_releases import file_name
 from weftnet.cni.request import Request
@@ -176,3 +177,33 @@ def test_unrelated_files_in_the_pending_directory_stay(node: Node, pod: Pod) -> 
     assert (node.pending / "readme").read_text() == "hello"
     for name in ("readme", "c@eth0.0"):
         (node.pending / name).unlink()
+
+
+@pytest.mark.slow
+def test_an_add_waits_for_a_pending_del_that_would_undo_it(node: Node, pod: Pod) -> None:
+    node.call("ADD", None, pod).result  # noqa: B018
+    (node.directory / "refuse").touch()
+    try:
+        node.call("DEL", None, pod).nothing()
+        error = node.call("ADD", None, pod).error
+    finally:
+        (node.directory / "refuse").unlink()
+    assert (error["code"], pod.links()) == (11, {"lo"})
+    assert "still pending" in error["msg"]
+    node.call("ADD", None, pod).result  # noqa: B018
+    assert list(node.pending.iterdir()) == []
+    node.call("DEL", None, pod).nothing()
+
+
+@pytest.mark.slow
+def test_a_node_starts_without_its_directories_and_its_socket(tmp_path: Path) -> None:
+    blockers = (tmp_path / "state", tmp_path / "cni.sock")
+    for each in blockers:
+        each.touch()
+    with running(tmp_path, address="10.32.255.254/16") as node:
+        until_sync(lambda: "cni.sock exists and is not a socket" in node.log())
+        for each in blockers:
+            each.unlink()
+        pod = node.pod("late")
+        assert node.call("ADD", None, pod).result["ips"]
+        node.call("DEL", None, pod).nothing()

@@ -57,8 +57,9 @@ def test_a_pod_is_not_released_during_a_call_and_a_failed_release_is_retried(
     assert one.poll(SANDBOX_GRACE_S) == []
     one.busy.clear()
     one.calls.pending.rmdir()
+    one.calls.pending.touch()
     one.poll(SANDBOX_GRACE_S)
-    one.calls.pending.mkdir()
+    one.calls.pending.unlink()
     assert one.poll(SANDBOX_GRACE_S) == ["gone"]
 
 

@@ -10,12 +10,12 @@ import anyio
 
 from weftnet.base.errors import NftError
 from weftnet.host.firewall.firewall import Firewall
-from weftnet.host.firewall.reconciler import Reconciler
+from weftnet.host.firewall.reconciler import FirewallKeeper
 
 
 @asynccontextmanager
 async def watched(firewall: Firewall) -> AsyncIterator[None]:
-    reconciler = Reconciler()
+    reconciler = FirewallKeeper()
     reconciler.firewalls[firewall.rules.bridge] = firewall
     async with anyio.create_task_group() as tasks:
         await tasks.start(reconciler.run)

@@ -407,7 +407,7 @@ async def test_backend_none_removes_old_rules_and_installs_none() -> None:
 
 @in_netns
 async def test_one_reconciler_repairs_the_tables_of_all_bridges() -> None:
-    reconciler = module.Reconciler()
+    reconciler = module.FirewallKeeper()
     async with anyio.create_task_group() as tasks:
         await tasks.start(reconciler.run)
         await reconciler.apply(FULL)

@@ -21,12 +21,14 @@ def check_kernel() -> None:
 def check_take_over(options: ControlOptions) -> None:
     """Raise ConfigError if the node is to replace Weave Net's rules, and its own are refused.
 
-    Once they are gone, a start with ``--adopt`` is one like any other: the option stays stored, and
-    a node without rules still forwards for its containers.
+    After the take-over, a start with ``--adopt`` is one like any other: the option stays stored,
+    and a node without rules still forwards for its containers.
     """
     if not options.adopt or capabilities.lacking("NET_ADMIN"):  # the node names that cause itself
         return
-    if problem := anyio.run(_rules_problem, options):
+    from weftnet.migration.conflicts import takes_over
+
+    if takes_over(options) and (problem := anyio.run(_rules_problem, options)):
         raise OptionError(
             "--adopt",
             f"the node's rules cannot replace Weave Net's, so nothing was changed: {problem}; "

@@ -21,7 +21,6 @@ import anyio
 import msgspec
 from anyio.abc import TaskGroup
 
-from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.trigger import Trigger
 from weftnet.containers.liveness.core import K, LivenessCore, Observation, Query, Rule, State
@@ -124,7 +123,7 @@ class Watches(Generic[K]):
         core = self._core
         try:
             found = await self._source.query([query.key for query in queries])
-        except (OSError, WeftError) as err:
+        except Exception as err:  # noqa: BLE001  a failure must not end the process
             log.warning("cannot poll the runtimes for ended containers", extra=kv(err=err))
             found = {}
         responded_at = self._now()
@@ -135,7 +134,7 @@ class Watches(Generic[K]):
                 verdict = Verdict(query.key, seen, partial(core.is_current, query))
                 try:
                     is_done = act is None or await act(verdict)
-                except (OSError, WeftError) as err:
+                except Exception as err:  # noqa: BLE001  a failure must not end the process
                     fields = kv(container=query.key, err=err)
                     log.warning("cannot act on a container's state, will retry", extra=fields)
                     is_done = False

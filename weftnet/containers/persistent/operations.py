@@ -18,12 +18,12 @@ import anyio
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import ConfigError, NetlinkError, WeftError
+from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
-from weftnet.base.trigger import Trigger
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import logged
@@ -94,19 +94,22 @@ class PersistentAttachments:
         self._origins = OriginWatch(liveness, self._host.files, self._on_state, self._on_error)
         for key, entry in entries.items():
             self._origins.follow(key, entry.origin)
-        self._links = Trigger()
+        self._links = Reconciler("follow the links of persistent attachments", self._check_links)
+        #: The stopped containers and the addresses of their bridges, at the last check.
+        self._stopped: set[Key] = set()
+        self._on_bridges: dict[str, tuple[Interface, ...]] = {}
         #: Why containers cannot be attached again.
         self._problems: dict[Key, str] = {}
 
     async def run(self) -> None:
         """Attach restarted containers again, until cancelled. The bridge has to exist."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._origins.run)
-            await self._watch_links()
+            tasks.start_soon(keep_running, "follow container runtimes", self._origins.run)
+            await self._links.run()
 
     def links_changed(self) -> None:
         """Check for lost interfaces, and for other addresses of the bridges."""
-        self._links.set()
+        self._links.request()
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each container that cannot be attached again."""
@@ -246,23 +249,18 @@ class PersistentAttachments:
 
     # --- the runtime -----------------------------------------------------------------------------
 
-    async def _watch_links(self) -> None:
-        stopped: set[Key] = set()
-        addresses: dict[str, tuple[Interface, ...]] = {}
-        while True:
-            await self._links.wait()
-            records = [one for key in self.entries if (one := self._registry.get(*key))]
-            before, stopped = stopped, {record.key for record in self.stopped()}
-            self._origins.watches.request_check(stopped - before)
-            with contextlib.suppress(NetlinkError):  # the next change of a link repeats the check
-                now = {
-                    bridge: await self._host.run(addresses_on, self._host.netlink, bridge)
-                    for bridge in {record.bridge for record in records}
-                }
-                self._origins.watches.request_check(
-                    one.key for one in records if now[one.bridge] != addresses.get(one.bridge)
-                )
-                addresses = now
+    async def _check_links(self) -> None:
+        records = [one for key in self.entries if (one := self._registry.get(*key))]
+        before, self._stopped = self._stopped, {record.key for record in self.stopped()}
+        self._origins.watches.request_check(self._stopped - before)
+        now = {
+            bridge: await self._host.run(addresses_on, self._host.netlink, bridge)
+            for bridge in {record.bridge for record in records}
+        }
+        self._origins.watches.request_check(
+            one.key for one in records if now[one.bridge] != self._on_bridges.get(one.bridge)
+        )
+        self._on_bridges = now
 
     async def _on_state(self, verdict: Verdict[Key]) -> bool:
         key = verdict.key

@@ -24,7 +24,7 @@ from weftnet.crypto.ciphers import offer
 from weftnet.host.files import HostFiles
 from weftnet.ipam.settings import IpamSettings
 from weftnet.members.service import MemberService, Node, open_list
-from weftnet.migration.conflicts import refuse_running
+from weftnet.migration.conflicts import refuse_running, takes_over
 from weftnet.migration.take_over import Adoption, open_state
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
@@ -66,8 +66,9 @@ def open_mesh(
     files = HostFiles.of(options.host_root, options.proc_path)
     fresh = partial(identity.weave_name, files) if options.adopt else identity.random_name
     adoption = None
-    if options.adopt:
+    if takes_over(options):
         refuse_running((options.host, options.port), loopback_ports(options.http_addr))
+    if options.adopt:
         bridge = identity.bridge_mac(options.bridge)
         adoption = Adoption(
             files,

@@ -95,18 +95,26 @@ class AddressCore:
         self._gateways: set[tuple[str, Interface]] = set()
         self._stored_gateways: set[tuple[str, Interface]] = set()
 
-    def start(self, settings: Mapping[str, str], present: Mapping[Interface, bool]) -> Steps[None]:
-        """Load the settings; keep ``present`` addresses exposed, so that their rules stay."""
-        self.exposed.update(present)
+    def start(
+        self, settings: Mapping[str, str], present: Mapping[Interface, bool | None]
+    ) -> Steps[None]:
+        """Load the settings; keep ``present`` addresses exposed, so that their rules stay.
+
+        Where ``present`` does not say whether an address is masqueraded, the settings decide.
+        """
         for word in " ".join(settings.get(name, "") for name in _GATEWAYS.values()).split():
             bridge, _, address = word.partition("=")
-            self._stored_gateways.add((bridge, ip_interface(address)))
+            with suppress(ValueError):  # a damaged one is found again on its bridge
+                self._stored_gateways.add((bridge, ip_interface(address)))
         self._gateways |= self._stored_gateways
         try:
             stored = msgspec.json.decode(settings.get(_EXPOSED) or "{}", type=dict[str, bool])
             self.stored_exposed = {ip_interface(key): value for key, value in stored.items()}
         except (msgspec.DecodeError, ValueError) as err:
             yield do.Log(WARNING, "cannot read the exposed addresses", kv(err=err))
+        for each, masquerade in present.items():
+            recorded = self.stored_exposed.get(self._mapping.number(each) or each, True)
+            self.exposed[each] = recorded if masquerade is None else masquerade
 
     # Requests ------------------------------------------------------------------------------------
 

@@ -13,13 +13,14 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskStatus
 
-from weftnet.base.errors import NetlinkError, ShuttingDownError, WeftError
+from weftnet.base.attempts import attempt_all
+from weftnet.base.errors import NetlinkError, NftError, NotStoredError, ShuttingDownError, WeftError
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
@@ -38,7 +39,7 @@ from weftnet.linux.devices import index_of
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.settings.ipv6 import ipv6_problem
-from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.store import SET_SETTING, StateStore, StateWriteError
 
 log = logging.getLogger(__name__)
 
@@ -46,11 +47,9 @@ _T = TypeVar("_T")
 
 #: The pause between two rounds: often many containers start or end at the same time.
 _PAUSE_S: Final = 0.4
-_RETRY_S: Final = 5.0
 _JOIN_S: Final = 20.0
 #: Interval of checks for address conflicts that peers report; peers are queried as often.
 _CONFLICTS_S: Final = 5.0
-_GATEWAYS_FAILED: Final = "cannot check the gateway addresses of bridges"
 
 
 class BridgeAddresses:
@@ -94,7 +93,13 @@ class BridgeAddresses:
         #: Awaited before a request for an address returns, for other hosts to learn of it.
         self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
         self._lock = anyio.Lock()
-        self._changed = Trigger()
+        self._rounds = Reconciler(
+            "keep the addresses of bridges",
+            self.reconcile,
+            pause_s=_PAUSE_S,
+            retry_s=(_PAUSE_S, _CONFLICTS_S),
+            expected=(NftError, NotStoredError, StateWriteError),
+        )
 
     # Requests ------------------------------------------------------------------------------------
 
@@ -156,7 +161,7 @@ class BridgeAddresses:
 
     # Observations and reconciliation -------------------------------------------------------------
 
-    async def adopt(self, present: Mapping[Interface, bool]) -> None:
+    async def adopt(self, present: Mapping[Interface, bool | None]) -> None:
         """Load the state file, and take over the addresses that the previous process exposed."""
         state = self._state
         settings = {name: state.setting(name) or "" for name in SETTINGS} if state else {}
@@ -175,55 +180,52 @@ class BridgeAddresses:
             yield
         finally:
             if self._core.attaches.pop(key):
-                self._changed.set()
+                self._rounds.request()
 
     def set_ports(self, ports: Ports) -> None:
         """Set the host's containers."""
         self._core.ports = ports
-        self._changed.set()
+        self._rounds.request()
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Set the networks that the host has."""
         self.networks.set_networks(networks)
-        self._changed.set()
+        self._rounds.request()
 
     def set_bridge(self, state: bridges.BridgeState | None) -> None:
         """Set the result of a check of the node's bridge."""
         self._core.last_seen = state
         if self._core.differs(state):
-            self._changed.set()
+            self._rounds.request()
 
     def reconcile_soon(self) -> None:
         """Request a round, because links, addresses or the routes of containers have changed."""
-        self._changed.set()
+        self._rounds.request()
 
-    async def reconcile(self) -> bool:
-        """Run one round; return whether all of it has succeeded."""
-        core = self._core
-        done = await self._attempt(core.reconcile_exposed(), "bridge not configured", logging.ERROR)
-        done &= await self._attempt(core.reconcile_gateways(), _GATEWAYS_FAILED)
-        done &= await self._attempt(
-            core.reconcile_retained(), "former gateway address not released"
-        )
-        try:
-            await self.networks.reconcile(core.ports)
-        except WeftError as err:
-            _log_failure(logging.ERROR, "addresses in networks not configured", err)
-            return False
-        return done
+    async def reconcile(self) -> None:
+        """Run one round. Raises the first failure, after all parts were tried."""
+
+        def parts() -> Iterator[Awaitable[None]]:
+            yield self._drive(self._core.reconcile_exposed(), shield=False)
+            yield self._drive(self._core.reconcile_gateways(), shield=False)
+            yield self._drive(self._core.reconcile_retained(), shield=False)
+            yield self.networks.reconcile(self._core.ports)
+
+        with suppress(ShuttingDownError):  # the next start repeats the round
+            await attempt_all(parts())
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Reconcile until cancelled; report the start once existing gateways have their rules."""
         with closing(self._announcer):
-            done = await self._attempt(self._core.reconcile_gateways(), _GATEWAYS_FAILED)
+            try:
+                await self._drive(self._core.reconcile_gateways(), shield=False)
+            except WeftError:
+                self._rounds.request()
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._watch_conflicts)
-                tasks.start_soon(self.networks.announce_holders)
+                tasks.start_soon(keep_running, "resolve address conflicts", self._watch_conflicts)
+                tasks.start_soon(keep_running, "announce gateways", self.networks.announce_holders)
                 task_status.started()
-                while True:
-                    await self._changed.wait(None if done else _RETRY_S)
-                    done = await self.reconcile()
-                    await anyio.sleep(_PAUSE_S)
+                await self._rounds.run()
 
     async def _watch_conflicts(self) -> None:
         """Poll for refused numbers, apart from the rounds: a replacement may wait for peers."""
@@ -236,7 +238,10 @@ class BridgeAddresses:
                 with suppress(WeftError):  # the refusal stands until the next check
                     await self.networks.release([each.ip])
             steps = self._core.replace_refused(self._refused(), at_once=False)
-            await self._attempt(steps, "address of the bridge not released")
+            try:
+                await self._drive(steps, shield=False)
+            except WeftError as err:
+                log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
     def _refused(self, ident: str = EXPOSE_IDENT) -> list[IPv4Interface]:
         return self._allocator.refused(ident) if self._allocator else []
@@ -250,16 +255,6 @@ class BridgeAddresses:
         granted = await self._drive(steps)
         await self.announce()
         return granted
-
-    async def _attempt(
-        self, steps: Steps[None], message: str, level: int = logging.WARNING
-    ) -> bool:
-        try:
-            await self._drive(steps, shield=False)
-        except WeftError as err:
-            _log_failure(level, message, err)
-            return False
-        return True
 
     async def _drive(self, steps: Steps[_T], *, shield: bool = True) -> _T:
         """Perform the actions of one request; hold the lock except during a ``Wait``."""
@@ -343,11 +338,6 @@ class BridgeAddresses:
         self._announcer.announce(
             self.own, sock, (one[:6] + own.octets + one[12:] for one in frames)
         )
-
-
-def _log_failure(level: int, message: str, err: WeftError) -> None:
-    if not isinstance(err, ShuttingDownError):  # the next start repeats the round
-        log.log(level, message, extra=kv(err=str(err)))
 
 
 async def withdraw() -> None:

@@ -11,6 +11,7 @@ import logging
 import math
 from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import anyio
@@ -19,6 +20,7 @@ from anyio.abc import TaskStatus
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import NftError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
@@ -36,7 +38,7 @@ _RETRY_S: Final = 5.0
 _POLL_S: Final = 2.0
 
 
-class Reconciler:
+class FirewallKeeper:
     """The owner of all firewalls of a node. It touches only bridges that it has been given."""
 
     def __init__(self, backend: Backend = Backend.AUTO) -> None:
@@ -87,20 +89,28 @@ class Reconciler:
         async with anyio.create_task_group() as tasks:
             await tasks.start(self._watch)
             if self._backend is not Backend.NFT:
-                tasks.start_soon(self._poll_legacy, _legacy_sizes())
+                poll = partial(self._poll_legacy, _legacy_sizes())
+                tasks.start_soon(keep_running, "poll legacy iptables", poll)
             task_status.started()
-            while True:
-                next_s = min(self._due.values(), default=math.inf)
-                await self._rescheduled.wait(next_s - anyio.current_time())
-                for bridge in list(self._due):
-                    if self._due[bridge] <= anyio.current_time():
-                        await self._check(bridge)
+            await keep_running("check the packet filter", self._check_due)
+
+    async def _check_due(self) -> None:
+        while True:
+            next_s = min(self._due.values(), default=math.inf)
+            await self._rescheduled.wait(next_s - anyio.current_time())
+            for bridge in list(self._due):
+                if self._due[bridge] <= anyio.current_time():
+                    await self._check(bridge)
 
     async def _check(self, bridge: str) -> None:
         del self._due[bridge]
         firewall, retry = self.firewalls[bridge], self._retries[bridge]
-        with suppress(NftError):
-            await firewall.reconcile()
+        try:
+            with suppress(NftError):
+                await firewall.reconcile()
+        except Exception:
+            self._schedule(bridge, 0.0)  # for the loop's next run
+            raise
         if not firewall.problem:
             retry.reset()
         self._schedule(bridge, retry.next_delay() if firewall.problem else self._interval_s)
@@ -115,12 +125,15 @@ class Reconciler:
             return
         with events, ElementWriter() as self._writer:
             task_status.started()
-            while True:
-                changes, lost = await events.wait()
-                for bridge, firewall in list(self.firewalls.items()):
-                    if await firewall.is_affected(changes) or lost:
-                        is_own = any(each.table == firewall.rules.table for each in changes)
-                        self._schedule_repair(bridge, 0.0 if is_own or lost else firewall.rest_s)
+            await keep_running("watch nftables", partial(self._follow, events))
+
+    async def _follow(self, events: NftEvents) -> None:
+        while True:
+            changes, lost = await events.wait()
+            for bridge, firewall in list(self.firewalls.items()):
+                if await firewall.is_affected(changes) or lost:
+                    is_own = any(each.table == firewall.rules.table for each in changes)
+                    self._schedule_repair(bridge, 0.0 if is_own or lost else firewall.rest_s)
 
     async def _poll_legacy(self, sizes: list[bytes]) -> None:
         while True:

@@ -15,6 +15,7 @@ import struct
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 import anyio
@@ -22,6 +23,7 @@ from anyio.abc import TaskStatus
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
@@ -172,18 +174,21 @@ class JoinedLans:
             poll.register(links, select.EPOLLIN)
             await self._refresh(poll)  # the ports that forward now are taken as tested
             task_status.started()
-            while True:
-                if self._stale is None or self._stale:
-                    await self._refresh(poll)
-                self._exchange_probes()
-                await self._apply_phases()
-                await anyio.sleep(_PAUSE_S)
-                await self._wait(poll)
-                datagrams = links.read()
-                if self._stale is not None:
-                    self._stale = (
-                        None if datagrams is None else self._ports.concerned(changes(datagrams))
-                    )
+            await keep_running("watch joined LANs", partial(self._watch, links, poll))
+
+    async def _watch(self, links: LinkEvents, poll: select.epoll) -> None:
+        while True:
+            if self._stale is None or self._stale:
+                await self._refresh(poll)
+            self._exchange_probes()
+            await self._apply_phases()
+            await anyio.sleep(_PAUSE_S)
+            await self._wait(poll)
+            datagrams = links.read()
+            if self._stale is not None:
+                self._stale = (
+                    None if datagrams is None else self._ports.concerned(changes(datagrams))
+                )
 
     def close(self) -> None:
         """Close the sockets for probes; the ports stay as they are."""

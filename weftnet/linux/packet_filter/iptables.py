@@ -84,5 +84,5 @@ async def run_iptables(tool: str, *words: str) -> str:
     status, stdout, stderr = await nft.run_tool((tool, *wait, *words))
     if status != 0:
         reason = " ".join(stderr.split()) or nft.describe_exit(status)
-        raise NftError("run", shlex.join((tool, *words)), reason, status)
+        raise NftError("run", shlex.join((tool, *words)), reason)
     return stdout

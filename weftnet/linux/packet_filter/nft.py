@@ -27,6 +27,7 @@ import msgspec
 from weftnet.base.errors import NftError
 from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
+from weftnet.linux.errors import NO_TASK
 from weftnet.linux.netlink import SMALL_BUFFER
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter import nft_parts
@@ -96,7 +97,8 @@ def _run(argv: Sequence[str], content: str) -> tuple[int, str, str]:
     except FileNotFoundError as err:
         raise NftError("run", argv[0], f"not found; install {argv[0]}", err.errno or 0) from err
     except OSError as err:
-        raise NftError("run", argv[0], err.strerror or str(err), err.errno or 0) from err
+        reason = NO_TASK if err.errno == errno.EAGAIN else err.strerror or str(err)
+        raise NftError("run", argv[0], reason, err.errno or 0) from err
     except subprocess.TimeoutExpired as err:
         raise NftError("run", argv[0], f"not finished after {_TIMEOUT_S:.0f} s") from err
     stdout, stderr = (each.decode("utf-8", "replace") for each in (done.stdout, done.stderr))

@@ -41,7 +41,7 @@ class Scanner:
         """Describe a per-packet rule, or why rules cannot be read; return "" if there is none."""
         try:
             return self._find_in_nftables() or self._legacy.find()
-        except (OSError, *UNREADABLE) as err:
+        except Exception as err:  # noqa: BLE001  any failure has to switch the flow cache off
             self.close()
             return f"the packet filter cannot be read: {err}"
 
