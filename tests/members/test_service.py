@@ -134,21 +134,24 @@ async def network(directory, count, **options):
 
 
 @pytest.mark.fake_clock
-async def test_a_revocation_is_confirmed_only_when_it_is_stored_and_applied(tmp_path, monkeypatch):
+async def test_a_revocation_is_confirmed_once_it_is_applied_whatever_the_disk(
+    tmp_path, monkeypatch
+):
     async with network(tmp_path, 4) as (_, (admin, slow, full, lost)):
         monkeypatch.setattr(service, "CONFIRM_S", 1.0)
         slow.router_runs = anyio.Event()
         blocked = full.files.members.with_name(f".{full.files.members.name}.new")
         blocked.mkdir()
         outcome = await admin.do.revoke(["host4"])
-        assert {f"{name_of(2)}(host2)", f"{name_of(3)}(host3)"} <= set(outcome.unconfirmed)
+        assert f"{name_of(2)}(host2)" in outcome.unconfirmed
         await until(lambda: not lost.mesh.connections(), "all have closed their connections")
         assert [each.code for each in full.service.warnings()] == [WarningCode.STATE_NOT_WRITABLE]
 
         monkeypatch.setattr(service, "CONFIRM_S", 60.0)
         slow.router_runs.set()
-        blocked.rmdir()
         assert (await admin.do.revoke([str(name_of(4))])).unconfirmed == ()
+        blocked.rmdir()
+        await until(lambda: not full.service.warnings(), "the list is stored")
         assert storage.load(full.files).members.revoked_names == {name_of(4)}
 
 
@@ -457,3 +460,10 @@ async def test_soon_after_a_boot_the_first_invitation_waits_for_members(tmp_path
         await again.start(tasks)
         with pytest.raises(ConfigError, match="this host is no member of the network of"):
             await again.invite()
+
+
+async def test_an_admin_says_that_it_could_not_store_a_revocation(tmp_path):
+    async with network(tmp_path, 2) as (_, (admin, _lost)):
+        admin.files.members.with_name(f".{admin.files.members.name}.new").mkdir()
+        outcome = await admin.do.revoke(["host2"])
+        assert (outcome.unconfirmed, bool(outcome.write_error)) == ((), True)

@@ -122,10 +122,12 @@ class Outcome(msgspec.Struct, frozen=True, rename="pascal"):
     """The result of a change: the ``hosts`` that it is about, and those that did not confirm it.
 
     ``owners`` are the peer names of revoked hosts that still own addresses. ``old_admins`` are
-    of release 0.4, whose tokens a revocation does not end.
+    of release 0.4, whose tokens a revocation does not end. ``write_error`` says why this host,
+    which enforces the change, could not store it.
     """
 
     hosts: tuple[str, ...] = ()
     unconfirmed: tuple[str, ...] = ()
     owners: tuple[str, ...] = ()
     old_admins: tuple[str, ...] = ()
+    write_error: str = ""

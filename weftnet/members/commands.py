@@ -413,6 +413,7 @@ class MemberCommands:
             tuple(unconfirmed),
             tuple(str(each.peer) for each in hosts if each.peer in owners),
             tuple(str(one) for one in admins if is_of_release_0_4(self._mesh, one.peer)),
+            self._service.write_error,
         )
 
 

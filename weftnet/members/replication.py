@@ -94,7 +94,7 @@ class Update(msgspec.Struct, frozen=True, tag="update"):
 
 
 class Check(msgspec.Struct, frozen=True, tag="check"):
-    """A request to confirm once this epoch and the records ``ids`` are stored and enforced."""
+    """A request to confirm once this epoch and the records ``ids`` are enforced."""
 
     epoch: Annotated[int, msgspec.Meta(ge=0)]
     ids: Annotated[bytes, msgspec.Meta(max_length=ID_LEN * CHECKED_MAX)] = b""
@@ -185,7 +185,7 @@ class Replication(UnicastOnly):
             self._send(peer, check)
 
     def enforced(self, members: MemberList) -> None:
-        """Note a state of the list that is stored, and applied by the router."""
+        """Note a list that the router has applied, and that the disk has stored or refused."""
         self._enforced = members
         self._checks = {
             peer: check for peer, check in self._checks.items() if not self._confirm(peer, check)

@@ -1,8 +1,8 @@
 """The signed member list on a running node: the shell around roster, replication and files.
 
-A change is enforced and forwarded at once, and confirmed only when it is stored and the router has
-applied it. An admission is stored before anybody learns of it, or a crash would give its token
-back.
+A change is enforced and forwarded at once, and confirmed when the router has applied it, and the
+disk has stored or refused it. An admission is stored before anybody learns of it, or a crash would
+give its token back.
 
 Source of truth: docs/protocol/members.md.
 """
@@ -23,6 +23,7 @@ import anyio
 from weftnet.base.errors import ConfigError, RemoteProtocolError, StartRefusedError
 from weftnet.base.log import UNLIMITED, kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined, MembersView
@@ -121,9 +122,14 @@ class MemberService:
         self._collided_at = -math.inf
         self._requested = Trigger()
         self._changed = Trigger()
-        self._unstored = Trigger()
+        self._storing = Reconciler(
+            "store the member list",
+            self._store_and_confirm,
+            interval_s=self._until_expiry_s,
+            retry_s=(_RETRY_S, _RETRY_S),
+            expected=(ConfigError,),
+        )
         self._stored: MemberList | None = None
-        self._write_error = ""
         if stored is not None:
             self._use(stored)
 
@@ -139,14 +145,22 @@ class MemberService:
             return None
         return Stored(roster.key, roster.list.copy(), self.invitations, self.history)
 
+    @property
+    def write_error(self) -> str:
+        """Why the present list is not stored; "" if it is."""
+        return self._storing.last_error
+
     async def run(self) -> None:
         """Serve until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._store_changes)
-            tasks.start_soon(self._serve_requests)
-            while True:
-                await self._changed.wait()
-                self._enforce()
+            tasks.start_soon(self._storing.run)
+            tasks.start_soon(keep_running, "admit new hosts", self._serve_requests)
+            await keep_running("enforce the member list", self._enforce_changes)
+
+    async def _enforce_changes(self) -> None:
+        while True:
+            self._enforce()  # first, since the previous attempt may have failed
+            await self._changed.wait()
 
     def handle_mesh_event(self, event: events.Event) -> None:
         """Follow new connections, requests to join, and refusals."""
@@ -183,9 +197,9 @@ class MemberService:
         # any stranger can pose as a host with a key
         if not mesh.connection_count and (outsider := self.outsider()):
             found.append(outsider)
-        if self._write_error:
+        if self.write_error:
             found.append(
-                NodeWarning(WarningCode.STATE_NOT_WRITABLE, self._write_error, "check the disk")
+                NodeWarning(WarningCode.STATE_NOT_WRITABLE, self.write_error, "check the disk")
             )
         return found
 
@@ -194,7 +208,6 @@ class MemberService:
     async def replace(self, stored: Stored) -> None:
         """Store another key or another network's list, and use it. Raises ConfigError."""
         await run_in_thread(storage.save_with_key, self.files, stored)
-        self._write_error = ""
         self._use(stored)
 
     async def commit(self, change: Change | None, invitations: Invitations | None = None) -> None:
@@ -206,7 +219,7 @@ class MemberService:
         await self._save(state._replace(invitations=invitations or self.invitations))
         if change is not None:
             self.apply(change)
-        self._unstored.set()  # a new token may expire first
+        self._storing.request()  # a new token may expire first
 
     def apply(self, change: Change) -> None:
         """Enforce and forward records, without waiting for the disk."""
@@ -338,7 +351,7 @@ class MemberService:
 
     def _offer(self, members: MemberList) -> None:
         self._offered = self._offered or members
-        self._unstored.set()
+        self._storing.request()
 
     def _enforce(self) -> None:
         self._changed.clear()
@@ -356,33 +369,39 @@ class MemberService:
             root=roster.list.network if is_unlocked else b"",
             key=roster.key.public if is_unlocked and not mesh.is_member else b"",
         )
-        self._unstored.set()
+        self._storing.request()
 
     async def _save(self, state: Stored) -> None:
         await run_in_thread(storage.save, self.files, state)
         self.invitations, self.history = state.invitations, state.history
-        self._stored, self._write_error = state.members, ""
+        self._stored = state.members
 
-    async def _store_changes(self) -> None:
-        while True:
-            now = time.time()
-            expiries = [each.expires_at - now for each in self.invitations.all if each.end is None]
-            await self._unstored.wait(max(min(expiries), _RETRY_S) if expiries else None)
-            try:
-                async with self.lock:
-                    members = await self._store()
-            except ConfigError as err:
-                self._write_error = str(err)
-                await anyio.sleep(_RETRY_S)
-                self._unstored.set()
-                continue
-            with anyio.move_on_after(_RETRY_S) as waiting:
-                if members is not None and members.revoked_names:
-                    await self.node.until_enforced()
-            if waiting.cancelled_caught:
-                self._unstored.set()
-            elif members is not None:
-                self._replication.enforced(members)
+    def _until_expiry_s(self) -> float | None:
+        now = time.time()
+        expiries = [each.expires_at - now for each in self.invitations.all if each.end is None]
+        return max(min(expiries), _RETRY_S) if expiries else None
+
+    async def _store_and_confirm(self) -> None:
+        try:
+            async with self.lock:
+                members = await self._store()
+        except ConfigError:
+            if self.roster is not None:  # the list is enforced all the same
+                await self._confirm(self.roster.list.copy())
+            raise
+        if members is not None:
+            await self._confirm(members)
+
+    async def _confirm(self, members: MemberList) -> None:
+        """Confirm a state of the list once the router has applied it."""
+        if self._changed.is_set():
+            self._enforce()
+        with anyio.move_on_after(_RETRY_S):
+            if members.revoked_names:
+                await self.node.until_enforced()
+            self._replication.enforced(members)
+            return
+        self._storing.request()
 
     async def _store(self) -> MemberList | None:
         """Store a changed list, ended tokens, or the first list that a peer sent; return that."""
@@ -410,12 +429,12 @@ class MemberService:
 
     async def _serve_requests(self) -> None:
         while True:
-            await self._requested.wait()
             while self._requests:
                 request = self._requests.popleft()
                 async with self.lock:
                     response = await self._decide(request)
                 request.respond(response)
+            await self._requested.wait()
 
     async def _decide(self, request: Request) -> Hello:
         roster, hello = self.roster, request.hello

@@ -67,7 +67,8 @@ _REVOKE = """
 Shut hosts out of the network, at once. Run it on an admin.
 
 HOST is a nickname, a peer name or the beginning of a key, as in weft members. The command fails if
-some members have not confirmed within 5 s; they learn of the revocation when they connect again.
+some members have not confirmed within 5 s. Such a member is unreachable, or its control process
+does not run; it goes on exchanging frames with the revoked host until it connects again.
 All older tokens end, so a revoked host can return only with a new one. No host dials it any more,
 and on a terminal you are asked whether to free its addresses.
 
@@ -484,13 +485,16 @@ def _read_root(file: Path | None, http_addr: str) -> str:
 
 
 def _require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> None:
+    if error := outcome.get("WriteError"):
+        notify(f"this host enforces the change, but has yet to store it: {printable(error)}")
     if not (missing := outcome["Unconfirmed"]):
         return
     old = {_names([each]) for each in _list(http_addr)["Members"] if each.get("Replaced")}
     named = [f"{one} (replaced by a reinstallation?)" if one in old else one for one in missing]
     raise UnconfirmedError(
-        f"not confirmed by {printable(list_some(named, _SHOWN_MAX))}; until they connect to "
-        f"an informed member, they {risk}. Revoke those that are gone for good"
+        f"not confirmed by {printable(list_some(named, _SHOWN_MAX))}; until their control "
+        f"process runs and connects to an informed member, they {risk}. Revoke those that are "
+        "gone for good"
     )
 
 
