@@ -60,7 +60,10 @@ def check_name_conflicts(layout: BridgeLayout) -> None:
         NetlinkError: netlink itself failed.
     """
     with RouteSocket() as host:
-        if find_device(host, FAST_DATAPATH) is not None:
+        port = find_device(host, layout.port)
+        # behind this router's own TAP, a device of that name gets no frames from containers
+        has_served = port is not None and port.kind == "tun"
+        if not has_served and find_device(host, FAST_DATAPATH) is not None:
             raise CaptureError(
                 "use",
                 FAST_DATAPATH,
@@ -75,7 +78,6 @@ def check_name_conflicts(layout: BridgeLayout) -> None:
                 f"a device of that name exists and is a {bridge.kind or 'plain link'}, not a"
                 " bridge; choose another name with --weave-bridge",
             )
-        port = find_device(host, layout.port)
         if port is None:
             return
         wanted = "tun" if layout.capture == "tap" else "veth"

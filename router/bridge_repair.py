@@ -22,8 +22,8 @@ import anyio.from_thread
 from weftnet.base.errors import PlatformError
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.capture.bridge import (
     BridgeLayout,
     ensure_bridge,
@@ -62,7 +62,7 @@ _FILTER: Final = (
 )
 #: Links change in bursts: wait this long after the first event, then check once.
 _DEBOUNCE_S: Final = 0.02
-_RETRY_S: Final = 1.0
+_RETRY_S: Final = (1.0, 1.0)
 _CHECK_INTERVAL_S: Final = 30.0
 
 
@@ -114,21 +114,25 @@ class BridgeRepair:
         self._repair_more = repair_more
         self._index = index_of(layout.port)
         self._bridge_index = index_of(layout.bridge)
-        self._check = Trigger()
+        self._checks = Reconciler(
+            "repair its bridge",
+            self._repair,
+            interval_s=_CHECK_INTERVAL_S,
+            debounce_s=_DEBOUNCE_S,
+            retry_s=_RETRY_S,
+        )
         #: Number of checks that had to repair something.
         self.repairs = 0
 
     def request_check(self) -> None:
         """Request a check without waiting for a link event."""
-        self._check.set()
+        self._checks.request()
 
     async def run(self) -> None:
         """Watch until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._listen)
-            while True:
-                await self._check.wait(_CHECK_INTERVAL_S, debounce_s=_DEBOUNCE_S)
-                await self._repair()
+            tasks.start_soon(keep_running, "watch its bridge", self._listen)
+            await self._checks.run()
 
     async def _listen(self) -> None:
         with EventSocket(socket.NETLINK_ROUTE, _GROUPS, program=_FILTER) as links:
@@ -141,14 +145,8 @@ class BridgeRepair:
                 self.request_check()
 
     async def _repair(self) -> None:
-        try:
-            changed = await run_in_thread(self._repair_blocking)
-            changed += await run_in_thread(self._repair_more)
-        except PlatformError as err:
-            log.error("bridge cannot be repaired; trying again", extra=kv(err=str(err)))
-            await anyio.sleep(_RETRY_S)
-            self.request_check()
-            return
+        changed = await run_in_thread(self._repair_blocking)
+        changed += await run_in_thread(self._repair_more)
         # The event loop stops watching a descriptor that reported an error. A packet socket reports
         # one when its interface was down for a moment.
         self._rewatch()

@@ -172,11 +172,13 @@ class ControlLink:
     async def _connection(self, stream: UNIXSocketStream) -> bool:
         """Serve one connection until it ends; return True if control sent a valid message."""
         self._received = False
-        async with stream:
-            await self._serve(stream)
-        self._connected = False
-        while self._sockets:
-            self._sockets.popitem()[1].close()
+        try:
+            async with stream:
+                await self._serve(stream)
+        finally:
+            self._connected = False
+            while self._sockets:
+                self._sockets.popitem()[1].close()
         self.lost.emit()
         log.warning("control link lost; forwarding continues", extra=kv(addr=self._path))
         return self._received

@@ -5,16 +5,19 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import anyio
+import msgspec
 
 from weftnet.base.log import NICKNAMES, kv
+from weftnet.base.names import PeerName
 from weftnet.base.trigger import Notification
-from weftnet.contract.ipc import Delta, Snapshot
+from weftnet.contract.ipc import Delta, PathAddress, PathVerdicts, Snapshot, ToControl
 from weftnet.crypto.sealed import Progress
 from weftnet.router.connections.connections import SleeveConnections
+from weftnet.router.connections.forwarder import State
 from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.direct_paths.paths import DirectPaths
@@ -23,7 +26,7 @@ from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
 from weftnet.router.pipeline.packet_log import PacketLog
 
-#: A little longer than connections are retained (:mod:`weftnet.router.retention`).
+#: A little longer than a connection without echoes is retained (:mod:`weftnet.router.retention`).
 _CONVERGE_S: Final = 15.0
 
 log = logging.getLogger(__name__)
@@ -32,7 +35,8 @@ log = logging.getLogger(__name__)
 class ControlState:
     """The peer table with its users: static links, connections, paths, fast path, packet log.
 
-    ``fast`` is replaced whenever the router has tried to open the fast path.
+    ``fast`` is replaced whenever the router has tried to open the fast path. ``emit`` takes the
+    reports of retained connections to control.
     """
 
     def __init__(
@@ -43,6 +47,7 @@ class ControlState:
         fast: FastPath | NoFastPath,
         packets: PacketLog | None,
         paths: DirectPaths | None = None,
+        emit: Callable[[ToControl], None] = lambda _message: None,
     ) -> None:
         self._table = table
         self._static_links = static_links
@@ -50,7 +55,11 @@ class ControlState:
         self.fast = fast
         self._packets = packets
         self._paths = paths
+        self._emit = emit
         self._changed = Notification()
+        self._reported: dict[bytes, PathAddress] = {}
+        table.retention.responds = connections.responds
+        connections.subscribe(self._link_changed)
 
     def apply(self, update: Snapshot | Delta, used: Mapping[int, Progress] | None = None) -> None:
         """Apply a snapshot or a delta. ``used`` is for a handover; see :meth:`PeerTable.swap`.
@@ -61,6 +70,33 @@ class ControlState:
         states = self._table.plan(update, time.monotonic())
         self._apply(states, used, snapshot=isinstance(update, Snapshot))
         log.debug("state applied", extra=kv(seq=update.seq, peers=len(self._table.peers)))
+
+    def apply_first(self, snapshot: Snapshot) -> None:
+        """Apply the first snapshot of a link to control; raises as :meth:`apply`.
+
+        After a handover, control does not name the connections that the predecessor had retained.
+        """
+        granted = (each.peer for each in self._table.applied.connections.values() if each.grant)
+        self.apply(msgspec.structs.replace(snapshot, cut=(*snapshot.cut, *granted)))
+        self.judge(PathVerdicts())
+
+    def control_lost(self) -> None:
+        """Keep all direct paths and held routes, since nothing could bring them back."""
+        self.judge(PathVerdicts(frozenset(self._table.pinned), held=self._table.absent))
+
+    def judge(self, verdicts: PathVerdicts) -> None:
+        """Apply control's verdicts to direct paths, retained connections and held routes."""
+        if self._paths is not None:
+            self._paths.judge(verdicts)
+        retention = self._table.retention
+        ended = retention.lasting & verdicts.ended.keys()
+        for name in ended:
+            extra = kv(peer=PeerName(name), reason=verdicts.ended[name])
+            log.info("retained connection ends", extra=extra)
+            retention.limit(name)
+        if ended or verdicts.held != retention.held:
+            retention.held = verdicts.held
+            self._apply([self._table.plan_expiry(time.monotonic())])
 
     def _apply(
         self,
@@ -92,7 +128,39 @@ class ControlState:
         self.fast.offer(changed)
         if self._packets is not None:
             self._packets.peers = self._table.peers_by_index()
+        self._report_retained(repeat=snapshot)
         self._changed.notify_all()
+
+    def _link_changed(self, name: bytes) -> None:
+        if name not in self._reported or (sleeve := self._connections.get(name)) is None:
+            return
+        if sleeve.forwarder.state is State.FAILED:
+            self._table.retention.limit(name)
+            self._changed.notify_all()
+        self._report_retained(repeat=False)
+
+    def _report_retained(self, *, repeat: bool) -> None:
+        """Report the changes of the lasting connections to control; with ``repeat`` all of them."""
+        table, before = self._table, self._reported
+        self._reported = {}
+        for name, peers in table.behind_lasting().items():
+            if (sleeve := self._connections.get(name)) is None:
+                continue
+            report = self._reported[name] = PathAddress(
+                name,
+                sleeve.forwarder.addr or table.applied.connections[name].remote,
+                sleeve.forwarder.port,
+                table.applied.connections[name].grant,
+                self._connections.responds(name),
+                retained=True,
+                behind=peers,
+            )
+            if name not in before:
+                self._connections.liveness.suspect(sleeve.index)  # its router may have ended too
+            if repeat or report != before.get(name):
+                self._emit(report)
+        for name in before.keys() - self._reported.keys():
+            self._emit(PathAddress(name))
 
     async def wait_for_snapshot(self) -> None:
         """Wait until there is a state to forward by."""
@@ -119,6 +187,8 @@ class ControlState:
         """Wait, with a timeout, until control is connected and has all its connections again."""
         with anyio.move_on_after(_CONVERGE_S):
             while (
-                not link.connected or self._table.retains_connections or self._connections.beginning
+                not link.connected
+                or self._table.retention.has_connections
+                or self._connections.beginning
             ):
                 await self._changed.wait()

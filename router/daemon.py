@@ -26,6 +26,7 @@ import anyio
 
 from weftnet.base.errors import PlatformError, WeftError
 from weftnet.base.log import kv, setup
+from weftnet.base.reconciler import Work, failing_tasks, keep_running
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import is_standby, report_unready, wait_for_activation
 from weftnet.base.threads import run_in_thread
@@ -184,10 +185,16 @@ class Router:
             self._connections.liveness,
             settings.host,
         )
-        self._link.lost.connect(self._paths.control_lost)
         self._state = ControlState(
-            self._table, self._static_links, self._connections, starting, self._packets, self._paths
+            self._table,
+            self._static_links,
+            self._connections,
+            starting,
+            self._packets,
+            self._paths,
+            self._link.emit,
         )
+        self._link.lost.connect(self._state.control_lost)
         #: None while the router starts: control may request reports before the port is open.
         self._running: Running | None = None
         self._successor: Successor | None = None
@@ -210,23 +217,21 @@ class Router:
                     self._paths.take_over(handover.data.paths)
                     handover.fill_fdb(self._datapath, self._table)
                     self._floods.table.add_memberships(handover.data.memberships, time.monotonic())
-                tasks.start_soon(self._link.run)
+                tasks.start_soon(keep_running, "link its router to control", self._link.run)
                 await self._state.wait_for_snapshot()
                 tasks.start_soon(self._static_links.run)
                 tasks.start_soon(self._connections.run)
-                tasks.start_soon(self._state.expire)
-                tasks.start_soon(self._await_successor, tasks.cancel_scope)
+                tasks.start_soon(keep_running, "drop expired routes", self._state.expire)
+                succeed = partial(self._await_successor, tasks.cancel_scope)
+                tasks.start_soon(keep_running, "wait for a handover", succeed)
                 was_sealed = self._table.sealed
                 self._running = running = await self._open()
                 reopen = None if self._router_only() else self._open_fast_path
                 async with running.forwarding(reopen):
                     tasks.start_soon(self._paths.run)
                     tasks.start_soon(self._connections.liveness.run)
-                    tasks.start_soon(watch_routes, self._table, self._connections, self._paths)
-                    tasks.start_soon(self._state.drop_unpinned, self._paths)
-                    tasks.start_soon(self._floods.run, running.port_fd)
-                    if not was_sealed:
-                        tasks.start_soon(self._follow_encryption, running)
+                    for name, task in self._watchers(running, was_sealed=was_sealed).items():
+                        tasks.start_soon(keep_running, name, task)
                     running.announce()
                     if handover is not None:
                         await handover.done()
@@ -241,6 +246,18 @@ class Router:
                 self._udp.close()
                 if self._successor is not None:
                     await self._successor.close()
+
+    def _watchers(self, running: Running, *, was_sealed: bool) -> dict[str, Work]:
+        """Return the tasks that follow changes while the router forwards, by name."""
+        follow_routes = partial(watch_routes, self._table, self._connections, self._paths)
+        watchers: dict[str, Work] = {
+            "adapt its datagrams to the host's routes": follow_routes,
+            "drop departed peers": partial(self._state.drop_unpinned, self._paths),
+            "snoop multicast groups": partial(self._floods.run, running.port_fd),
+        }
+        if not was_sealed:
+            watchers["lower the MTU for encryption"] = partial(self._follow_encryption, running)
+        return watchers
 
     async def drain(self) -> None:
         """Forward until other peers no longer need this router, before it is stopped."""
@@ -386,14 +403,17 @@ class Router:
         elif isinstance(message, PathRefused):
             self._paths.refuse(message)
         elif isinstance(message, PathVerdicts):
-            self._paths.judge(message)
+            self._state.judge(message)
         elif isinstance(message, FloodUpdate):
             self._floods.update(message)
         elif isinstance(message, Drain):
             self._drainer.handle(message)
         elif isinstance(message, Snapshot):
             self._drainer.is_supported = message.drains
-            self._state.apply(message)
+            if self._link.connected:
+                self._state.apply(message)
+            else:
+                self._state.apply_first(message)
             self._snapshot_applied.set()
             self._paths.repeat_addresses()
             if self._running is not None:
@@ -430,6 +450,7 @@ class Router:
             flow_cache=None if cache is None else cache.report(),
             paths=path_reports(self._datapath, self._table, self._paths, cache),
             relayed=dict(self._paths.relayed()),
+            failing_tasks=failing_tasks(),
         )
 
     # --- helpers ---------------------------------------------------------------------------------

@@ -7,7 +7,8 @@ Routers never change their routes at the same instant, so each one holds on to i
 - Unicast takes its new next hop. If that neighbour sends a frame back, because it still has the old
   routes, the frame takes the previous next hop.
 - A peer to which control has no route keeps its last ones for RETENTION_S: its router may forward
-  while its control restarts, as in the graceful restart of RFC 3623.
+  while its control restarts, as in the graceful restart of RFC 3623. That time does not run while
+  a retained connection leads to the peer, here or at another router.
 
 A held route needs a neighbour that follows these rules too (``Connection.overlaps``), or a retained
 connection. Any other neighbour gets a flood by a held route only if no current tree leads there.
@@ -26,7 +27,7 @@ import msgspec
 
 from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
 
-#: Enough for a new connection after a kill: control starts, loads its state, and is dialled again.
+#: The time for which a connection or route is kept without any sign that its peer still forwards.
 RETENTION_S: Final = 10.0
 #: Enough for all peers to learn of a change, which may be announced a second late.
 HOLD_S: Final = 3.0
@@ -71,6 +72,8 @@ class _Held(NamedTuple):
 
     neighbour: bytes
     since: float
+    #: The last time at which a retained connection led to the route's destination.
+    renewed_at: float = -math.inf
 
 
 def _hold_end(since: float) -> float:
@@ -94,6 +97,8 @@ class HeldRoutes:
         #: The times at which lost peers came back, and neighbours got their direct route.
         self._returned_at: dict[bytes, float] = {}
         self._direct_at: dict[bytes, float] = {}
+        #: The peers whose held routes and floods did not age at the last call.
+        self._lasting: AbstractSet[bytes] = frozenset()
         self._trees: tuple[BroadcastRoute, ...] = ()
         #: The parent of that time, by source and previous next hop; the oldest first.
         self._branches: dict[tuple[bytes, bytes], _Held] = {}
@@ -105,18 +110,21 @@ class HeldRoutes:
         preferred: AbstractSet[bytes],
         now: float,
         relayed: AbstractSet[bytes] = frozenset(),
+        lasting: AbstractSet[bytes] = frozenset(),
     ) -> RoutingState:
         """Return ``state`` with the held routes and their peers.
 
         ``retained`` are the neighbours whose connection was aborted lately. The ``preferred`` ones
         are reached directly even if control has a detour. The ``relayed`` ones were not reached
-        directly before, as when UDP is blocked, and keep their last route.
+        directly before, as when UDP is blocked, and keep their last route. The ``lasting``
+        peers forward without their control, so routes to them and through them do not age.
         """
         self._now, self.deadline = now, math.inf
         usable = {name for name, each in state.connections.items() if each.overlaps} | retained
         if state.broadcast is not self._trees:
             self._note_trees(state.broadcast, usable, retained)
         self._note_routes({route.dst: route.via for route in state.unicast})
+        self._stop_ageing(lasting)
         self._lost = self._unexpired_losses(usable)
         via = {dst: held.neighbour for dst, held in self._lost.items()}
         via |= {name: name for name in retained if name not in relayed or name not in via}
@@ -136,6 +144,18 @@ class HeldRoutes:
             return False
         self.deadline = min(self.deadline, until)
         return True
+
+    def _stop_ageing(self, lasting: AbstractSet[bytes]) -> None:
+        """Renew what is held for lasting peers, and for those that lasted until now."""
+        before, lost = self._lasting, self._lost.items()
+        self._lasting = lasting | {dst for dst, held in lost if held.neighbour in lasting}
+        if not (renewed := before | self._lasting):
+            return
+        for dst in renewed & self._lost.keys():
+            self._lost[dst] = self._lost[dst]._replace(renewed_at=self._now)
+        for ends, held in self._branches.items():
+            if not renewed.isdisjoint(ends):
+                self._branches[ends] = held._replace(since=self._now)
 
     # --- unicast ---------------------------------------------------------------------------------
 
@@ -158,7 +178,10 @@ class HeldRoutes:
         return {
             dst: held
             for dst, held in self._lost.items()
-            if held.neighbour in usable and self._lasts(held.since + RETENTION_S)
+            if held.neighbour in usable
+            and (
+                dst in self._lasting or self._lasts(max(held.since, held.renewed_at) + RETENTION_S)
+            )
         }
 
     def _settled_hop(self, dst: bytes) -> bytes:
@@ -221,7 +244,9 @@ class HeldRoutes:
         for (src, hop), held in list(self._branches.items()):
             unrouted = [end for end in (src, hop) if end != state.name and end not in self._wanted]
             until = held.since + RETENTION_S
-            if not unrouted:
+            if src in self._lasting or hop in self._lasting:
+                until = math.inf  # a router without control keeps to its old tree
+            elif not unrouted:
                 returns = (self._returned_at.get(end, -math.inf) for end in (src, hop))
                 until = min(until, _hold_end(max(held.since, *returns)))
             connection = state.connections.get(hop)

@@ -4,7 +4,7 @@ Each known peer and neighbour has a small index, which never changes because FDB
 forwarders refer to it. Each change builds new tables and swaps them in at once.
 
 The applied state is control's desired state. Connections lost with a control process, ours or a
-neighbour's, are added to it for a while (:mod:`weftnet.router.retention`).
+neighbour's, are added to it (:mod:`weftnet.router.retention`).
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class PeerTable:
         self._datapath = datapath
         self._peers = _Indices()
         self._forwarders = _Indices()
-        self._retention = retention or Retention()
+        self.retention = retention or Retention()
         self._desired = self._applied = RoutingState(b"", {}, {})
         self._planned_at = 0.0
         self._built_from: object = None
@@ -126,13 +126,12 @@ class PeerTable:
     @property
     def deadline(self) -> float | None:
         """Time at which :meth:`plan_expiry` is due; None if nothing is retained."""
-        deadline = min((self._retention.deadline, *self._former_until.values()))
+        deadline = min((self.retention.deadline, *self._former_until.values()))
         return None if deadline == math.inf else deadline
 
     @property
-    def retains_connections(self) -> bool:
-        """True while connections that control has lost may still come back."""
-        return self._retention.has_connections
+    def _retains(self) -> bool:
+        return self.deadline is not None or bool(self.retention.lasting or self.retention.held)
 
     @property
     def applied(self) -> RoutingState:
@@ -152,6 +151,11 @@ class PeerTable:
         """All peers by name, this one included."""
         return self._applied.known
 
+    @property
+    def absent(self) -> frozenset[bytes]:
+        """The peers that are applied although control does not name them."""
+        return frozenset(self._applied.known.keys() - self._desired.known.keys())
+
     def neighbour(self, name: bytes) -> Neighbour | None:
         """Return a neighbour by its peer name; None if the peer is not a neighbour."""
         connection = self._applied.connections.get(name)
@@ -168,6 +172,14 @@ class PeerTable:
     def is_in_topology(self, name: bytes) -> bool:
         """Return whether control names a peer."""
         return name in self._desired.known
+
+    def behind_lasting(self) -> dict[bytes, tuple[bytes, ...]]:
+        """Return each lasting neighbour, with the peers outside the topology that it leads to."""
+        behind: dict[bytes, list[bytes]] = {name: [] for name in self.retention.lasting}
+        for route in self._applied.unicast if behind else ():
+            if route.via in behind and not self.is_in_topology(route.dst):
+                behind[route.via].append(route.dst)
+        return {name: tuple(sorted(peers)) for name, peers in behind.items()}
 
     def peers_by_index(self) -> dict[int, Peer]:
         """Return all peers by index."""
@@ -192,13 +204,16 @@ class PeerTable:
         else:
             lost: Iterable[bytes] = self._applied.connections if update.young else update.cut
             if update.name != self.name:
-                self._retention.clear()
+                self.retention.clear()
                 lost = ()
             states = self._plan(_of_snapshot(update), lost, now)
             self.nick, self.not_fast = update.nick, update.not_fast
             self.sealed, self.may_be_clear = update.sealed, update.clear
             self.paths, self.trusted = update.paths, update.trusted
             self.mixed = update.mixed
+            for name, connection in states[-1].connections.items():
+                if connection.trusted not in ((), update.trusted):
+                    self.retention.limit(name)
         if update.revoked is not None:
             self.revoked = update.revoked - {self._desired.name}
         self.seq = update.seq
@@ -207,12 +222,12 @@ class PeerTable:
     def plan_expiry(self, now: float) -> RoutingState:
         """Return the state without the connections and routes that were retained long enough."""
         self._planned_at = now
-        return self._without_revoked(self._retention.apply(self._desired, now))
+        return self._without_revoked(self.retention.apply(self._desired, now))
 
     def _without_revoked(self, state: RoutingState) -> RoutingState:
         gone = self.revoked & state.known.keys()
         for name in gone:
-            self._retention.drop(name)  # the name may return with a new key
+            self.retention.drop(name)  # the name may return with a new key
         return state.without(gone) if gone else state
 
     def _plan(
@@ -221,19 +236,19 @@ class PeerTable:
         """Return the states that lead to ``desired``, with lost connections to ``retain`` added."""
         self._planned_at = now
         _check(desired, self._desired)
-        purge = bool(_overflow(self._applied, desired)) and self.deadline is not None
+        purge = bool(_overflow(self._applied, desired)) and self._retains
         before = self._desired if purge else self._applied
         if error := _overflow(before, desired):
             raise RemoteProtocolError(f"control link: {error}")
         if purge:
-            self._retention.clear()
+            self.retention.clear()
         lost = self._lost(before, desired)
         for name in lost - set(retain):
-            self._retention.drop(name)
-        self._retention.retain(lost & set(retain), before, now)
-        state = self._retention.apply(desired, now)
+            self.retention.drop(name)
+        self.retention.retain(lost & set(retain), before, now)
+        state = self.retention.apply(desired, now)
         if _overflow(before, state):
-            self._retention.clear()
+            self.retention.clear()
             state = desired
         self._desired = desired
         return [before, state] if purge else [state]
@@ -244,7 +259,7 @@ class PeerTable:
             name
             for name, connection in before.connections.items()
             if ((after := desired.connections.get(name)) is None or after.conn != connection.conn)
-            and not self._retention.is_retained(name, connection)
+            and not self.retention.is_retained(name, connection)
         }
 
     def swap(self, state: RoutingState, used: Mapping[int, Progress] | None = None) -> set[bytes]:

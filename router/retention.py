@@ -1,9 +1,13 @@
-"""Connections whose datagram side outlives their TCP side for a while. Sans-IO.
+"""Connections whose datagram side outlives their TCP side. Sans-IO.
 
 When control ends, its TCP connections end, but its router and ours can still exchange datagrams.
 Frames also need a connection that the mesh has closed as a surplus or a duplicate, until routes
 have moved. Such a connection is retained for RETENTION_S, or until a new one takes its place, and
 :mod:`weftnet.router.held_routes` keeps routes over it. One that is closed for a fault ends at once.
+
+If the neighbour answers echo requests at the end of that time, the connection lasts: until a new
+one takes its place, its heartbeats time out, or control ends it
+(:mod:`weftnet.control.paths.keeper`).
 
 A direct route to the neighbour takes precedence over control's detour for PREFERRED_S after the
 loss, and after a new connection. In these times neighbours take each other for the next hop to the
@@ -21,7 +25,7 @@ Ref: docs/protocol/mesh.md#when-control-is-down.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -42,6 +46,9 @@ class _Retained(msgspec.Struct):
     was_direct: bool
     #: Frames for the neighbour took another connection.
     was_relayed: bool
+    until: float
+    #: The connection goes on beyond RETENTION_S if its echoes are answered.
+    may_last: bool
     replaced_at: float | None = None
 
     @property
@@ -54,6 +61,10 @@ class Retention:
     """The retained connections. :meth:`apply` adds them, and held routes, to control's state."""
 
     def __init__(self, restarted_at: float = -math.inf) -> None:
+        #: Returns whether a neighbour answers echo requests.
+        self.responds: Callable[[bytes], bool] = lambda _name: False
+        #: The peers that other routers reach by their retained connections.
+        self.held: frozenset[bytes] = frozenset()
         self._restarted_at = restarted_at
         self._retained: dict[bytes, _Retained] = {}
         self._routes = HeldRoutes()
@@ -62,7 +73,12 @@ class Retention:
     @property
     def has_connections(self) -> bool:
         """True for RETENTION_S after a connection was retained."""
-        return bool(self._retained)
+        return any(self._applied_at < each.since + RETENTION_S for each in self._retained.values())
+
+    @property
+    def lasting(self) -> set[bytes]:
+        """The neighbours whose retained connection lasts while its echoes are answered."""
+        return {name for name, each in self._retained.items() if each.may_last}
 
     @property
     def deadline(self) -> float:
@@ -73,7 +89,7 @@ class Retention:
             for end in (retained.preferred_until, retained.since + RETENTION_S)
             if end > self._applied_at
         )
-        return min((self._routes.deadline, *ends))
+        return min((self._routes.deadline, *ends, *(one.until for one in self._retained.values())))
 
     def retain(self, names: Iterable[bytes], applied: RoutingState, now: float) -> None:
         """Retain the applied connections to these neighbours, which were aborted, not closed.
@@ -86,8 +102,19 @@ class Retention:
             if not self.is_retained(name, connection):
                 was_direct = UnicastRoute(name, name) in applied.unicast
                 self._retained[name] = _Retained(
-                    now, applied.known[name], connection, was_direct, not was_direct
+                    now,
+                    applied.known[name],
+                    connection,
+                    was_direct,
+                    not was_direct,
+                    until=now + RETENTION_S,
+                    may_last=connection.echoes and connection.grant is not None,
                 )
+
+    def limit(self, name: bytes) -> None:
+        """End a lasting connection RETENTION_S after its loss, or at once if that has passed."""
+        if (retained := self._retained.get(name)) is not None and retained.may_last:
+            retained.may_last, retained.until = False, retained.since + RETENTION_S
 
     def drop(self, name: bytes) -> None:
         """Stop retaining a neighbour's connection, because its new connection was closed."""
@@ -106,13 +133,17 @@ class Retention:
     def apply(self, desired: RoutingState, now: float) -> RoutingState:
         """Return control's desired state, with the retained connections and held routes added."""
         self._applied_at = now
+        for name, each in self._retained.items():
+            if each.may_last and now >= each.until and self.responds(name):
+                each.until = math.inf
         self._retained = retained = {
-            name: each for name, each in self._retained.items() if now < each.since + RETENTION_S
+            name: each for name, each in self._retained.items() if now < each.until
         }
         state = self._with_connections(desired, now) if retained else desired
         preferred = {name for name, each in retained.items() if now < each.preferred_until}
         relayed = {name for name, each in retained.items() if each.was_relayed}
-        state = self._routes.apply(state, retained.keys(), preferred, now, relayed)
+        lasting = self.lasting | self.held
+        state = self._routes.apply(state, retained.keys(), preferred, now, relayed, lasting)
         return _with_direct_routes(state) if now < self._restarted_at + RETENTION_S else state
 
     def _with_connections(self, desired: RoutingState, now: float) -> RoutingState:
@@ -124,6 +155,8 @@ class Retention:
                 if connection.overlaps and now >= retained.preferred_until:
                     retained.was_direct = False  # the detour works, the new connection not yet
                 retained.replaced_at = now
+                if retained.may_last:  # the new connection needs time to get its routes
+                    retained.may_last, retained.until = False, now + RETENTION_S
             if connection.overlaps and not retained.connection.overlaps:
                 # in an upgrade, the neighbour's new control drives the predecessor for a while
                 connections[name] = msgspec.structs.replace(connection, overlaps=False)

@@ -18,6 +18,7 @@ from anyio.abc import TaskGroup
 from weftnet.base.backoff import Backoff
 from weftnet.base.errors import CaptureError, LocalProtocolError
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.threads import run_in_thread
 from weftnet.capture.bridge import BridgeLayout, ensure_bridge
@@ -110,18 +111,9 @@ class Running:
         )
         parts = (datapath, port_ref, udp, box, events.handle, packets)
         self._egress = build_egress(*parts)
-        self._sources: list[CaptureSource | DatagramSource] = []
         self._workers: Workers | None = None
-        if settings.loops == NO_THREADS or packets is not None:  # only the pipeline logs frames
-            self._sources.append(
-                CaptureSource(datapath, port_ref, self._egress, self._capture_failed)
-            )
-            receivers: list[DatagramReceiver] = [*udp.receivers.values(), StreamTable(datapath)]
-            self._sources += (
-                DatagramSource(datapath, receiver, build_ingress(*parts), self._sockets.failed)
-                for receiver in receivers
-            )
-        else:
+        self._worker_starts = Reconciler("forward with worker threads", self._start_workers)
+        if settings.loops != NO_THREADS and packets is None:  # only the pipeline logs frames
             self._workers = Workers(
                 datapath,
                 port_ref,
@@ -132,10 +124,14 @@ class Running:
                 on_port_error=self._capture_failed,
                 on_socket_error=self._sockets.failed,
                 request_check=self.bridge.request_check,
+                on_no_threads=self._read_by_pipeline,
             )
         self._events = events
         self._build_ingress = partial(build_ingress, *parts)
-        self._reader = Reader(self._sources)
+        #: The readers of port and sockets, unless the workers read them, and of the upcall TAP.
+        self._reader, self._upcalls = Reader(()), Reader(())
+        self._has_sources = False
+        self._tasks: TaskGroup | None = None
 
     @property
     def port(self) -> FramePort:
@@ -171,14 +167,18 @@ class Running:
 
         async with anyio.create_task_group() as tasks:
             asyncio.get_running_loop().set_exception_handler(callback_failed)
+            self._tasks = tasks
             try:
                 tasks.start_soon(self._sockets.run)
-                tasks.start_soon(announce_moves, self._datapath, self._egress)
-                for pipeline in {self._egress, *(each.pipeline for each in self._sources)}:
-                    tasks.start_soon(pipeline.serve)
-                self._reader.start()
-                if self._workers is not None:
-                    self._workers.start()
+                moves = partial(announce_moves, self._datapath, self._egress)
+                tasks.start_soon(keep_running, "announce moved containers", moves)
+                tasks.start_soon(self._egress.serve)
+                self._upcalls.start()
+                if self._workers is None:
+                    self._read_by_pipeline()
+                else:
+                    self._workers.try_start()
+                    tasks.start_soon(self._worker_starts.run)
                 tasks.start_soon(self.bridge.run)
                 if isinstance(self._fast, FastPath):
                     self._start_fast_path(self._fast, tasks)
@@ -188,23 +188,50 @@ class Running:
                         extra=kv(reason=self._fast.reason),
                     )
                     if reopen is not None:
-                        tasks.start_soon(self._retry_fast_path, reopen, tasks)
-                tasks.start_soon(self.flow_cache.run)
+                        retry = partial(self._retry_fast_path, reopen, tasks)
+                        tasks.start_soon(keep_running, "open the fast path", retry)
+                tasks.start_soon(keep_running, "cache flows", self.flow_cache.run)
                 yield
                 tasks.cancel_scope.cancel()
             finally:
                 if self._workers is not None:
                     self._workers.stop()
                 self._reader.stop()
+                self._upcalls.stop()
         if failures:
             raise LocalProtocolError(f"the data path failed: {failures[0]}")
+
+    def _read_by_pipeline(self) -> None:
+        """Have the pipeline read port and sockets, until workers can be started."""
+        assert self._tasks is not None
+        datapath = self._datapath
+        if not self._has_sources:
+            self._has_sources = True
+            self._reader.add(
+                CaptureSource(datapath, self._port_ref, self._egress, self._capture_failed)
+            )
+            receivers: list[DatagramReceiver] = [
+                *self._udp.receivers.values(),
+                StreamTable(datapath),
+            ]
+            for receiver in receivers:
+                ingress = self._build_ingress()
+                self._tasks.start_soon(ingress.serve)
+                self._reader.add(DatagramSource(datapath, receiver, ingress, self._sockets.failed))
+        self._reader.start()
+        self._worker_starts.request()
+
+    async def _start_workers(self) -> None:
+        assert self._workers is not None
+        self._workers.start()
+        self._reader.stop()
 
     def _start_fast_path(self, fast: FastPath, tasks: TaskGroup) -> None:
         maps, fd = fast.kernel.maps, fast.kernel.upcall_fd
         heartbeat = partial(self._events.handle_vxlan_heartbeat, fast)
         upcalls = UpcallSource(self._datapath, maps, fd, self._build_ingress(), heartbeat)
         tasks.start_soon(upcalls.pipeline.serve)
-        self._reader.add(upcalls)
+        self._upcalls.add(upcalls)
         fast.start()
         tasks.start_soon(fast.run)
 
@@ -284,6 +311,7 @@ class Running:
 
     def _port_checked(self) -> None:
         self._reader.rewatch()
+        self._upcalls.rewatch()
         if self._workers is not None:
             self._workers.follow_check()
 

@@ -24,6 +24,7 @@ from weftnet.base.errors import UnderlayError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.timers import TimerTask, wall_clock_origin
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.contract.ipc import (
@@ -131,12 +132,13 @@ class SleeveConnections:
         self._unreached: dict[bytes, float] = {}
         self._batch = Batch()
         self._connections: dict[bytes, SleeveConnection] = {}
-        self._timers = TimerTask(self._timeout)
+        self._timers = TimerTask(self._timeout, "send heartbeats and renew keys")
         self._subscribers: list[Callable[[bytes], None]] = []
         #: The liveness of all links of the router, also of direct paths and VXLAN.
         self.liveness = Liveness(datapath, udp, box)
         self.liveness.changed.connect(self._liveness_changed)
         self._routes: object = None
+        self._lasting: set[bytes] = set()
         self.streams = Streams(datapath, table, self, emit)
 
     def subscribe(self, on_change: Callable[[bytes], None]) -> None:
@@ -421,7 +423,8 @@ class SleeveConnections:
 
     def responds(self, name: bytes) -> bool:
         """Return whether datagrams pass to a neighbour and back."""
-        return self._connections[name].reported in (LinkState.ALIVE, LinkState.HELD)
+        sleeve = self._connections.get(name)
+        return sleeve is not None and sleeve.reported in (LinkState.ALIVE, LinkState.HELD)
 
     # --- liveness --------------------------------------------------------------------------------
 
@@ -430,15 +433,15 @@ class SleeveConnections:
             self.liveness.watch(sleeve.index, sleeve.forwarder.uid)
 
     def _choose_transit(self) -> None:
-        """Have the links probed always on which frames of or for other peers depend."""
-        routes = self._table.applied.unicast
-        if routes is self._routes:
+        """Have the links probed always that are retained, or that relay frames of other peers."""
+        routes, lasting = self._table.applied.unicast, self._table.retention.lasting
+        if routes is self._routes and lasting == self._lasting:
             return
-        self._routes = routes
+        self._routes, self._lasting = routes, lasting
         relays = {route.via for route in routes if route.via != route.dst}
         if relays and len(self._connections) <= _FEW_NEIGHBOURS:
             relays = set(self._connections)
-        self.liveness.set_transit({each.index for each in map(self.get, relays) if each})
+        self.liveness.set_transit({each.index for each in map(self.get, relays | lasting) if each})
 
     def _liveness_changed(self, forwarder: int) -> None:
         name = self._table.neighbour_of_forwarder(forwarder)
@@ -471,7 +474,7 @@ class SleeveConnections:
     async def run(self) -> None:
         """Call each forwarder at its deadline, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self.streams.run)
+            tasks.start_soon(keep_running, "watch its TCP streams", self.streams.run)
             await self._timers.run()
 
     def _timeout(self, name: bytes, now: float) -> None:

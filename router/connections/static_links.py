@@ -23,8 +23,8 @@ import msgspec
 from weftnet.base.errors import UnderlayError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler
 from weftnet.base.timer_scale import scaled
-from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import Connection
 from weftnet.crypto.ciphers import Cipher
 from weftnet.linux.routes import is_local
@@ -81,7 +81,8 @@ class StaticLinks:
         self._on_change = on_change
         self._neighbours: dict[bytes, Neighbour] = {}
         self._states: dict[bytes, StaticMtu] = {}
-        self._reduced = Trigger()
+        self._rechecks = Reconciler("read path MTUs", self._read_reduced, debounce_s=RECHECK_S)
+        self.run = self._rechecks.run
 
     def update(self, neighbours: dict[bytes, Neighbour], changed: set[bytes]) -> None:
         """Apply a change of neighbours; those in ``changed`` are new or have another address."""
@@ -108,12 +109,10 @@ class StaticLinks:
             if state.pmtu_bytes
         ]
 
-    async def run(self) -> None:
-        """Read a path MTU again from time to time while it is lower than it was."""
-        while True:
-            await self._reduced.wait(debounce_s=RECHECK_S)
-            for name in [name for name, state in self._states.items() if state.reduced]:
-                self._read(name)
+    async def _read_reduced(self) -> None:
+        """Read each path MTU again that is lower than it was."""
+        for name in [name for name, state in self._states.items() if state.reduced]:
+            self._read(name)
 
     def _read(self, name: bytes, *, force: bool = False) -> None:
         state = self._states[name]
@@ -130,7 +129,7 @@ class StaticLinks:
             return
         changed = state.handle_path_mtu(pmtu_bytes)
         if state.reduced:
-            self._reduced.set()
+            self._rechecks.request()
         if changed or force:
             self._set(name, connection, state, changed=changed and not force)
 

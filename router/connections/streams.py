@@ -109,7 +109,7 @@ class Streams:
         self._forwarders = forwarders
         self._emit = emit
         self._streams: dict[bytes, _Stream] = {}
-        self._timers = TimerTask(self.timeout)
+        self._timers = TimerTask(self.timeout, "probe UDP beside its TCP streams")
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._streams

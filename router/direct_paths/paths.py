@@ -24,6 +24,7 @@ from weftnet.base.errors import CryptoError, PlatformError, UnderlayError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.timer_scale import scaled
 from weftnet.base.timers import TimerTask
 from weftnet.base.trigger import Trigger
@@ -185,14 +186,14 @@ class DirectPaths:
         self._host = host
         self._native = PathTable(datapath)
         self._batch = Batch()
-        self._timers = TimerTask(self._timeout)
+        self._timers = TimerTask(self._timeout, "maintain its direct paths")
         self._has_paths = Trigger()
 
     async def run(self) -> None:
         """Request paths and keep them, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._request_paths)
-            tasks.start_soon(self._poll)
+            tasks.start_soon(keep_running, "request direct paths", self._request_paths)
+            tasks.start_soon(keep_running, "follow the use of its direct paths", self._poll)
             await self._timers.run()
 
     # --- from control ----------------------------------------------------------------------------
@@ -255,10 +256,6 @@ class DirectPaths:
         """Report all paths to a new control."""
         for entry in self.opened.values():
             self._report(entry)
-
-    def control_lost(self) -> None:
-        """Drop the verdicts, since nobody would report an eviction any more."""
-        self.judge(PathVerdicts())
 
     def judge(self, verdicts: PathVerdicts) -> None:
         """End the paths that control revokes, and keep those that it vouches for."""

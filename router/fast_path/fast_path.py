@@ -31,6 +31,7 @@ from weftnet.base.errors import PlatformError, RemoteProtocolError
 from weftnet.base.ip import Family, pack
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timers import TimerTask
@@ -151,7 +152,7 @@ class FastPath:
         self._short_ids: dict[int, bytes] = {}
         #: The kernel's verdict on the path of each connection, until its routing changes.
         self._paths: dict[tuple[int, Direction], str] = {}
-        self._timers = TimerTask(self._timeout)
+        self._timers = TimerTask(self._timeout, "send VXLAN heartbeats")
         #: Peer index and addresses of each neighbour whose frames the kernel forwards unencrypted.
         self.clear_links: dict[bytes, tuple[int, Direction]] = {}
         self._listeners: list[Callable[[], None]] = []
@@ -386,9 +387,10 @@ class FastPath:
     async def run(self) -> None:
         """Send heartbeats and watch hooks, paths and IPsec, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(pmtu_hints.watch, self._reprobe_paths)
-            tasks.start_soon(self._watch_host)
-            tasks.start_soon(self._watch_ipsec)
+            watch_hints = partial(pmtu_hints.watch, self._reprobe_paths)
+            tasks.start_soon(keep_running, "watch for lower path MTUs", watch_hints)
+            tasks.start_soon(keep_running, "watch the hooks of the fast path", self._watch_host)
+            tasks.start_soon(keep_running, "watch the kernel's IPsec", self._watch_ipsec)
             await self._timers.run()
 
     async def _watch_ipsec(self) -> None:

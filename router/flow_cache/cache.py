@@ -21,7 +21,7 @@ import anyio
 import anyio.lowlevel
 
 from weftnet.base.backoff import Backoff
-from weftnet.base.errors import PlatformError
+from weftnet.base.errors import PlatformError, first_error
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
@@ -85,17 +85,28 @@ class FlowCache:
         return "conntrack counts each packet (nf_conntrack_acct)" if is_accounting() else ""
 
     async def run(self) -> None:
-        """Cache flows until cancelled. The kernel goes on until :meth:`close`."""
+        """Cache flows until cancelled. The kernel goes on until :meth:`close`.
+
+        After an error it does not, since nothing would compare its flows with the packet filter.
+        """
         if self._off:
             await self._step_aside()
             return
         while True:
-            with anyio.CancelScope() as self._running:
-                await (await self._open()).run()
-            active, self._active = self._active, None
-            if active is not None:
-                with anyio.CancelScope(shield=True):
-                    await run_in_thread(partial(active.close, to_successor=False))
+            try:
+                with anyio.CancelScope() as self._running:
+                    await (await self._open()).run()
+            except Exception as err:
+                self._failure = str(first_error(err))
+                await self._close_active()
+                raise
+            await self._close_active()
+
+    async def _close_active(self) -> None:
+        active, self._active = self._active, None
+        if active is not None:
+            with anyio.CancelScope(shield=True):
+                await run_in_thread(partial(active.close, to_successor=False))
 
     def restart(self, fast: FastPath) -> None:
         """Begin again with a fast path that was opened later, whose maps the programs share."""

@@ -67,7 +67,9 @@ class Channel:
     async def serve(self) -> None:
         """Offer refused batches again when the stage is ready. Runs until cancelled."""
         while True:
-            await self._wakeup.wait()
+            if not self._blocked:
+                await self._wakeup.wait()
+                continue
             await self._stage.ready()
             self._blocked = False
             self.send(self._waiting.popleft())

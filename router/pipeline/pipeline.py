@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from weftnet.base.reconciler import keep_running
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.pipeline.channel import Channel, Pool
 from weftnet.router.pipeline.stages import (
@@ -42,7 +43,7 @@ class Pipeline:
 
     async def serve(self) -> None:
         """Offer refused batches to the kernel again, until cancelled."""
-        await self.send.serve()
+        await keep_running("send its waiting datagrams", self.send.serve)
 
 
 class _Tail:

@@ -17,7 +17,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.log import kv
-from weftnet.base.trigger import Trigger
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.contract.counters import COUNTER_NAMES, Counter
 from weftnet.native.datapath import Datapath
 from weftnet.router.pipeline.udp import SleeveSocket
@@ -38,34 +38,32 @@ class SocketRepair:
         self._datapath = datapath
         self._udp = udp
         self._on_reopened = on_reopened
-        self._failed = Trigger()
+        self._repairs = Reconciler(
+            "reopen its UDP sockets", self._reopen, pause_s=PAUSE_S, retry_s=(PAUSE_S, PAUSE_S)
+        )
         self._reason = ""
 
     def failed(self, code: int) -> None:
         """Request a repair after an error of a receiving socket."""
         self._reason = os.strerror(code)
-        self._failed.set()
+        self._repairs.request()
 
     async def run(self) -> None:
-        """Open the sockets again whenever that is needed, until cancelled.
-
-        Raises:
-            UnderlayError: the port cannot be opened again.
-        """
-        guard = self._udp.guard(self._datapath)
+        """Open the sockets again whenever that is needed, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._watch, guard)
-            while True:
-                await self._failed.wait()
-                self._datapath.count(_COUNTER, 1)
-                self._udp.reopen(self._datapath)
-                log.warning("sleeve sockets reopened", extra=kv(reason=self._reason))
-                self._on_reopened()
-                await anyio.sleep(PAUSE_S)
+            tasks.start_soon(keep_running, "watch its UDP sockets", self._watch)
+            await self._repairs.run()
 
-    async def _watch(self, guard: int) -> None:
+    async def _reopen(self) -> None:
+        self._datapath.count(_COUNTER, 1)
+        self._udp.reopen(self._datapath)
+        log.warning("sleeve sockets reopened", extra=kv(reason=self._reason))
+        self._on_reopened()
+
+    async def _watch(self) -> None:
+        guard = self._udp.guard(self._datapath)
         while True:
             await anyio.wait_readable(guard)
             self._reason = "a socket was unbound from the port"
-            self._failed.set()
+            self._repairs.request()
             await anyio.sleep(PAUSE_S)

@@ -38,7 +38,8 @@ class Workers:
     """The threads of a router, with flow queues of ``queue_bytes`` in all.
 
     ``limit`` returns the most that may run. ``request_check`` asks for a call of :meth:`check` and
-    then of :meth:`follow_check`.
+    then of :meth:`follow_check`. ``on_no_threads`` is called when the threads could not be started,
+    except by :meth:`start`, which raises.
     """
 
     def __init__(
@@ -53,6 +54,7 @@ class Workers:
         on_port_error: Callable[[CaptureError], None],
         on_socket_error: Callable[[int], None],
         request_check: Callable[[], None],
+        on_no_threads: Callable[[], None],
     ) -> None:
         self._datapath = datapath
         self._port_ref = port_ref
@@ -65,6 +67,7 @@ class Workers:
         self._on_port_error = on_port_error
         self._on_socket_error = on_socket_error
         self._request_check = request_check
+        self._on_no_threads = on_no_threads
         self._tap_queues = TapQueues(self._port.interface)
         self._tap_fds: tuple[int, ...] = ()
         self._needs_tap_queues = False
@@ -97,6 +100,7 @@ class Workers:
         started = lib.wn_workers_start(self._datapath.c, ffi.new("wn_workers_settings *", settings))
         if started == ffi.NULL:
             code = ffi.errno
+            self._tap_queues.divert(on=False)
             raise PlatformError("start", "the router's threads", os.strerror(code), code)
         self._c = started
         self._loop.add_reader(lib.wn_workers_fd(started), self._on_notified)
@@ -138,7 +142,7 @@ class Workers:
             self._refusal = str(err)
 
     def follow_check(self) -> None:
-        """Apply what has changed, and read a port again that had an error; raises as start."""
+        """Apply what has changed, and read a port again that had an error."""
         if self._c is None:
             return
         lib.wn_workers_set_limit(self._c, self._limit)
@@ -149,10 +153,17 @@ class Workers:
             self.restart()
 
     def restart(self) -> None:
-        """Restart on descriptors that were reopened; raises as :meth:`start`."""
+        """Restart on descriptors that were reopened."""
         if self._c is not None:
             self.stop()
+            self.try_start()
+
+    def try_start(self) -> None:
+        """Start, or else call ``on_no_threads``."""
+        try:
             self.start()
+        except PlatformError:
+            self._on_no_threads()
 
     def _on_notified(self) -> None:
         os.eventfd_read(lib.wn_workers_fd(self._c))

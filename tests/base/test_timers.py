@@ -31,7 +31,7 @@ async def test_an_earlier_deadline_wakes_the_task() -> None:
         else:
             done.set()
 
-    timers = TimerTask(on_due)
+    timers = TimerTask(on_due, "run its timers")
     timers.set_by("late", time.monotonic() + 3600)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(timers.run)
@@ -40,3 +40,25 @@ async def test_an_earlier_deadline_wakes_the_task() -> None:
         await done.wait()
         tasks.cancel_scope.cancel()
     assert called == ["soon"] * 3
+
+
+@pytest.mark.anyio
+async def test_a_call_that_fails_is_repeated_and_delays_no_other() -> None:
+    called: list[str] = []
+    done = anyio.Event()
+
+    def on_due(key: str, _now: float) -> None:
+        called.append(key)
+        if len(called) == 1:
+            raise OSError("no descriptor")
+        if len(called) == 3:
+            done.set()
+
+    timers = TimerTask(on_due, "run its timers")
+    timers.set_by("failing", 1.0)
+    timers.set_by("other", 2.0)
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(timers.run)
+        await done.wait()
+        tasks.cancel_scope.cancel()
+    assert called == ["failing", "other", "failing"]

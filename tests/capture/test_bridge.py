@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -253,6 +254,8 @@ def test_the_port_of_another_bridge() -> None:
 def test_a_fast_datapath_of_weave_net() -> None:
     add("datapath", kind="veth", peer={"ifname": "x"})
     with pytest.raises(CaptureError, match=r"fast datapath .* start with --adopt"):
+        check_name_conflicts(TAP)
+    with closing(open_tap(TAP.port)):  # the node has served, so the device is somebody else's
         check_name_conflicts(TAP)
 
 

@@ -6,9 +6,12 @@ import msgspec
 import pytest
 
 from tests.sim.mesh.net import PORT, Net, ip_of, name_of
+from weftnet.contract.features import Feature
 from weftnet.contract.ipc import PathAddress, PathGrant, PathVerdicts
+from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.control.paths import keeper as path_keeper
 from weftnet.control.paths.keeper import PathKeeper, make_grant
+from weftnet.mesh import events
 
 PEER = name_of(3)
 GRANT = make_grant(name_of(1), b"old")
@@ -101,3 +104,60 @@ def test_a_path_ends_when_a_running_node_drops_its_password():
     assert site.verdicts() == NOTHING
     site.net.hosts[1].mesh.change_passwords(b"new", None)
     assert site.verdicts() == ended(path_keeper.PASSWORD_CHANGED)
+
+
+def retain(site: Site, of: int, *behind: int) -> None:
+    names = tuple(name_of(each).octets for each in (of, *behind))
+    site.keeper.note(PathAddress(names[0], ip_of(3), PORT, GRANT, True, True, names))
+
+
+def test_a_retained_connection_ends_once_both_controls_have_a_detour():
+    site = Site()
+    retain(site, 3)
+    assert site.verdicts() == NOTHING
+    assert site.verdicts(path_keeper.REROUTED_S) == ended(path_keeper.REROUTED)
+
+
+def test_a_retained_connection_stays_while_a_hung_control_is_in_the_topology():
+    site = Site()
+    site.keeper.note(PathAddress(PEER.octets))
+    retain(site, 2)  # its record lists host 1
+    assert site.verdicts() == site.verdicts(100) == NOTHING
+
+
+def test_a_retained_connection_ends_with_its_password():
+    site = Site(password=b"new")
+    retain(site, 3)
+    assert site.without_hub() == ended(path_keeper.PASSWORD_CHANGED)
+
+
+def test_as_many_retained_peers_are_announced_as_fit_the_record():
+    site = Site()
+    mesh = site.net.hosts[1].mesh
+    mesh.describe(groups=bytes(1024))
+    retain(site, 3, *range(4, 250))
+    assert site.without_hub() == NOTHING
+    assert site.keeper.reaches(name_of(249))
+    assert not mesh.own_info().retained
+    site.verdicts(path_keeper.ANNOUNCE_AFTER_S)
+    assert mesh.own_info().retained.startswith(PEER.octets + name_of(4).octets)
+    site.keeper.note(PathAddress(PEER.octets))
+    site.verdicts()
+    assert not mesh.own_info().retained
+    assert not site.keeper.reaches(name_of(249))
+
+
+def test_the_grant_of_a_connection_follows_a_rotation_of_the_password():
+    site = Site(features=((Feature.KEY_RENEWAL, "true"),))
+    host = site.net.hosts[1]
+    links = MeshLinks(host.mesh, "")
+    links.added(host.seen(events.ConnectionAdded)[-1])
+    before = links.snapshot().connections[0].grant
+    assert before == make_grant(name_of(1), b"old", before.salt)
+    for old in (b"old", None):
+        for each in site.net.hosts.values():
+            each.mesh.change_passwords(b"new", old)
+        site.net.run(1)
+    links.passwords_changed()
+    (grant,) = (each.grant for each in links.snapshot().connections)
+    assert grant == make_grant(name_of(1), b"new", grant.salt)

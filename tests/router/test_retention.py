@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -19,7 +21,15 @@ from tests.router.tables import (
     name,
     peer,
 )
-from weftnet.contract.ipc import BroadcastRoute, Connection, Delta, Peer, Snapshot, UnicastRoute
+from weftnet.contract.ipc import (
+    BroadcastRoute,
+    Connection,
+    Delta,
+    PathGrant,
+    Peer,
+    Snapshot,
+    UnicastRoute,
+)
 from weftnet.native import lib
 from weftnet.router.held_routes import HOLD_S, RETENTION_S, RoutingState
 from weftnet.router.retention import PREFERRED_S, Retention
@@ -410,3 +420,88 @@ def test_a_relayed_neighbour_keeps_its_relay_while_its_control_restarts() -> Non
     retention.retain([blocked], retention.apply(RoutingState(us, known, links, routes), 0.0), 20.0)
     without = RoutingState(us, known, {relay: links[relay]}, routes[:1])
     assert set(retention.apply(without, 20.0).unicast) == set(routes)
+
+
+# ---- connections that last ----
+
+GRANT = PathGrant(b"salt", b"proof")
+LATER_S = 100 * RETENTION_S
+
+
+def lasting(*, responds: bool = True, **changes: object) -> Router:
+    """A router whose neighbour P1 has lost its control a long time ago."""
+    router = running()
+    fields = {"conn": 1, "overlaps": True, "echoes": True, "grant": GRANT} | changes
+    router.delta(connections=tuple(connection(one, **fields) for one in (P1, P2)))
+    router.table.retention.responds = lambda _: responds
+    router.delta(cut=(P1,), peers_gone=(P1, P3), **WITHOUT_P1)
+    wait(router, LATER_S)
+    return router
+
+
+def wait(router: Router, seconds: float) -> None:
+    end = router.now + seconds
+    while (due := deadline(router)) is not None and due <= end:
+        router.table.swap(router.table.plan_expiry(max(due, router.now)))
+    router.now = end
+
+
+def test_a_connection_lasts_while_its_echoes_are_answered() -> None:
+    router = lasting()
+    router.table.retention.responds = lambda _: False  # only its heartbeats time out now
+    router.delta()
+    assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]
+    assert flooded(router) == BOTH
+    assert router.table.behind_lasting() == {P1: (P1, P3)}
+    assert not router.table.retention.has_connections, "a handover need not wait for it"
+    assert deadline(router) is None
+    router.table.retention.limit(P1)
+    wait(router, 0)
+    assert router.table.peers.keys() == {US, P2}
+
+
+@pytest.mark.parametrize(
+    "change", [{"responds": False}, {"echoes": False}, {"grant": None}], ids=str
+)
+def test_any_other_connection_ends(change: dict[str, Any]) -> None:
+    assert lasting(**change).table.peers.keys() == {US, P2}
+
+
+def test_a_revocation_ends_a_lasting_connection_under_a_new_control() -> None:
+    router = lasting()
+    router.snapshot(Snapshot(seq=1, name=US, nick="us", young=True, revoked=frozenset({P1})))
+    assert router.table.neighbours.keys() == router.table.retention.lasting == {P2}
+
+
+def test_an_unencrypted_connection_does_not_outlast_its_trusted_subnet() -> None:
+    router = lasting(trusted=("10.0.0.0/24",))
+    empty = Snapshot(seq=1, name=US, nick="us", young=True)
+    router.snapshot(empty, trusted=("10.0.0.0/24",))
+    wait(router, LATER_S)
+    assert router.table.neighbours.keys() == {P1, P2}
+    router.snapshot(empty)
+    wait(router, 0)
+    assert not router.table.neighbours
+
+
+def test_the_successor_of_a_lasting_connection_has_time_to_get_its_routes() -> None:
+    router = lasting()
+    router.delta(peers=(peer(P1),), connections=(connection(P1, conn=9, overlaps=True),))
+    wait(router, RETENTION_S - 1)
+    assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]
+    assert flooded(router) == BOTH
+    wait(router, 1)
+    assert P3 not in router.table.peers
+
+
+def test_a_route_is_held_while_another_router_reaches_its_peer() -> None:
+    router = overlapping()
+    router.delta(peers_gone=(P3,), unicast=SNAPSHOT.unicast[:2], broadcast=SNAPSHOT.broadcast[:1])
+    router.table.retention.held = frozenset({P3})
+    wait(router, LATER_S)
+    router.table.retention.held = frozenset()
+    router.delta()
+    wait(router, RETENTION_S - 1)
+    assert router.send(33) == [(P1, P3)]
+    wait(router, 1)
+    assert P3 not in router.table.peers

@@ -7,9 +7,13 @@ import itertools
 import math
 import time
 from collections.abc import Callable, Hashable, Iterator
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
+from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
+
+#: The delays before a task that runs timers is started again. Longer ones would time peers out.
+TIMERS_RETRY_S: Final = (0.1, 1.0)
 
 _Key = TypeVar("_Key", bound=Hashable)
 
@@ -76,10 +80,12 @@ class TimerTask(Generic[_Key]):
     """Calls ``on_due`` with a key and the time when the key's deadline has passed.
 
     The task is woken only for a deadline that is earlier than all others. Postponed deadlines are
-    kept, so ``on_due`` may be called early, and has to set the next one.
+    kept, so ``on_due`` may be called early, and has to set the next one. ``name`` is that of
+    the task, as for :func:`~weftnet.base.reconciler.keep_running`.
     """
 
-    def __init__(self, on_due: Callable[[_Key, float], None]) -> None:
+    def __init__(self, on_due: Callable[[_Key, float], None], name: str) -> None:
+        self._name = name
         self._on_due = on_due
         self._timers = Timers[_Key]()
         self._rearm = Trigger()
@@ -92,12 +98,22 @@ class TimerTask(Generic[_Key]):
             self._rearm.set()
 
     async def run(self) -> None:
-        """Make the calls until cancelled."""
+        """Make the calls until cancelled. A call that fails is repeated."""
+        await keep_running(self._name, self._make_calls, retry_s=TIMERS_RETRY_S)
+
+    async def _make_calls(self) -> None:
         while True:
             self._rearm.clear()
             deadline = self._timers.next_deadline()
             self._wakes_at = math.inf if deadline is None else deadline
             await self._rearm.wait(max(0.0, self._wakes_at - time.monotonic()))
             now = time.monotonic()
+            errors = []
             for key in list(self._timers.due(now)):
-                self._on_due(key, now)
+                try:
+                    self._on_due(key, now)
+                except Exception as err:  # noqa: BLE001  the other keys are due all the same
+                    self._timers.set_by(key, now)
+                    errors.append(err)
+            if errors:
+                raise errors[0]

@@ -55,6 +55,24 @@ class Peer(msgspec.Struct, frozen=True, tag=False, gc=False):
     short_id: int = -1
 
 
+class PathGrant(msgspec.Struct, frozen=True, tag=False):
+    """The conditions under which control has agreed on a path or a connection.
+
+    The router only stores them, and reports them to the next control.
+
+    ``proof`` is a salted hash of own name and password, or with ``peer_key``, the peer's host key,
+    of own name and host key. ``to_owner``: the peer owned addresses.
+    """
+
+    salt: bytes
+    proof: bytes
+    to_owner: bool = False
+    peer_key: bytes = b""
+
+    def __repr__(self) -> str:
+        return f"PathGrant(to_owner={self.to_owner})"
+
+
 class Connection(msgspec.Struct, frozen=True, tag=False):
     """A link to a neighbour that datagrams may use.
 
@@ -97,6 +115,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     ``streams``: both ends offer frames over TCP. ``standby``: UDP is blocked, and frames reach the
     neighbour by another connection's stream, so this one waits for UDP without a time-out.
     ``remote`` is the neighbour's address on the TCP connection; "" from an earlier release.
+    ``grant`` is None from an earlier release too, whose connections are retained only briefly.
     """
 
     peer: NameBytes
@@ -126,6 +145,7 @@ class Connection(msgspec.Struct, frozen=True, tag=False):
     standby: bool = False
     remote: str = ""
     not_offered: str = ""
+    grant: PathGrant | None = None
 
     @property
     def family(self) -> Family:
@@ -225,30 +245,17 @@ class Candidate(msgspec.Struct, frozen=True, tag=False):
     own: bool
 
 
-class PathGrant(msgspec.Struct, frozen=True, tag=False):
-    """The conditions under which control has agreed on a path. The router only stores them.
-
-    ``proof`` is a salted hash of own name and password, or with ``peer_key``, the peer's host key,
-    of own name and host key. ``to_owner``: the peer owned addresses.
-    """
-
-    salt: bytes
-    proof: bytes
-    to_owner: bool = False
-    peer_key: bytes = b""
-
-    def __repr__(self) -> str:
-        return f"PathGrant(to_owner={self.to_owner})"
-
-
 class PathVerdicts(msgspec.Struct, frozen=True, tag="path verdicts"):
     """The paths that stay without their peer in the topology, and those that end, with the reason.
 
-    ``kept`` holds until the next such message, or the end of the link.
+    ``ended`` may name retained connections too. ``held`` are the peers that other routers reach by
+    a retained connection, so that routes to them stay. ``kept`` and ``held`` apply until the next
+    such message, or the next link.
     """
 
     kept: frozenset[NameBytes] = frozenset()
     ended: dict[NameBytes, str] = {}
+    held: frozenset[NameBytes] = frozenset()
 
 
 class OpenPath(msgspec.Struct, frozen=True, tag="path"):
@@ -413,7 +420,7 @@ class PathWanted(msgspec.Struct, frozen=True, tag="path?"):
 
 
 class PathAddress(msgspec.Struct, frozen=True, tag="path address"):
-    """The address to which a direct path now leads; "" when it has ended."""
+    """The address to which a direct path or a retained connection leads; "" when it has ended."""
 
     peer: NameBytes
     addr: str = ""
@@ -421,6 +428,9 @@ class PathAddress(msgspec.Struct, frozen=True, tag="path address"):
     grant: PathGrant | None = None
     #: Frames take the path.
     usable: bool = False
+    retained: bool = False
+    #: The peers outside the topology to which held routes lead over a retained connection.
+    behind: tuple[NameBytes, ...] = ()
 
 
 class Listeners(msgspec.Struct, frozen=True, tag="listeners"):
@@ -584,6 +594,8 @@ class RouterReport(msgspec.Struct, frozen=True, tag="report"):
     flow_cache: FlowCacheReport | None = None
     paths: tuple[ForwarderReport, ...] = ()
     relayed: dict[NameBytes, str] = {}
+    #: The last error of each failing background task, by its name.
+    failing_tasks: dict[str, str] = {}
 
 
 ToRouter = (

@@ -99,5 +99,5 @@ class Control(abc.ABC):
             report=report,
             now_s=time.time(),
             remedies=self.remedies,
-            failing_tasks=failing_tasks() | log_failure,
+            failing_tasks=failing_tasks() | log_failure | (report.failing_tasks if report else {}),
         )

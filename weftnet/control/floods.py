@@ -39,6 +39,7 @@ from weftnet.base.address_plan import PREFIX_BITS, AddressPlan
 from weftnet.base.errors import WeftError
 from weftnet.base.log import kv
 from weftnet.base.names import NAME_LEN, PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
@@ -137,7 +138,11 @@ class JoinedGroups:
         self._on_change = on_change
         self._snooped: frozenset[int] | None = None
         self._listed = _UNREAD
-        self._outdated = Trigger()
+        self._is_outdated = False
+        self._readings = Reconciler(
+            "read the multicast groups of its containers", self._reread, interval_s=self._interval_s
+        )
+        self.run = self._readings.run
         #: The interfaces whose first reports the router may have missed; None for all.
         self._older: frozenset[int] | None = None
 
@@ -155,22 +160,22 @@ class JoinedGroups:
         before, self._snooped = self._snooped, frozenset(snooped.groups)
         if before is None or not before <= self._snooped:
             self._listed = _UNREAD if before is None else _united(self._listed, before)
-            self._outdated.set()
+            self._is_outdated = True
+            self._readings.request()
         return _united(self._listed, self._snooped)
 
-    async def run(self) -> None:
-        """Read the kernel's groups whenever they are needed, until cancelled."""
-        while True:
-            listed, snooped = self._listed.groups, self._snooped
-            adds = snooped is not None and (listed is None or not snooped.issuperset(listed))
-            await self._outdated.wait(REREAD_S if adds else None)
-            records = [
-                each for each in self._attachments.registry.records if each.bridge == self._bridge
-            ]
-            found = await run_in_thread(self._read, records, self._other_ports())
-            if not self._outdated.is_set():
-                self._listed = found
-                self._on_change()
+    def _interval_s(self) -> float | None:
+        listed, snooped = self._listed.groups, self._snooped
+        adds = snooped is not None and (listed is None or not snooped.issuperset(listed))
+        return REREAD_S if adds else None
+
+    async def _reread(self) -> None:
+        self._is_outdated = False
+        records = [one for one in self._attachments.registry.records if one.bridge == self._bridge]
+        found = await run_in_thread(self._read, records, self._other_ports())
+        if not self._is_outdated:
+            self._listed = found
+            self._on_change()
 
     def _read(self, records: list[Attachment], other_ports: list[str]) -> Listeners:
         try:
@@ -426,6 +431,9 @@ class FloodService:
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
+        await keep_running("limit floods", self._reconcile_changes)
+
+    async def _reconcile_changes(self) -> None:
         while True:
             self.reconcile()
             await anyio.sleep(_PAUSE_PER_PEER_S * len(self._mesh.peers))

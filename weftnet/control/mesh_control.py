@@ -183,9 +183,9 @@ class MeshControl(Control):
         node = self.mesh.node
         keeper = PathKeeper(node, node.admits, self._ring_owners, self.link.send_verdicts)
         self.mesh.signals.roster_changed.connect(keeper.roster_changed)
-        if (paths := self.mesh.data_plane.paths) is not None:
-            paths.reported.connect(keeper.note)
-            self.link.router_linked.connect(lambda _: keeper.router_linked())
+        self.mesh.signals.directory_changed.connect(keeper.directory_changed)
+        self.mesh.data_plane.path_reported.connect(keeper.note)
+        self.link.router_linked.connect(lambda _: keeper.router_linked())
         self._subsystems.run(Stage.WATCHERS, Part(keeper.run))
         return keeper
 

@@ -199,6 +199,10 @@ class MeshCore:
         """Return the time at which :meth:`timeout` has to be called."""
         return self._timers.next_deadline()
 
+    def connection(self, ident: int) -> Connection | None:
+        """Return a connection by its number; None if it has ended."""
+        return self._connections.get(ident)
+
     def connections(self) -> list[Connection]:
         """Return all connections, introduced or not."""
         return list(self._connections.values())
@@ -595,9 +599,9 @@ class MeshCore:
             if isinstance(key, int):
                 self._check_connection(key, now)
             elif key is Due.GOSSIP:
+                self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
                 self.gossip.gossip_everything()
                 self.directory.compare(now)
-                self._timers.set(Due.GOSSIP, now + GOSSIP_INTERVAL_S)
             elif key is Due.UPDATE:
                 self._changes.send_update()
             elif key is Due.BACKUP:

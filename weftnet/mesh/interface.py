@@ -330,6 +330,11 @@ class Mesh:
         """Return every ``IP:port`` that is dialled for a configured peer."""
         return self._core.dialer.addrs(peer)
 
+    def credentials(self, conn: int) -> tuple[bytes, bytes] | None:
+        """Return the password and the host key that a connection's peer has proved, or None."""
+        connection = self._core.connection(conn)
+        return None if connection is None else (connection.password, connection.peer_key)
+
     def connections(self) -> list[ConnectionStatus]:
         """List the connections to neighbours, ordered by address."""
         return connection_statuses(self._core, self.now())

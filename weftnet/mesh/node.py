@@ -30,7 +30,9 @@ from anyio.abc import TaskGroup, TaskStatus
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
+from weftnet.base.timers import TIMERS_RETRY_S
 from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason
@@ -145,8 +147,9 @@ class MeshNode(Mesh):
                 self._tasks = tasks
                 for listener in listeners:
                     tasks.start_soon(self._accept, listener)
-                tasks.start_soon(self._run_timers)
-                tasks.start_soon(self._write)
+                persist = partial(keep_running, retry_s=TIMERS_RETRY_S)
+                tasks.start_soon(persist, "run the timers of the mesh", self._run_timers)
+                tasks.start_soon(persist, "write to its peers", self._write)
                 self._flush()
                 task_status.started()
 
@@ -200,7 +203,10 @@ class MeshNode(Mesh):
             if (link := self._links.pop(event.conn, None)) is not None:
                 link.close(event.final_bytes)
         elif self._handler is not None:
-            self._handler(event)
+            try:
+                self._handler(event)
+            except Exception:  # the further events must not get lost
+                log.exception("event of the mesh not handled", extra=kv(what=type(event).__name__))
 
     # --- tasks -----------------------------------------------------------------------------------
 
@@ -305,7 +311,11 @@ class MeshNode(Mesh):
         """Read and write one connection until either end closes it."""
         self._links[ident] = link
         self._flush()
-        reason = await link.serve(receive, self._to_write.set)
+        try:
+            reason = await link.serve(receive, self._to_write.set)
+        except Exception as err:  # one peer's message must not end all connections
+            log.exception("connection failed", extra=kv(conn=ident))
+            reason = f"internal error: {type(err).__name__}"
         self._links.pop(ident, None)
         self._core.closed(ident, self.now(), reason)
         self._flush()
@@ -315,6 +325,7 @@ class MeshNode(Mesh):
         self._flush()
 
     async def _write(self) -> None:
+        self._to_write.set()  # a failed round may have left bytes
         while True:
             await self._to_write.wait()
             pause_at = self.now() + _WRITE_FOR_S

@@ -72,7 +72,8 @@ def check_devices(
     Raises:
         ConfigError: there is such a device; the message says what to do.
     """
-    if (net / FAST_DATAPATH).exists():
+    # behind this node's own TAP, a device of that name gets no frames from containers
+    if (net / FAST_DATAPATH).exists() and not (net / PORT / "tun_flags").exists():
         raise ConfigError(
             f"--adopt: {FAST_DATAPATH} is here, a Weave Net fast datapath; stop Weave Net, then "
             "start with --adopt, which keeps its containers, or run `weave reset`, which does not"

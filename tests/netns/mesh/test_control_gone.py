@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
 import anyio
 import pytest
 
-from tests.netns.support import PASSWORD, Pinging, netns
+from tests.netns.mesh.routes import until_route
+from tests.netns.support import PASSWORD, Pinging, http_get, netns, proc_file
 from tests.waiting import until
+from weftnet.base import timer_scale
+from weftnet.lab.container import Container
+from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
+from weftnet.router.held_routes import RETENTION_S
 
 pytestmark = [*netns(), pytest.mark.alone]
 
@@ -44,3 +56,85 @@ async def test_control_killed(password: str | None) -> None:
         print(f"{len(ping.missing)} of {ping.sent} lost, at most {ping.longest_gap_s:.2f} s")
         assert ping.longest_gap_s < CHANGE_S
         assert [each.pids("router") for each in lab.hosts] == routers
+
+
+@contextmanager
+def without_control(host: Host) -> Iterator[None]:
+    """Kill a host's control, and keep its supervisor from starting another during the block."""
+    (control,) = host.pids("control")
+    supervisor = int(proc_file(control, "stat").rpartition(b")")[2].split()[1])
+    os.kill(supervisor, signal.SIGSTOP)
+    try:
+        host.kill_control()
+        yield
+    finally:
+        os.kill(supervisor, signal.SIGCONT)
+
+
+async def resolves_and_reaches(source: Container, target: Container) -> bool:
+    for each in (source, target):
+        each.ip(f"neigh flush dev {each.interface}")
+    return (await source.ping(target, count=1, wait_s=1.0)).ok
+
+
+@pytest.mark.daily
+async def test_frames_and_names_last_without_control_until_a_revocation(monkeypatch) -> None:
+    """The second host reaches the last only through the other two."""
+    monkeypatch.setenv(timer_scale.VARIABLE, "0.2")  # keys are renewed meanwhile
+    async with Lab(4) as lab:
+        admin, distant, third, last = lab.hosts
+        first, source, near, target = lab.containers
+        lab.partition(distant, last)
+        await lab.start_weft("--no-direct-paths", keys=True)
+        await last.ask_weft("dns-add", target.ipv4, "-h", "far.weave.local")
+
+        async def knows_name(host: Host) -> bool:
+            return "far" in await http_get(host, "/status/dns")
+
+        await until(partial(knows_name, distant), "the name has spread")
+        await until_route(third, last, "connection")
+        with without_control(last):
+            await anyio.sleep(RETENTION_S + 2)
+            assert await resolves_and_reaches(source, target)
+            assert await knows_name(distant)
+            assert await knows_name(admin)
+            with without_control(third):
+                admin.kill_control()
+                await anyio.sleep(RETENTION_S + 4)
+                assert await resolves_and_reaches(target, source)
+                assert await resolves_and_reaches(first, target)
+                with pytest.raises(CommandError, match=rf"confirmed by {third.peer_name}\(h3\);"):
+                    await admin.ask_weft("revoke", "h4")
+                assert await is_shut_out(first, target)
+                assert await is_shut_out(source, target)
+                assert await resolves_and_reaches(near, target), "as the command has said"
+            await until(partial(is_shut_out, near, target), "the third host has learned of it")
+
+
+async def is_shut_out(source: Container, target: Container) -> bool:
+    return not await resolves_and_reaches(source, target)
+
+
+@pytest.mark.daily
+async def test_a_retained_connection_outlasts_a_handover_but_not_its_peer() -> None:
+    async with Lab(2) as lab:
+        await lab.start_weft(password=PASSWORD)
+        one, other = lab.hosts
+        source, target = lab.containers
+        await other.ask_weft("dns-add", target.ipv4, "-h", "far.weave.local")
+        with without_control(other):
+            await one.hand_over(await one.stand_by(peers=[]))
+            await anyio.sleep(RETENTION_S + 2)
+            assert await resolves_and_reaches(source, target)
+        await one.wait_established(1)
+
+        async def has_name() -> bool:
+            return "far" in await http_get(one, "/status/dns")
+
+        async def has_no_name() -> bool:
+            return not await has_name()
+
+        await until(has_name, "the name is back")
+        await other.stop_weft()
+        with anyio.fail_after(RETENTION_S + 3):
+            await until(has_no_name, "the name of a stopped node has expired")

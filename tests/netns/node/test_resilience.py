@@ -26,6 +26,7 @@ from tests.netns.support import (
     send,
 )
 from tests.waiting import until
+from weftnet.lab import cgroups
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import Process
@@ -282,3 +283,26 @@ async def test_an_idle_bridge_is_left_alone(lab: Lab) -> None:
         host.ip(f"link add other{number} type bridge", f"link delete other{number}")
     await anyio.sleep(0.3)
     assert await _repairs(host) == repairs
+
+
+async def test_the_pipeline_forwards_while_no_worker_can_be_started() -> None:
+    async with Lab(2) as lab:
+        await lab.start_weft("--no-fastdp")
+        host, routers = lab.hosts[0], lab.hosts[0].pids("router")
+        group = cgroups.ROOT if cgroups.is_v2() else cgroups.ROOT / "pids"
+        for part in Path(host.control_group).parts:
+            cgroups.delegate(group)
+            (group := group / part).mkdir(exist_ok=True)
+        (group / "cgroup.procs").write_text(str(routers[0]))
+        (group / "pids.max").write_text("1")
+
+        async def warns(*, expected: bool) -> bool:
+            return ("cannot forward with worker threads" in str(await host.report())) == expected
+
+        host.ip("link delete vethwe-bridge")  # the workers have to start again on the new port
+        await until(lambda: warns(expected=True), "the router's failing task is shown")
+        assert (await lab.containers[0].ping(lab.containers[1])).ok
+        (group / "pids.max").write_text("max")
+        await until(lambda: warns(expected=False), "the workers run again")
+        assert (await lab.containers[0].ping(lab.containers[1])).ok
+        assert host.pids("router") == routers

@@ -218,9 +218,10 @@ def test_a_neighbour_whose_address_is_not_known_has_no_path(rig: Rig) -> None:
 
 @pytest.mark.anyio
 async def test_a_narrowed_path_is_asked_for_until_it_is_wide_again(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(static_links, "RECHECK_S", 0.01)
+    rig = Rig(monkeypatch)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(rig.paths.run)
         rig.update(P1, P2)

@@ -112,6 +112,7 @@ def make_node(index: int, ports: tuple[int, int], limit: int) -> Node:
         on_events=lambda batch: specials.extend(event.frame_len for event in batch.events()),
         on_port_error=errors.append,
         on_socket_error=errors.append,
+        on_no_threads=lambda: pytest.fail("no threads"),
         request_check=lambda: None,
     )
     workers.start()

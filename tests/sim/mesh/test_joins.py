@@ -10,6 +10,7 @@ import pytest
 from tests.sim.mesh.net import Net, SetChannel, ip_of, name_of
 from weftnet.contract.overlays import MTU_ACK
 from weftnet.mesh import events
+from weftnet.mesh.connection.close_reason import CloseReason, Closure
 from weftnet.mesh.connection.connection import HEARTBEAT_S
 from weftnet.mesh.connection.protocol import Tag
 from weftnet.mesh.targets import TargetState
@@ -297,3 +298,16 @@ def test_silence_is_noticed_and_heartbeats_prevent_it() -> None:
     assert not one.neighbours()
     assert not two.neighbours()
     assert "read timeout" in {event.closure.text for event in one.seen(events.ConnectionGone)}
+
+
+def test_a_connection_that_the_peer_has_timed_out_counts_as_aborted() -> None:
+    """Both ends keep its datagram side, also the one whose control has hung."""
+    net = Net(15)
+    one, two = net.add(1, discovery=False), net.add(2, discovery=False)
+    one.connect(2)
+    net.run(5)
+    (connection,) = one.core.connections()
+    connection.end_at(net.now, Closure(CloseReason.READ_TIMEOUT))
+    net.run(HEARTBEAT_S + 1)
+    closure = two.seen(events.ConnectionGone)[0].closure
+    assert (closure.text, closure.policy.aborted) == ("closed by the peer: read timeout", True)

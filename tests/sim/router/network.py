@@ -21,8 +21,9 @@ from tests.router.fakes import apply
 from tests.sim.mesh.net import PORT, Net, ip_of
 from tests.sim.mesh.thin import start
 from weftnet.contract.features import Feature
-from weftnet.contract.ipc import Snapshot
+from weftnet.contract.ipc import PathAddress, PathVerdicts, Snapshot
 from weftnet.control.membership.mesh_links import MeshLinks
+from weftnet.control.paths.keeper import CHECK_S, PathKeeper
 from weftnet.mesh import events
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
@@ -42,6 +43,7 @@ class Router:
         self.lag_s = net.rng.uniform(0, _LAG_MAX_S)
         self.delay_s = net.rng.uniform(0.001, 0.01)
         self._net = net
+        self._reported: set[bytes] = set()
 
     def update(self, snapshot: Snapshot) -> None:
         # in place of the heartbeats from which a router learns addresses
@@ -50,6 +52,23 @@ class Router:
         )
         self._set_clock()
         apply(self.table, replace(snapshot, connections=connections), self._net.now)
+
+    def report(self, keeper: PathKeeper) -> None:
+        """Give a keeper the lasting connections, in place of any earlier ones."""
+        lasting = self.table.behind_lasting()
+        for name in self._reported - lasting.keys():
+            keeper.note(PathAddress(name))
+        self._reported = set(lasting)
+        for name, behind in lasting.items():
+            grant = self.table.applied.connections[name].grant
+            usable = self.table.retention.responds(name)
+            keeper.note(PathAddress(name, ip_of(name[-1]), PORT, grant, usable, True, behind))
+
+    def judge(self, verdicts: PathVerdicts) -> None:
+        self.table.retention.held = verdicts.held
+        for name in verdicts.ended:
+            self.table.retention.limit(name)
+        self.table.swap(self.table.plan_expiry(self._net.now))
 
     def _set_clock(self) -> None:
         lib.wn_floods_set_clock(self.datapath.c, int((_NOW_S + self._net.now) * 1000))
@@ -66,6 +85,7 @@ class Network:
     def __init__(self, seed: int, **options: Any) -> None:
         self.net = Net(seed)
         self.routers: dict[int, Router] = {}
+        self.keepers: dict[int, PathKeeper] = {}
         self._options = options
         self._batch = Batch()
         self._numbers = count(1)
@@ -76,16 +96,37 @@ class Network:
         net = self.net
         router = self.routers[number] = self.routers.get(number) or Router(net)
         options = {
-            "features": ((Feature.OVERLAP, "true"),),
+            "features": ((Feature.OVERLAP, "true"), (Feature.ECHO, "true")),
             "first_conn": next(self._numbers) << 16,
         }
         host = start(net, number, *peers, **options, **self._options)
         links = MeshLinks(host.mesh, "")
         router.update(links.take_snapshot())
+        router.judge(PathVerdicts())
         links.young = False
+        router.table.retention.responds = partial(self._responds, router)
+        keeper = self.keepers[number] = PathKeeper(host.mesh, lambda _: True, set, router.judge)
         host.on_event = partial(self._handle, links, router)
 
+        def check() -> None:
+            if self.keepers.get(number) is keeper:
+                router.report(keeper)
+                keeper.directory_changed()
+                keeper.check()
+                net.later(CHECK_S / 2, check)
+
+        if host.mesh.own_info() is None:
+            host.mesh.describe()
+        check()
+
+    def _responds(self, router: Router, name: bytes) -> bool:
+        other = self.routers.get(name[-1])
+        return other is not None and other.table.neighbour(router.table.name) is not None
+
     def stop_control(self, number: int) -> None:
+        del self.keepers[number]
+        if (router := self.routers.get(number)) is not None:
+            router.judge(PathVerdicts(held=router.table.absent))
         self.net.stop(self.net.hosts[number])
 
     def stop(self, number: int) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import pytest
 
+from tests.sim.mesh.net import name_of
 from tests.sim.router.network import Network
+from weftnet.router.held_routes import RETENTION_S
 
 pytestmark = [pytest.mark.parametrize("seed", [10]), pytest.mark.slow]
 
@@ -39,7 +43,7 @@ def test_a_relay_stops_and_starts(seed: int, down_s: float) -> None:
 
 
 @pytest.mark.parametrize("limit", [4, 64], ids=["thin", "full"])
-@pytest.mark.parametrize("down_s", [0.3, 5])
+@pytest.mark.parametrize("down_s", [0.3, 5, 9.5, 25])
 def test_control_restarts(seed: int, down_s: float, limit: int) -> None:
     network = mesh_of(9, seed, limit)
     with network.hitless(set(network.routers)):
@@ -56,6 +60,34 @@ def test_control_restarts_where_no_detour_exists(seed: int) -> None:
         network.net.run(4)
         network.start(4, 3, 5)
         network.net.run(12)
+
+
+@pytest.mark.parametrize("down", [(4,), (1,), (2, 4), (3, 4), range(1, 6)], ids=str)
+def test_controls_stay_down_in_a_chain(seed: int, down: Sequence[int]) -> None:
+    network = chain_of(5, seed, closed=False)
+    with network.hitless(set(network.routers)):
+        for number in down:
+            network.stop_control(number)
+            network.net.run(1)
+        network.net.run(25)
+        for number, keeper in network.keepers.items():
+            assert all(keeper.reaches(name_of(each)) for each in down), number
+        for number in down:
+            network.start(number, *{number - 1, number + 1} & network.routers.keys())
+            network.net.run(3)
+        network.net.run(15)
+    assert not any(each.table.retention.lasting for each in network.routers.values())
+    assert not any(each.table.retention.held for each in network.routers.values())
+
+
+def test_a_stopped_node_is_forgotten_everywhere(seed: int) -> None:
+    network = chain_of(4, seed, closed=False)
+    network.stop(4)
+    network.net.run(RETENTION_S + 1)
+    for number, router in network.routers.items():
+        router.expire()
+        assert name_of(4).octets not in router.table.peers
+        assert not network.keepers[number].reaches(name_of(4))
 
 
 def test_unicast_turns_round_in_a_ring(seed: int) -> None:

@@ -10,13 +10,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from typing import Final
 
-import anyio
 from anyio.abc import TaskGroup
 
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import (
@@ -36,9 +35,6 @@ from weftnet.control.streams.service import StreamService
 from weftnet.mesh import events
 from weftnet.mesh.node import MeshNode
 from weftnet.options.node import MembershipOptions
-
-#: Time after the start in which a router may still have neighbours from control's predecessor.
-PREDECESSOR_S: Final = 10.0
 
 log = logging.getLogger(__name__)
 
@@ -65,6 +61,8 @@ class DataPlane:
         self.snapshot_changed = Signal[[Snapshot]]()
         #: There is an overlay control message for the router.
         self.overlay_message = Signal[[OverlayMessage]]()
+        #: The router has reported a change of a direct path, or of a retained connection.
+        self.path_reported = Signal[[PathAddress]]()
         self._router_seen = False
         self._dirty = Trigger()
         #: None if the node opens no direct paths.
@@ -73,6 +71,7 @@ class DataPlane:
             self.paths = DirectPathService(node, ciphers, to_router)
         not_fast = "--no-fastdp" if settings.no_fastdp else ""
         self._links = MeshLinks(node, ciphers, not_fast, paths=bool(self.paths), esp=esp)
+        self.responds = self._links.responds
         self._fast_offer: FastOffer | None = None
         if not not_fast:
             self._fast_offer = FastOffer(self._links, settings.port, sealed=sealed)
@@ -85,12 +84,11 @@ class DataPlane:
 
     def start(self, tasks: TaskGroup) -> None:
         """Start the tasks, which run until ``tasks`` is cancelled."""
-        tasks.start_soon(self._publish_changes)
+        tasks.start_soon(keep_running, "update its router", self._publish_changes)
         if self._fast_offer is not None:
-            tasks.start_soon(self._fast_offer.run)
+            tasks.start_soon(keep_running, "check the kernel's fast path", self._fast_offer.run)
         if self.streams is not None:
             tasks.start_soon(self.streams.run)
-        tasks.start_soon(self._forget_predecessor)
 
     def snapshot(self) -> Snapshot:
         """Return the router's desired state."""
@@ -99,6 +97,11 @@ class DataPlane:
     def set_revoked(self, peers: Iterable[PeerName]) -> None:
         """Replace the peers that the router has to drop, from the next snapshot on."""
         self._links.roster_changed(peers)
+
+    def passwords_changed(self) -> None:
+        """Follow a change of the node's passwords."""
+        self._links.passwords_changed()
+        self._dirty.set()
 
     def publish(self) -> None:
         """Give the router its desired state now."""
@@ -148,12 +151,16 @@ class DataPlane:
             if not message.echoes:
                 self._links.restore_silent()
             self._router_seen = True
+            self._links.young = False  # the router has been sent its first snapshot
+            self._dirty.set()
             return
         event = message.event
         if isinstance(event, OverlayMessage) and self.streams is not None:
             self.streams.handle_router_message(event)
         if isinstance(event, OverlayMessage) and event.overlay == TCP:
             return
+        if isinstance(event, PathAddress):
+            self.path_reported.emit(event)
         if self.paths is not None:
             self.paths.handle_router_event(event)
         if isinstance(event, PathWanted | PathAddress):
@@ -165,12 +172,7 @@ class DataPlane:
         self._links.set_standby(conns)
         self._dirty.set()
 
-    async def _forget_predecessor(self) -> None:
-        await anyio.sleep(PREDECESSOR_S)
-        self._links.young = False
-        self._dirty.set()
-
     async def _publish_changes(self) -> None:
         while True:
+            self.publish()  # first, since the previous attempt may have failed
             await self._dirty.wait()
-            self.publish()

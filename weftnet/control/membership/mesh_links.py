@@ -11,7 +11,7 @@ acknowledged, since a neighbour acknowledges only one heartbeat. The others cont
 were.
 
 The snapshot says which connections were aborted, and whether control has only just started: the
-router then continues for a while with what it has (:mod:`weftnet.router.retention`).
+router then continues with what it has (:mod:`weftnet.router.retention`).
 
 Sans-IO. Source of truth: docs/protocol/sleeve.md#special-frames,
 docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#choice-of-the-overlay.
@@ -32,6 +32,7 @@ from weftnet.contract.ipc import (
     OverlayEstablished,
     OverlayFailed,
     OverlayMessage,
+    PathGrant,
     Peer,
     RemoteAddress,
     Snapshot,
@@ -49,6 +50,7 @@ from weftnet.contract.overlays import (
     WEAVE_NET_MTU,
     LinkState,
 )
+from weftnet.control.paths.keeper import make_grant
 from weftnet.crypto.ciphers import Cipher, choose, datagram_key
 from weftnet.crypto.renewal import filler_key
 from weftnet.mesh import events
@@ -93,6 +95,7 @@ class Link:
     #: It could use the fast datapath, but this node has not offered that; and the reason.
     is_withheld: bool = False
     not_offered: str = ""
+    grant: PathGrant | None = None
 
     @property
     def survives_router(self) -> bool:
@@ -127,6 +130,7 @@ class Link:
             standby=self.standby,
             remote=self.remote,
             not_offered=self.not_offered,
+            grant=self.grant,
         )
 
 
@@ -182,8 +186,26 @@ class MeshLinks:
             self._mesh.overlay_failed(event.conn, str(err))
             return False
         self._links[event.conn] = link
+        link.grant = self._grant(link)
         self._review_offer(link)  # its handshake may have begun before the last check
         return True
+
+    def passwords_changed(self) -> None:
+        """Renew the grants, since a connection may outlive the password with which it began."""
+        for link in self._links.values():
+            link.grant = self._grant(link)
+
+    def _grant(self, link: Link) -> PathGrant | None:
+        if (credentials := self._mesh.credentials(link.conn)) is None:
+            return None
+        (password, peer_key), roster = credentials, self._mesh.roster
+        secret = roster.key.public if peer_key and roster is not None else password
+        return make_grant(self._mesh.options.name, secret, peer_key=peer_key)
+
+    def responds(self, conn: int) -> bool:
+        """Return whether the neighbour of a connection answers echo requests."""
+        link = self._links.get(conn)
+        return link is not None and link.state in (LinkState.ALIVE, LinkState.HELD)
 
     def offer_fast(self, no_vxlan: str, no_ipsec: str) -> None:
         """Offer the fast datapath, unless there is one of these reasons against it.

@@ -75,7 +75,7 @@ class MeshSignals:
         self.directory_changed = Signal[[]]()
         #: A peer accepted this node (False), or refused it since another has its name (True).
         self.duplicate_name = Signal[[bool]]()
-        #: The connection to a neighbour has timed out.
+        #: The connection to a neighbour has timed out, and its router answers no echoes.
         self.peer_timed_out = Signal[[PeerName]]()
         #: The member list has changed.
         self.roster_changed = Signal[[]]()
@@ -179,6 +179,7 @@ class MeshService:
         assert password.value is not None
         self._warnings.password_changed(password.warnings)
         self.node.change_passwords(password.value, password.old)
+        self.data_plane.passwords_changed()
 
     def set_roster(self, roster: Roster) -> None:
         """Enforce a new or changed member list, in the mesh and in the router."""
@@ -222,12 +223,12 @@ class MeshService:
         self.signals.mesh_event.emit(event)
         if self._own_routes is not None:
             self._own_routes.handle_mesh_event(event)
+        if isinstance(event, events.ConnectionGone):
+            self._gone(event)  # while the data plane still has the connection
         self.data_plane.handle_mesh_event(event)
         match event:
             case events.ConnectionAdded():
                 self.own_addresses.connected(event.source)
-            case events.ConnectionGone():
-                self._gone(event)
             case events.ConnectionEstablished(conn=conn, peer=peer, addr=addr):
                 self._neighbours.request()
                 self.configured.established()
@@ -248,7 +249,8 @@ class MeshService:
     def _gone(self, event: events.ConnectionGone) -> None:
         level = logging.DEBUG if event.closure.is_redundant else logging.INFO
         log.log(level, "connection gone", extra=kv(peer=event.peer, reason=event.closure.text))
-        if event.closure.reason is CloseReason.READ_TIMEOUT:
+        has_timed_out = event.closure.reason is CloseReason.READ_TIMEOUT
+        if has_timed_out and not self.data_plane.responds(event.conn):
             self.signals.peer_timed_out.emit(event.peer)
 
     def _emit_topology(self, gone: tuple[PeerName, ...] = ()) -> None:

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import socket
+from contextlib import suppress
 from typing import Final
 
 import anyio
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family, pack
-from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
-from weftnet.base.trigger import Trigger
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.routes import ADDRESS_GROUP
 from weftnet.linux.underlay import fit_addresses, underlay_addresses
@@ -20,8 +19,6 @@ from weftnet.mesh.node import MeshNode
 
 #: Limits the work on a host whose addresses change all the time.
 _PAUSE_S: Final = 1.0
-
-log = logging.getLogger(__name__)
 
 
 class OwnAddresses:
@@ -32,22 +29,22 @@ class OwnAddresses:
         self._bridge = bridge
         #: Our addresses by which a connection was made in this run.
         self._used: set[str] = set()
-        self._changed = Trigger()
+        self._updates = Reconciler("offer its addresses to peers", self._offer, pause_s=_PAUSE_S)
 
     def connected(self, source: str) -> None:
         """Note our address of a new connection."""
         if source not in self._used:
             self._used.add(source)
-            self._changed.set()
+            self._updates.request()
 
     async def update(self) -> None:
-        """Offer the addresses at which the node listens now."""
+        """Offer the addresses at which the node listens now; :meth:`run` repeats a failure."""
+        with suppress(NetlinkError):
+            await self._offer()
+
+    async def _offer(self) -> None:
         node = self._node
-        try:
-            ips = [node.host] if node.host else await self._of_host()
-        except NetlinkError as err:
-            log.warning("host's addresses not read", extra=kv(err=str(err)))
-            return
+        ips = [node.host] if node.host else await self._of_host()
         listening = [ip for ip in ips if Family.of(ip) in node.families]
         node.describe(addresses=tuple(map(pack, listening)), port=node.port)
 
@@ -65,17 +62,13 @@ class OwnAddresses:
         """Follow the host's addresses until cancelled."""
         if self._node.host:
             return
-        with EventSocket(socket.NETLINK_ROUTE, ADDRESS_GROUP) as events:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._watch, events)
-                self._changed.set()  # for changes before the socket was open
-                while True:
-                    await self._changed.wait()
-                    await self.update()
-                    await anyio.sleep(_PAUSE_S)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(keep_running, "watch the host's addresses", self._watch)
+            await self._updates.run()
 
-    async def _watch(self, events: EventSocket) -> None:
-        while True:
-            await events.receive()
-            self._changed.set()
-            await anyio.sleep(_PAUSE_S)
+    async def _watch(self) -> None:
+        with EventSocket(socket.NETLINK_ROUTE, ADDRESS_GROUP) as events:
+            while True:
+                self._updates.request()  # at first for changes before the socket was open
+                await anyio.sleep(_PAUSE_S)
+                await events.receive()

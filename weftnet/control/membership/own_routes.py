@@ -13,8 +13,10 @@ import errno
 import os
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
+from weftnet.base.reconciler import keep_running
 from weftnet.linux.event_socket import watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS, Path, find_route
 from weftnet.mesh import events
@@ -48,7 +50,8 @@ class OwnRoutes:
 
     async def run(self) -> None:
         """Follow the host's routes until cancelled."""
-        await watch_route_events(ADDRESS_GROUP | ROUTING_GROUPS, self.check, _INTERVAL_S)
+        watch = partial(watch_route_events, ADDRESS_GROUP | ROUTING_GROUPS, self.check, _INTERVAL_S)
+        await keep_running("adapt its connections to the host's routes", watch)
 
     def handle_mesh_event(self, event: events.Event) -> None:
         """Handle an event of the mesh."""

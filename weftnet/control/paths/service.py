@@ -29,8 +29,6 @@ class DirectPathService:
         #: The paths to another port than ours, which the packet filter has to know.
         self.other_ports: dict[bytes, tuple[str, int]] = {}
         self.other_ports_changed = Signal[[]]()
-        #: The router has reported the beginning, a change or the end of a path.
-        self.reported = Signal[[PathAddress]]()
 
     def handle_mesh_event(self, event: events.Event) -> None:
         """Follow connections, routes and peers."""
@@ -52,7 +50,6 @@ class DirectPathService:
             case RemoteAddress(peer=peer, addr=addr, port=port) if addr:
                 self._offers.reflexive.notify(PeerName(peer), addr, port)
             case PathAddress(peer=peer, addr=addr, port=port):
-                self.reported.emit(event)
                 before = self.other_ports.pop(peer, None)
                 if addr and port != self._port:
                     self.other_ports[peer] = (addr, port)

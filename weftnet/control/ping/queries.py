@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 import anyio
 
 from weftnet.base.names import PeerName
-from weftnet.base.trigger import Trigger
+from weftnet.base.reconciler import Reconciler
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
@@ -57,7 +57,8 @@ class PeerQueries(UnicastOnly):
         self._mesh, self._link = mesh, link
         self._channel = mesh.channel(CHANNEL, self)
         self._received: dict[PeerName, deque[bytes]] = {}
-        self._due = Trigger()
+        self._responses = Reconciler("respond to 'weft ping'", self._respond, pause_s=_PAUSE_S)
+        self.run = self._responses.run
         self._sent: dict[tuple[PeerName, bytes], tuple[anyio.Event, list[PeerState]]] = {}
         self.announce()
 
@@ -79,28 +80,24 @@ class PeerQueries(UnicastOnly):
             del self._sent[peer, ident]
         return states[0] if states else None
 
-    async def run(self) -> None:
-        """Respond to queries until cancelled."""
-        while True:
-            await self._due.wait()
-            if not self._received:
-                continue
-            report = None
-            with suppress(RouterUnavailableError):
-                report = await self._link.request_report(0)
-            received, self._received = self._received, {}
-            for peer, idents in received.items():
-                state = _STATE.pack(report is not None, datagrams_from(report, peer))
-                for ident in idents:
-                    self._channel.send(peer, _RESPONSE + ident + state)
-            await anyio.sleep(_PAUSE_S)
+    async def _respond(self) -> None:
+        if not self._received:
+            return
+        report = None
+        with suppress(RouterUnavailableError):
+            report = await self._link.request_report(0)
+        received, self._received = self._received, {}
+        for peer, idents in received.items():
+            state = _STATE.pack(report is not None, datagrams_from(report, peer))
+            for ident in idents:
+                self._channel.send(peer, _RESPONSE + ident + state)
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
         """Take a query or a response, and ignore anything else."""
         kind, ident, rest = data[:1], data[1 : 1 + _ID_LEN], data[1 + _ID_LEN :]
         if kind == _QUERY and self._mesh.peers.get(source) is not None:
             self._received.setdefault(source, deque(maxlen=_WAITING_MAX)).append(ident)
-            self._due.set()
+            self._responses.request()
         elif kind == _RESPONSE and len(rest) >= _STATE.size and (source, ident) in self._sent:
             done, states = self._sent[source, ident]
             states[:] = [PeerState(*_STATE.unpack_from(rest))]

@@ -203,6 +203,8 @@ class LinkServer:
                 tasks.start_soon(self._write_all, session, stream, connection)
                 await self._read_all(session, stream)
                 tasks.cancel_scope.cancel()
+        except Exception:  # the router dials again, and gets a new snapshot
+            log.exception("router connection failed")
         finally:
             if (ended := self._connections.pop(session, None)) is not None:
                 for _, raw in ended.streams.values():

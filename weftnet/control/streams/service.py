@@ -15,6 +15,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import OverlayMessage
@@ -66,13 +67,17 @@ class StreamService:
         """Make plans and dial streams until cancelled."""
         async with anyio.create_task_group() as tasks:
             self.planner.dial.connect(lambda *both: tasks.start_soon(self._dial, *both))
-            while True:
-                if await self._rearm.wait(max(0.0, self._due - self._node.now())):
-                    continue
-                before, self._due = self.planner.standby, math.inf
-                self._due = min(self.planner.plan(), self._due)  # a plan may cause events
-                if self.planner.standby != before:
-                    self.standby_changed.emit(self.planner.standby)
+            await keep_running("plan its TCP streams", self._plan)
+
+    async def _plan(self) -> None:
+        self._due = 0.0
+        while True:
+            if await self._rearm.wait(max(0.0, self._due - self._node.now())):
+                continue
+            before, self._due = self.planner.standby, math.inf
+            self._due = min(self.planner.plan(), self._due)  # a plan may cause events
+            if self.planner.standby != before:
+                self.standby_changed.emit(self.planner.standby)
 
     def _plan_in(self, delay_s: float) -> None:
         if (due := self._node.now() + delay_s) < self._due:

@@ -96,7 +96,7 @@ POLICIES: Final = {
     CloseReason.JOIN_ANSWERED: ClosePolicy(Redial.SOON, failure=False),
     CloseReason.NONCES_EXHAUSTED: ClosePolicy(),
     CloseReason.KEY_EXPIRED: ClosePolicy(Redial.SOON, notify=True),
-    CloseReason.QUEUE_FULL: ClosePolicy(),
+    CloseReason.QUEUE_FULL: ClosePolicy(aborted=True),
     CloseReason.HANDSHAKE_LIMIT: ClosePolicy(),
     CloseReason.OURSELF: ClosePolicy(Redial.NEVER),
     CloseReason.NAME_COLLISION: ClosePolicy(Redial.NEVER),
@@ -157,6 +157,11 @@ class CloseNotice(msgspec.Struct, frozen=True):
     silent: bool = False
     surplus: bool = False
     replaced: bool = False
+
+    @property
+    def is_timeout(self) -> bool:
+        """True if the sender got no response. The protocol has no flag for that, only the text."""
+        return self.reason in (CloseReason.READ_TIMEOUT, CloseReason.NO_RESPONSE)
 
     @classmethod
     def of(cls, closure: Closure) -> CloseNotice:

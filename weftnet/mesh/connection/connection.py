@@ -180,6 +180,11 @@ class Connection:
         return self._intro.peer_key
 
     @property
+    def password(self) -> bytes:
+        """The newest password that the peer has proved; empty without one, or with host keys."""
+        return next(filter(self._peer_has, self._passwords), b"")
+
+    @property
     def has_old_password(self) -> bool:
         """True if the peer has only the old password."""
         return (
@@ -375,6 +380,8 @@ class Connection:
         if self.close_notice is not None:
             notice = self.close_notice
             reason = CloseReason.REPLACED if notice.replaced else CloseReason.CLOSED_BY_PEER
+            if notice.is_timeout:  # this process has hung, and the peer's router still forwards
+                reason = CloseReason.END_OF_STREAM
             return Closure(reason, f"closed by the peer: {notice.reason}")
         return Closure(CloseReason.END_OF_STREAM, REFUSED if self.received_at is None else "")
 

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.base.names import PeerName
+from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.mesh.gossip.digests import Digests
 from weftnet.mesh.gossip.gossip import Blobs, GossipData, WithoutGossip
 from weftnet.mesh.gossip.gossip_router import GossipRouter
@@ -125,6 +125,12 @@ class Directory(WithoutGossip):
         first = PeerInfo(ourself.name.octets, ourself.uid, 0, digests=True)
         info = first if self.own is None else self.own.info
         changed = msgspec.structs.replace(info, **fields)
+        if changed.retained:
+            spare = RECORD_LEN_MAX - _NUMBER_LEN - len(msgspec.msgpack.encode(changed))
+            count = max(0, len(changed.retained) + spare) // NAME_LEN
+            changed = msgspec.structs.replace(
+                changed, retained=changed.retained[: count * NAME_LEN]
+            )
         if changed.pods and len(msgspec.msgpack.encode(changed)) > RECORD_LEN_MAX - _NUMBER_LEN:
             changed = msgspec.structs.replace(changed, pods=b"")
         if self.own is not None and changed == info:

@@ -58,6 +58,8 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     key: _Key = b""
     #: See docs/protocol/mesh.md#records-of-nodes. It is left out if the record has no room for it.
     pods: bytes = b""
+    #: The names, joined, of absent peers that it reaches by retained connections; as many as fit.
+    retained: bytes = b""
 
     @property
     def ips(self) -> tuple[str, ...]:

@@ -77,7 +77,7 @@ class TopologyChanges:
         self._paused_until = -math.inf
         self._established = peers.ourself.neighbours_established
         self._losses = peers.losses
-        self._peer_count = len(peers)
+        self._peer_count = self._announced_count = len(peers)
         self._urgent_update = _BackOff(LOSS_INTERVAL_S)
         self._urgent_routes = _BackOff(DEFERRAL_S)
 
@@ -119,6 +119,7 @@ class TopologyChanges:
         """Send neighbours the records of this peer and of those that have changed."""
         self._gossip.topology.add_updates((*self._changed, self._peers.ourself.name))
         self._changed.clear()
+        self._announced_count = len(self._peers)
         self._added_at = math.inf
         if not self._gossip.routes_pending:
             self._gossip.send_waiting()
@@ -129,7 +130,11 @@ class TopologyChanges:
         During a pause only the gossip is sent, and the result is False.
         """
         before, self._peer_count = self._peer_count, len(self._peers)
-        if self._changed and self._peer_count > before + 1:
+        # the other part may also arrive one peer at a time
+        has_more = self._peer_count > self._announced_count + len(self._changed)
+        if not self._changed or has_more:
+            self._announced_count = self._peer_count - len(self._changed)
+        if self._changed and (has_more or self._peer_count > before + 1):
             # A new connection has joined two parts of the mesh. Without our record, neighbours
             # would collect the peers of the other part as unreachable.
             self._gossip.topology.add_updates((*self._changed, self._peers.ourself.name))

@@ -1,6 +1,7 @@
 """The time for which a peer's DNS names and endpoints stay after it has left the topology.
 
-Its frames still arrive while its control restarts, and for as long as a direct path works.
+Its frames still arrive while its control restarts, and for as long as a direct path or a retained
+connection works.
 """
 
 from __future__ import annotations
