@@ -142,7 +142,7 @@ def test_an_empty_value_has_its_default_also_in_a_dependency(depth: int, tmp_pat
     assert render(values) == render(nested, chart=tmp_path) == render({})
 
 
-@pytest.mark.parametrize(("version", "values"), [("0.3.0", RESERVE), ("0.4.0", {})])
+@pytest.mark.parametrize(("version", "values"), [("0.3.0", RESERVE), ("0.4.0", {}), ("0.5.0", {})])
 def test_the_values_of_a_release_can_be_reused(
     version: str, values: dict[str, Any], tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""Today's node on the state of 0.3.0 and 0.4.0: after a reboot, and under running containers.
+"""Today's node on the state of 0.3.0 to 0.5.0: after a reboot, and under running containers.
 
 tests/state/record.py has the commands that made this state.
 """
@@ -94,8 +94,11 @@ async def expect(host: Host, read: Callable[[Host], Awaitable[set[str]]], wanted
     [
         ("133686b", ON_BRIDGES, OF_BRIDGES | PERSISTENT),
         ("f00b6b06", ON_BRIDGES | ON_NETWORKS, OF_BRIDGES | KEPT_BY_0_4),
+        pytest.param(
+            "0ef93876", ON_BRIDGES | ON_NETWORKS, OF_BRIDGES | KEPT_BY_0_4, marks=pytest.mark.daily
+        ),
     ],
-    ids=["133686b", "f00b6b06"],
+    ids=["133686b", "f00b6b06", "0ef93876"],
 )
 async def test_a_host_after_a_reboot(commit: str, bridges: set[str], addresses: set[str]) -> None:
     """Docker has not started yet, so the fate of its persistent attachments is unknown."""
@@ -142,7 +145,8 @@ async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("commit", "keys"), [("133686b", {}), ("f00b6b06", {"WEFT_HOST_KEYS": "1"})]
+    ("commit", "keys"),
+    [("133686b", {}), ("f00b6b06", {"WEFT_HOST_KEYS": "1"}), ("0ef93876", {"WEFT_HOST_KEYS": "1"})],
 )
 async def test_a_pod_after_a_reboot_without_the_api_server(
     commit: str, keys: dict[str, str], tmp_path: Path

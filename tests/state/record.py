@@ -1,10 +1,11 @@
 """Run a release's nodes, and copy their state directories into ``stored/COMMIT/``. Needs root.
 
-    PATH=$PATH:$PWD/build/bin .venv/bin/python -m tests.state.record f00b6b06
+    PATH=$PATH:$PWD/build/bin .venv/bin/python -m tests.state.record 0ef93876
 
 ``host/`` is of a node with Docker, CNI networks and a peer, ``pod/`` of one in Kubernetes.
 ``admin/``, ``member/`` and ``revoked/`` are of one network with host keys and networks by name, and
-``tokens.json`` has that admin's tokens. All nodes are dual-stack.
+``tokens.json`` has that admin's tokens. All nodes are dual-stack; the members take the prefix and
+the DNS domain from their admin. The steps are those for the latest release.
 
 The state file becomes an SQL dump, the machine's boot id becomes ``BOOT``, and private keys are
 left out; nothing else is changed. Ids and times differ in each run, so a release is recorded once.
@@ -32,13 +33,15 @@ from tests.policy.domains.packets import response
 from tests.releases import built
 from tests.runtimes.docker import Docker, start_dockers
 from tests.runtimes.docker_driver import SERVER, until_network
-from tests.state.support import BOOT, PASSWORD, PREFIX, ROLES, STORED, write_host_key
+from tests.state.support import BOOT, DOMAIN, PASSWORD, PREFIX, ROLES, STORED, write_host_key
 from tests.waiting import until
+from weftnet.base.names import PeerName
 from weftnet.kube_pod.addressing.annotations import IPS, STATEFUL_LABEL, SUBNET
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.boot import boot_id
 from weftnet.linux.netns import Netns
+from weftnet.policy.knowledge import snapshot
 
 RESOLVER = "198.18.53.1"
 NETAVARK = {
@@ -193,9 +196,8 @@ async def call_plugin(
 
 
 async def record_pod(code: Path, scratch: Path, target: Path) -> None:
-    async with Lab(1, containers=0) as lab:
-        (host,) = lab.hosts
-        host.code = code
+    async with Lab(2, containers=0) as lab:
+        host, other = lab.hosts
         with Cluster(lab, scratch) as cluster, ExitStack() as stack:
             api = cluster.api.collections
             shop = {"labels": {"team": "sales"}, "annotations": {SUBNET: "10.32.7.0/24"}}
@@ -203,11 +205,13 @@ async def record_pod(code: Path, scratch: Path, target: Path) -> None:
             api[POLICIES].put(POLICY)
             api[CLUSTER_POLICIES].put(CLUSTER_POLICY)
             api[CLUSTER_POLICIES].put(DENY_PODS)
-            cluster.join(host)
-            cluster.start(
-                host, IPALLOC_RANGE6=PREFIX, POLICY_RESOLVERS=RESOLVER, WEFT_HOST_KEYS="1"
-            )
-            await cluster.serving(host)
+            for each in (host, other):  # the other one, so that policy.state has a Node's record
+                each.code = code
+                cluster.join(each)
+                cluster.start(
+                    each, IPALLOC_RANGE6=PREFIX, POLICY_RESOLVERS=RESOLVER, WEFT_HOST_KEYS="1"
+                )
+                await cluster.serving(each)
             for name, labels, fixed in (
                 ("db-0", {STATEFUL_LABEL: "db-0"}, {IPS: "10.32.7.20-10.32.7.21"}),
                 ("web", {}, {}),
@@ -230,7 +234,13 @@ async def record_pod(code: Path, scratch: Path, target: Path) -> None:
                     "policy-domains": b"203.0.113.9",
                 }
                 files = {each.stem: each.read_bytes() for each in host.run_path.glob("*.state")}
-                return all(text in files.get(name, b"") for name, text in wanted.items())
+                policy = snapshot.load(host.run_path / snapshot.FILE)
+                has_record = (
+                    policy is not None and int(PeerName.parse(other.peer_name)) in policy.records
+                )
+                return has_record and all(
+                    text in files.get(name, b"") for name, text in wanted.items()
+                )
 
             await until(saved, "the caches are saved")
             await cluster.kill(host)
@@ -241,17 +251,16 @@ async def record_members(code: Path, scratch: Path, target: Path) -> None:
     """Record three hosts. The last is down while it is revoked, so its own list still has it."""
     async with Lab(3, containers=0) as lab:
         admin, member, revoked = lab.hosts
-        options = ("--ipalloc-range6", PREFIX)
         for host, role in zip(lab.hosts, ROLES, strict=True):
             host.code = code
             write_host_key(role, host.run_path)
-        await admin.start_weft(*options, peers=[])
+        await admin.start_weft("--ipalloc-range6", PREFIX, "--dns-domain", DOMAIN, peers=[])
         await admin.expose()  # which seeds the ring
         tokens = {"cancelled": await admin.invite()}
         await admin.ask_weft("invite", "--cancel")
         for host in (revoked, member):
             tokens["used"] = await admin.invite()
-            await host.start_weft(*options, "--join", tokens["used"], peers=[])
+            await host.start_weft("--join", tokens["used"], peers=[])
         await revoked.wait_established(2)
         await revoked.stop_weft()
         await admin.ask_weft("revoke", revoked.name)
@@ -268,11 +277,32 @@ async def record_members(code: Path, scratch: Path, target: Path) -> None:
             config = {"cniVersion": "1.0.0", "type": plugin.name, **network}
             config |= {"routerSocket": f"/run/{host.name}/cni.sock", "pendingDir": "/run/pending"}
             await call_plugin(host, plugin, "ADD", name, lab.new_guest(host, name).netns, config)
+
+        (scratch / "weave").symlink_to(plugin)
+        await use_custom_subnet(member, scratch / "weave", lab.new_guest(member, "pihole").netns)
         await until_one_ring([admin, member])
         for host, role in zip(lab.hosts, ROLES, strict=True):
             await host.stop_weft()
             copy(host, target / role)
     (target / "tokens.json").write_text(json.dumps(tokens, indent=1) + "\n")
+
+
+async def use_custom_subnet(host: Host, plugin: Path, netns: str) -> None:
+    """Create a network outside the range as podman does, and start a container on it."""
+    network = {
+        "name": "home",
+        "driver": "weave",
+        "subnets": [{"subnet": "172.20.0.0/24"}],
+        "options": {"routerSocket": f"/run/{host.name}/cni.sock"},
+    }
+    created = await host.run(str(plugin), "create", stdin=json.dumps(network).encode())
+    request = {
+        "container_id": "pihole",
+        "container_name": "pihole",
+        "network": json.loads(created.stdout),
+        "network_options": {"interface_name": "eth0", "static_ips": ["172.20.0.2"]},
+    }
+    await host.run(str(plugin), "setup", netns, stdin=json.dumps(request).encode())
 
 
 def resolve(host: Host, pod: Pod) -> None:
@@ -305,7 +335,8 @@ def copy(host: Host, target: Path) -> None:
                 for name in ("application_id", "user_version")
             ]
             files = {"weft-data.sql": "\n".join([*header, *file.iterdump(), ""]).encode()}
-    for pattern in ("weft-encrypted", "weft-members", "*.state", "cni/*", "pending-del/*"):
+    plain = ("weft-encrypted", "weft-members", "weft-shared")
+    for pattern in (*plain, "*.state", "cni/*", "pending-del/*"):
         files |= {str(each.relative_to(source)): each.read_bytes() for each in source.glob(pattern)}
     for name, content in files.items():
         (target / name).parent.mkdir(parents=True, exist_ok=True)

@@ -18,6 +18,7 @@ from weftnet.state.database import supports_strict
 STORED = Path(__file__).parent / "stored"
 BOOT = "00000000-0000-4000-8000-000000000000"
 PREFIX = "fd00:32::/56"
+DOMAIN = "lab.internal"
 PASSWORD = "only for the nodes of this lab"
 #: The directories of one network with host keys, in the order of a lab's hosts.
 ROLES = ("admin", "member", "revoked")

@@ -43,6 +43,7 @@ from weftnet.members.roster import SignedRoster
 from weftnet.members.tokens import Token
 from weftnet.nameserver.store import NameStore
 from weftnet.networks.store import NetworkStore
+from weftnet.options import shared
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state.database import SCHEMA_VERSION
@@ -53,7 +54,9 @@ from weftnet.state.store import StateStore
 
 US, THEM = PeerName.parse("ce:01:00:00:00:01"), PeerName.parse("ce:02:00:00:00:02")
 DIRECTORIES = ["133686b/host", "133686b/pod"]
-DIRECTORIES += [f"f00b6b06/{each}" for each in ("host", "pod", *ROLES)]
+DIRECTORIES += [
+    f"{commit}/{each}" for commit in ("f00b6b06", "0ef93876") for each in ("host", "pod", *ROLES)
+]
 #: Settings that only a running node reads, so the tests of whole nodes cover them.
 READ_BY_NODES = {"boot", "container_mtu", "gateways", "gateways6", "cni-inherited-networks"}
 
@@ -164,11 +167,22 @@ def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
     return {key: value for key, value in found.items() if value}
 
 
+def load_since_0_5(state: StateStore, prefix: str) -> dict[str, Any]:
+    """Return the kinds of state that 0.5.0 has added, as far as a directory has them."""
+    found: dict[str, Any] = {"shared options": shared.read(KeyFiles(prefix).shared)}
+    met = state.peer_addresses(configured_peers._MET)
+    found["names of configured peers"] = {address: str(name) for address, name in met.items()}
+    if (stored := storage.load(KeyFiles(prefix))) and not stored.history.is_partial:
+        found["history"] = stored.history
+    return {key: value for key, value in found.items() if value}
+
+
 def load(directory: Path) -> dict[str, Any]:
     """Return as JSON what the product's loaders find in a state directory."""
     prefix = f"{directory}/weft-"
     with StateStore.open(prefix) as state:
         found = load_state_file(state) | load_since_0_4(state, prefix)
+        found |= load_since_0_5(state, prefix)
     records = AddressRecords(directory)
     pending = anyio.run(PendingReleases(directory / "pending-del").entries)
     if (learned := directory / "policy-domains.state").exists():  # valid for one boot only
@@ -185,7 +199,7 @@ def load(directory: Path) -> dict[str, Any]:
         "domains": journal.Journal(directory).load(),
         "annotations": cache._load(directory / cache.FILE),
     }
-    return json.loads(json.dumps(msgspec.to_builtins(found, enc_hook=str)))
+    return json.loads(json.dumps(msgspec.to_builtins(found, enc_hook=str, order="deterministic")))
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)

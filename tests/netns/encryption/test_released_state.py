@@ -1,4 +1,4 @@
-"""Today's nodes on the members, tokens and networks by name that release 0.4.0 has stored.
+"""Today's nodes on the members, tokens and networks by name that 0.4.0 and 0.5.0 have stored.
 
 tests/state/record.py has the commands that made this state.
 """
@@ -17,7 +17,7 @@ from tests.netns.addresses import owned, until_all_reach
 from tests.netns.encryption.test_host_keys import roles, until_warned
 from tests.netns.support import http_get, netns
 from tests.releases import RELEASES, built
-from tests.state.support import PREFIX, ROLES, STORED, restore
+from tests.state.support import DOMAIN, PREFIX, ROLES, STORED, restore
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -80,3 +80,15 @@ async def test_members_tokens_and_networks_outlast_an_upgrade() -> None:
         assert (await owned(admin))["weave:network"] == ["10.32.128.36/22"]
         assert set((await owned(member))["weave:network"]) == {"10.32.131.36/22", "10.33.0.36/24"}
         assert "established" not in {each["State"] for each in await revoked.connections()}
+
+
+async def test_shared_options_and_custom_subnets_outlast_an_upgrade() -> None:
+    async with Lab(2, containers=0) as lab:
+        member = lab.hosts[1]
+        restore(f"{RELEASES['0.5.0']}/member", member.run_path)
+        await member.start_weft(peers=[])  # alone, and without the options that it has taken
+        assert await roles(member) == MEMBERS
+        assert (await member.report())["DNS"]["Domain"] == f"{DOMAIN}."
+        found = await isolated_networks(member)
+        assert {name: found[name] for name in NETWORKS} == NETWORKS
+        assert found["home"][0][0] == "172.20.0.0/24"

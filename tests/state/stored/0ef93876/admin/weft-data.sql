@@ -1,0 +1,48 @@
+PRAGMA application_id = 1464157780;
+PRAGMA user_version = 3;
+BEGIN TRANSACTION;
+CREATE TABLE attachment (container TEXT NOT NULL, ifname TEXT NOT NULL, ident TEXT NOT NULL, network TEXT NOT NULL, bridge TEXT NOT NULL, host_ifname TEXT NOT NULL, mac TEXT NOT NULL, mtu INTEGER NOT NULL, hairpin INTEGER NOT NULL, multicast_route INTEGER NOT NULL, addresses TEXT NOT NULL, routes TEXT NOT NULL, netns TEXT NOT NULL, netns_device INTEGER NOT NULL, netns_inode INTEGER NOT NULL, label TEXT NOT NULL, memo TEXT NOT NULL, made_at_s REAL NOT NULL, under_way TEXT, PRIMARY KEY (container, ifname)) STRICT, WITHOUT ROWID;
+INSERT INTO "attachment" VALUES('web','eth0','web','shop','weave','vethweplc314426','36:9e:93:00:2e:e4',1414,1,0,'10.32.128.37/22 fd00:32::a20:8025/118','0.0.0.0/0@10.32.128.36 ::/0@fd00:32::a20:8024','/proc/124/ns/net',7,4026532398,'','{"ipam_type":"","sandbox":"/proc/124/ns/net","gateway":"10.32.128.36","gateway6":"fd00:32::a20:8024","gateways":{},"dns":{"nameservers":["10.32.128.36","fd00:32::a20:8024"],"search":["lab.internal."]},"pod":{},"names":[],"folder":"","ports":[],"ports6":[],"routed_here":false,"unique":false}',1.79897381798993802066e+09,NULL);
+CREATE TABLE ipam_owned (address INTEGER PRIMARY KEY, prefix_len INTEGER NOT NULL, ident TEXT NOT NULL, is_container INTEGER NOT NULL, position INTEGER NOT NULL) STRICT;
+INSERT INTO "ipam_owned" VALUES(169869313,12,'weave:expose',0,0);
+INSERT INTO "ipam_owned" VALUES(169902116,22,'weave:network',0,1);
+INSERT INTO "ipam_owned" VALUES(169902117,22,'web',0,2);
+CREATE TABLE ipam_ring (token INTEGER PRIMARY KEY, peer INTEGER NOT NULL, version INTEGER NOT NULL, free INTEGER NOT NULL) STRICT;
+INSERT INTO "ipam_ring" VALUES(169869312,226503690289153,5,33533);
+INSERT INTO "ipam_ring" VALUES(169902848,226507985256450,0,256);
+INSERT INTO "ipam_ring" VALUES(169903104,226503690289153,2,31744);
+INSERT INTO "ipam_ring" VALUES(169934848,226507985256450,0,128);
+INSERT INTO "ipam_ring" VALUES(169934976,226507985256450,0,128);
+INSERT INTO "ipam_ring" VALUES(169935104,226503690289153,2,979712);
+INSERT INTO "ipam_ring" VALUES(170914816,226507985256450,0,128);
+INSERT INTO "ipam_ring" VALUES(170914944,226507985256450,0,128);
+INSERT INTO "ipam_ring" VALUES(170915072,226503690289153,0,2816);
+CREATE TABLE ipam_seed (position INTEGER PRIMARY KEY, peer INTEGER NOT NULL) STRICT;
+INSERT INTO "ipam_seed" VALUES(0,226503690289153);
+CREATE TABLE peer (position INTEGER PRIMARY KEY, text TEXT NOT NULL UNIQUE) STRICT;
+CREATE TABLE setting (key TEXT PRIMARY KEY, value TEXT NOT NULL) STRICT;
+INSERT INTO "setting" VALUES('name','ce:01:00:00:00:01');
+INSERT INTO "setting" VALUES('bridge','weave');
+INSERT INTO "setting" VALUES('docker-networks:unlisted','1');
+INSERT INTO "setting" VALUES('ipam_name','ce:01:00:00:00:01');
+INSERT INTO "setting" VALUES('ipam_range','10.32.0.0/12');
+INSERT INTO "setting" VALUES('boot','00000000-0000-4000-8000-000000000000');
+INSERT INTO "setting" VALUES('cni-inherited-networks','');
+INSERT INTO "setting" VALUES('container_mtu','1414');
+INSERT INTO "setting" VALUES('neighbours','ce:03:00:00:00:03 10.99.0.3:6783
+ce:02:00:00:00:02 10.99.0.2:6783');
+INSERT INTO "setting" VALUES('networks:own:10.32.128.0/22 shop','{"claim":{"settings":{"name":"shop","subnet":[169902080,22]},"created":1798973817189,"nick":"h1"},"users":["cni"]}');
+INSERT INTO "setting" VALUES('networks:record:ce01000000010131302e33322e3132382e302f32322073686f70','lcQGzgEAAAABAbMxMC4zMi4xMjguMC8yMiBzaG9wzwAAAaLbMgFqxDyDqHNldHRpbmdzgqRuYW1lpHNob3Cmc3VibmV0ks4KIIAAFqdjcmVhdGVkzwAAAaLbMgFlpG5pY2uiaDE=');
+INSERT INTO "setting" VALUES('networks:record:ce01000000010231302e33322e3132382e302f3232','lcQGzgEAAAABAq4xMC4zMi4xMjguMC8yMs8AAAGi2zIFO8Qug6ZzdWJuZXSSzgoggAAWpm1lbWJlcqRzaG9wpnJhbmdlc5GSzgoggADOCiCC/w==');
+INSERT INTO "setting" VALUES('names:web','attached
+web.lab.internal. 10.32.128.37
+web.lab.internal. fd00:32::a20:8025
+primary web.lab.internal.');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020131302e33322e3132382e302f32322073686f70','lcQGzgIAAAACAbMxMC4zMi4xMjguMC8yMiBzaG9wzwAAAaLbMgUuxDyDqHNldHRpbmdzgqRuYW1lpHNob3Cmc3VibmV0ks4KIIAAFqdjcmVhdGVkzwAAAaLbMgFlpG5pY2uiaDI=');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020231302e33322e3132382e302f3232','lcQGzgIAAAACAq4xMC4zMi4xMjguMC8yMs8AAAGi2zIFUsQug6ZzdWJuZXSSzgoggAAWpm1lbWJlcqRzaG9wpnJhbmdlc5GSzgoggwDOCiCD/w==');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020131302e33332e302e302f3234206261746368','lcQGzgIAAAACAbIxMC4zMy4wLjAvMjQgYmF0Y2jPAAABotsyBrPEPYOoc2V0dGluZ3OCpG5hbWWlYmF0Y2imc3VibmV0ks4KIQAAGKdjcmVhdGVkzwAAAaLbMgaxpG5pY2uiaDI=');
+INSERT INTO "setting" VALUES('networks:record:ce02000000020231302e33332e302e302f3234','lcQGzgIAAAACAqwxMC4zMy4wLjAvMjTPAAABotsyBwfEL4Omc3VibmV0ks4KIQAAGKZtZW1iZXKlYmF0Y2imcmFuZ2VzkZLOCiEAAM4KIQD/');
+INSERT INTO "setting" VALUES('networks:record:ce0200000002013137322e32302e302e302f323420686f6d65','lcQGzgIAAAACAbIxNzIuMjAuMC4wLzI0IGhvbWXPAAABotsyCWnEYYOoc2V0dGluZ3OFpG5hbWWkaG9tZaZzdWJuZXSSzqwUAAAYp2dhdGV3YXnOrBQAAaRzbG90zgov9ACmd2luZG93ks6sFAAAGKdjcmVhdGVkzwAAAaLbMglnpG5pY2uiaDI=');
+INSERT INTO "setting" VALUES('networks:record:ce0200000002023137322e32302e302e302f3234','lcQGzgIAAAACAq0xNzIuMjAuMC4wLzI0zwAAAaLbMgmdxC6DpnN1Ym5ldJLOrBQAABimbWVtYmVypGhvbWWmcmFuZ2VzkZLOrBQAAM6sFAD/');
+INSERT INTO "setting" VALUES('mac-history','{"ring":"ff3cb4c60b26da1fe355719fe6c5709fb65a98dc3299ab4f37a8a7896dc52ff4","history":{"unused":[[169869312,169869313],[169869314,169902116],[169902118,169902848],[169903104,169934848],[169935104,170914816],[170915072,170917888]],"derived":[]}}');
+COMMIT;
