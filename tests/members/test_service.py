@@ -17,9 +17,10 @@ from tests.waiting import until
 from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.contract.members import Role
 from weftnet.contract.warnings import WarningCode
-from weftnet.members import commands, join_client, service, storage
+from weftnet.members import commands, join_client, roster, service, status, storage
 from weftnet.members.commands import MemberCommands
 from weftnet.members.joining import Newcomer
+from weftnet.members.records import Admit
 from weftnet.members.service import MemberService, Node, open_list
 from weftnet.members.tokens import Token
 from weftnet.mesh.node import MeshNode
@@ -467,3 +468,35 @@ async def test_an_admin_says_that_it_could_not_store_a_revocation(tmp_path):
         admin.files.members.with_name(f".{admin.files.members.name}.new").mkdir()
         outcome = await admin.do.revoke(["host2"])
         assert (outcome.unconfirmed, bool(outcome.write_error)) == ((), True)
+
+
+@pytest.mark.fake_clock
+async def test_the_limit_of_admissions_is_announced_and_its_remedy_works(tmp_path, monkeypatch):
+    for module in (roster, status):
+        monkeypatch.setattr(module, "SIGNED_MAX", 5)
+
+    def warned(host):
+        found = status.warnings(host.service.roster, host.mesh)
+        return [each.text for each in found if each.code is WarningCode.MEMBER_LIST_LARGE]
+
+    async with network(tmp_path, 2) as (tasks, (admin, heir)):
+        for number in range(3, 7):
+            assert bool(warned(admin)) == (number == 6)
+            runner = await Host(tmp_path, number).start(tasks)
+            await runner.do.join(await admin.invite())
+            await runner.connect(admin)
+            assert await runner.do.leave()
+            await runner.stop()
+        assert warned(admin) == [
+            "this admin has signed 5 of the 5 admissions that one admin can sign"
+        ]
+        with pytest.raises(ConfigError, match=r"limit of 5 admissions.*weft admin add"):
+            await admin.invite()
+        await admin.do.add_admin("", "host2")
+        await until(lambda: heir.roles() == {1: Role.ADMIN, 2: Role.ADMIN})
+        await heir.do.remove_admin(admin.root_key(), str(name_of(1)), None, revoke=False)
+        assert heir.service.roster.room(Admit) == 4
+        assert not heir.service.roster.list.left
+        await (await Host(tmp_path, 7).start(tasks)).do.join(await heir.invite())
+        await until(lambda: len(admin.roles()) == 3)
+        assert warned(admin) == warned(heir) == []

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
-from weftnet.members.records import TOKEN_ID_LEN
+from weftnet.members.records import TOKEN_ID_LEN, Admit
 from weftnet.members.roster import SignedRoster
 from weftnet.members.tokens import SECRET_LEN
 
@@ -138,8 +138,9 @@ class Invitations:
         """Return the table with a new token, and that token's secret.
 
         Raises:
-            ConfigError: too many tokens are valid.
+            ConfigError: too many tokens are valid, or this admin can sign no further admission.
         """
+        roster.require_room(Admit, 1)
         kept = list(self.all)
         if len(kept) >= INVITATIONS_MAX:
             ended = next((each for each in kept if each.current(roster, now).end), None)

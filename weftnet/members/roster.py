@@ -40,6 +40,7 @@ from weftnet.members.records import (
 from weftnet.mesh.connection.key_handshake import Keyless
 
 CLONED: Final = f"{CLONE_CAUSE}; {CLONE_REMEDY}"
+RECORD_NAMES: Final[dict[type[Admit | Revoke], str]] = {Admit: "admissions", Revoke: "revocations"}
 
 
 class _Credentials(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -201,13 +202,16 @@ class SignedRoster:
         """
         if not self.since:
             raise ConfigError("this host is not an admin")
-        if len(hosts) > self._room(kind):
-            what = "admissions" if kind is Admit else "revocations"
-            raise ConfigError(
-                f"this admin has signed its limit of {SIGNED_MAX} {what}; appoint another one with "
-                "'weft admin add', and use that"
-            )
+        self.require_room(kind, len(hosts))
         return Change(self.list.signed_admins, self._sign(kind, hosts, now))
+
+    def require_room(self, kind: type[Admit | Revoke], count: int) -> None:
+        """Raise ConfigError unless this admin may sign so many further records."""
+        if count > self.room(kind):
+            raise ConfigError(
+                f"this admin has signed its limit of {SIGNED_MAX} {RECORD_NAMES[kind]}; "
+                "appoint another one with 'weft admin add', and use that"
+            )
 
     def admitting(self, host: Host, token: bytes, invited: int, now: float) -> Change:
         """Return the admission of a host by a token. Raises as :meth:`signed`."""
@@ -218,10 +222,11 @@ class SignedRoster:
     def cancelling(self, tokens: Sequence[bytes]) -> Change:
         """Return the records that end tokens, as far as the limit allows."""
         entries = [Cancel(each, self.key.public, self.since) for each in tokens]
-        extra = (sign(each, self.key, self.list.network) for each in entries[: self._room(Cancel)])
+        extra = (sign(each, self.key, self.list.network) for each in entries[: self.room(Cancel)])
         return Change(self.list.signed_admins, extra=tuple(extra))
 
-    def _room(self, kind: type[Admit | Revoke | Cancel]) -> int:
+    def room(self, kind: type[Admit | Revoke | Cancel]) -> int:
+        """Count the records of one kind that this host may still sign."""
         entries = (entry for _, entry in self.list.entries(kind))
         return SIGNED_MAX - sum(entry.signer == self.key.public for entry in entries)
 
@@ -292,7 +297,7 @@ class SignedRoster:
         documented += [each for each in gone if each.key not in admitted]
         records = self.signed(Admit, kept, now).records + self.signed(Revoke, revoked, now).records
         # a stolen admin may have filled its limit, which must not use up ours
-        records += self._sign(Revoke, documented[: (self._room(Revoke) - len(revoked)) // 2], now)
+        records += self._sign(Revoke, documented[: (self.room(Revoke) - len(revoked)) // 2], now)
         rest = tuple(each for each in members.admins.admins if each.key != admin.key)
         by_root = Host(admin.name, admin.nick, admin.key) if revoke else None
         return Change(self._next_epoch(root, admins=rest, revoked=by_root), records)

@@ -11,8 +11,8 @@ from weftnet.base.text import list_some
 from weftnet.contract.members import LOST_ADMIN_REMEDY, Member, MembersView, Role
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.crypto.host_key import fingerprint
-from weftnet.members.records import Admin, Admit, Entry, Host, Revoke
-from weftnet.members.roster import SignedRoster, ended_token, revoking
+from weftnet.members.records import SIGNED_MAX, Admin, Admit, Entry, Host, Revoke
+from weftnet.members.roster import RECORD_NAMES, SignedRoster, ended_token, revoking
 from weftnet.mesh.connection.key_handshake import Keyless
 from weftnet.mesh.interface import Mesh
 
@@ -20,6 +20,8 @@ from weftnet.mesh.interface import Mesh
 _KEY_PREFIX_MIN: Final = 8
 #: Most replaced members with a warning each.
 _REPLACED_MAX: Final = 3
+#: The share of its admissions or revocations from which an admin warns.
+_LARGE: Final = 0.8
 
 
 def waiting(roster: SignedRoster, mesh: Mesh) -> list[Host]:
@@ -170,6 +172,8 @@ def warnings(roster: SignedRoster, mesh: Mesh) -> Iterator[NodeWarning]:
             f"'{revoking(members, each.key)}' on an admin",
             str(each.peer),
         )
+    if roster.since:
+        yield from _limits(roster, mesh.options.name)
     if others := rivals(roster, mesh):
         yield NodeWarning(
             WarningCode.RIVAL_ROOT_KEY,
@@ -196,6 +200,20 @@ def warnings(roster: SignedRoster, mesh: Mesh) -> Iterator[NodeWarning]:
             f"these revoked hosts are members again, by the root key: {list_some(back)}",
             "revoke them again; an admin with 'weft admin remove --revoke'",
         )
+
+
+def _limits(roster: SignedRoster, own: PeerName) -> Iterator[NodeWarning]:
+    for kind, what in RECORD_NAMES.items():
+        if (used := SIGNED_MAX - roster.room(kind)) >= _LARGE * SIGNED_MAX:
+            # another admin would have to sign the revocations again, and be as full
+            shrink = f"; 'weft admin remove {own}' there drops the records of hosts that have left"
+            yield NodeWarning(
+                WarningCode.MEMBER_LIST_LARGE,
+                f"this admin has signed {used} of the {SIGNED_MAX} {what} that one admin can sign",
+                "appoint another admin with 'weft admin add', and use that"
+                + (shrink if kind is Admit else ""),
+                what,
+            )
 
 
 def _not_a_member(roster: SignedRoster, mesh: Mesh) -> NodeWarning:
