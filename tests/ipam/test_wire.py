@@ -176,11 +176,6 @@ BAD_STATES = {
     "too many seeds": GossipState(
         ring=RingState(Range(0, 9), 1, (), tuple(range(wire.PEERS_MAX + 1)))
     ),
-    "too many entries": GossipState(
-        ring=RingState(
-            Range(0, 1 << 20), 1, tuple(Entry(n, 1, 0, 0) for n in range(wire.ENTRIES_MAX + 1))
-        )
-    ),
     "too many nicknames": GossipState(nicknames=dict.fromkeys(range(wire.PEERS_MAX + 1), "")),
     "too many voters": GossipState(
         paxos=dict.fromkeys((NodeId(1, uid) for uid in range(wire.PEERS_MAX + 1)), Claims())
@@ -256,3 +251,9 @@ def test_repeated_parts_of_a_state_are_decoded_once() -> None:
     assert decoded[0].nicknames is decoded[1].nicknames
     with pytest.raises(gob.GobError):
         wire.decode_state(wire.encode_state(states[-1])[:-9], repeats)
+
+
+def test_a_ring_may_have_more_entries_than_earlier_releases_accept() -> None:
+    entries = tuple(Entry(n, 1, 0, 0) for n in range(wire.ENTRIES_MAX + 1))
+    state = GossipState(ring=RingState(Range(0, 1 << 20), 1, entries))
+    assert wire.decode_state(wire.encode_state(state)) == state

@@ -9,6 +9,7 @@ import pytest
 
 from tests.sim.mesh.net import Host, Items, Net, SetChannel, name_of
 from weftnet.base.ip import Family
+from weftnet.base.names import PeerName
 from weftnet.control.membership.mesh_links import MeshLinks
 from weftnet.mesh import events
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData
@@ -112,6 +113,9 @@ class _Whole(SetChannel):
 
     def state_len(self) -> int:
         return self.length
+
+    def next_digests(self, _neighbours: object) -> dict[PeerName, tuple[str, bytes]]:
+        return {}
 
     def on_gossip(self, data: bytes, now: float) -> GossipData | None:
         self.received += 1

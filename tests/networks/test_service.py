@@ -72,6 +72,22 @@ async def test_a_network_is_complete_at_construction_after_a_crash(state):
     assert not load(state)[0].networks()
 
 
+async def test_a_network_of_the_copy_stays_isolated_on_a_disk_that_takes_no_write(state, tmp_path):
+    async with running(state) as (networks, _):
+        await networks.acquire(FRONT, "podman")
+    copy, claims = tmp_path / "copy", NetworkStore(state).own_claims()
+    NetworkStore(state, copy).recover(())
+    with StateStore.open(f"{tmp_path}/new-") as new:
+        new.rows("PRAGMA query_only = ON")
+        for _ in range(2):  # the copy outlasts the first start
+            store = NetworkStore(new, copy)
+            store.recover({Cidr.parse("10.32.0.0/28")})
+            assert store.load().own_claims == claims != []
+        new.rows("PRAGMA query_only = OFF")
+        new.flush()
+        assert NetworkStore(new).own_claims() == claims
+
+
 def receive(networks: NetworkService, value: Claim | Usage, *, deleted: bool = False) -> None:
     kind = Kind.CLAIM if isinstance(value, Claim) else Kind.USAGE
     record = Record(

@@ -9,7 +9,7 @@ Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#goss
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -70,7 +70,7 @@ class DeltaChannel(UnicastOnly):
         self._wake = wake
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
-        """Merge the response to a request for space."""
+        """Merge the response to a request for space, or compare a digest."""
         self._allocator.on_delta(source, data, now, is_unicast=True)
         self._wake()
 
@@ -95,6 +95,8 @@ class MeshChannel:
         self._topology: tuple[KnownPeer, ...] = ()
         self._made_of: object = None
         self._targets = -1
+        #: Our digest at the last round of periodic gossip.
+        self._gossiped: bytes | None = None
         self._outside = CurrentState(allocator.outside.messages)
         self._ring_channel = mesh.channel(CHANNEL, self)
         self._outside_channel = mesh.channel(
@@ -177,6 +179,17 @@ class MeshChannel:
     def state_len(self) -> int:
         """Return the number of bytes of our whole state."""
         return len(self._allocator.encode_state())
+
+    def next_digests(self, neighbours: Iterable[PeerName]) -> dict[PeerName, tuple[str, bytes]]:
+        """Return our digest for the neighbours that read deltas, unless the ring has changed.
+
+        A changed ring is sent whole, since a hub requests the rings of only a few neighbours.
+        """
+        digest = self._allocator.encode_digest()
+        before, self._gossiped = self._gossiped, digest
+        if before not in (None, digest) or not self._allocator.durable_ring:
+            return {}
+        return dict.fromkeys(filter(self._reads_deltas, neighbours), (DELTA_CHANNEL, digest))
 
     # --- the topology ----------------------------------------------------------------------------
 

@@ -47,6 +47,7 @@ from weftnet.base.errors import (
 )
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
@@ -114,6 +115,7 @@ class IpamService:
         plan: AddressPlan = IPV4_ONLY,
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
+        has_recovered: Callable[[], bool] = lambda: False,
         rng: random.Random | None = None,
     ) -> None:
         """Load the state from the store.
@@ -123,6 +125,7 @@ class IpamService:
 
         Without a ``mesh`` no other peer is reachable.
         ``disk_error`` returns the reason why nothing can be recorded now, or None.
+        ``has_recovered`` returns whether the disk's last write has succeeded, whoever made it.
 
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
@@ -145,7 +148,8 @@ class IpamService:
         self.default_subnet = IPv4Network(tuple(options.default_subnet or options.universe))
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
-        self.store_error: str | None = None
+        self._store_error: str | None = None
+        self._has_recovered = has_recovered
         self._disk_error = disk_error
         #: The ranges that this peer owns, at the start and after every change of them.
         self.ranges_changed = Signal[[list[Range]]]()
@@ -517,6 +521,11 @@ class IpamService:
 
     # --- status ----------------------------------------------------------------------------------
 
+    @property
+    def store_error(self) -> str | None:
+        """Why the last commit has failed; None if it has not, or the disk takes writes again."""
+        return None if self._has_recovered() else self._store_error
+
     def view(self) -> IpamView:
         """Return a snapshot for the API; never wait."""
         return IpamView(
@@ -524,7 +533,6 @@ class IpamService:
             counters=dict(self.allocator.counters),
             commits=self.commits,
             failures=self.failures,
-            store_error=self.store_error,
             gateways=self.allocator.held(GATEWAY_IDENT),
         )
 
@@ -550,23 +558,23 @@ class IpamService:
     # --- the task --------------------------------------------------------------------------------
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; report the start once the restored state is durable."""
+        """Serve until cancelled; report the start after one attempt to store the restored state."""
         await self._commit()
         self.ranges_changed.emit(self._owned.ranges())
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._watch_waits)
+            tasks.start_soon(keep_running, "watch address requests", self._watch_waits)
             task_status.started()
-            await self._serve()
+            await keep_running("allocate addresses", self._serve)
 
     async def _serve(self) -> None:
         while True:
+            await self._commit()
             deadline = self.allocator.next_deadline()
             wait_s = None if deadline is None else max(0.0, deadline - time.monotonic())
             await self._work.wait(wait_s)
             now = time.monotonic()
             if deadline is not None and now >= deadline:
                 self.allocator.timeout(now)
-            await self._commit()
 
     async def _commit(self) -> None:
         """Make the changes of all inputs durable, and publish the events that they caused."""
@@ -583,7 +591,7 @@ class IpamService:
                 raise
             else:
                 self.commits += 1
-                self.store_error = None
+                self._store_error = None
                 self.allocator.committed()
                 self.committed.emit(change)
                 if self._owned.apply(change):
@@ -593,9 +601,9 @@ class IpamService:
 
     def _not_stored(self, reason: str) -> None:
         self.failures += 1
-        if reason != self.store_error:
+        if reason != self._store_error:
             log.error("addresses cannot be recorded", extra=kv(reason=reason))
-        self.store_error = reason
+        self._store_error = reason
         self.allocator.rollback(reason)
 
     def _publish(self) -> None:
@@ -659,4 +667,5 @@ def make_ipam(
         plan=plan,
         mesh=mesh,
         disk_error=state.stall_reason,
+        has_recovered=lambda: not state.write_error,
     )

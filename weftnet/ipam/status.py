@@ -147,10 +147,9 @@ class IpamStatus(msgspec.Struct, frozen=True):
 
 
 class IpamView(msgspec.Struct, frozen=True):
-    """A snapshot of address allocation: its status, its counters, and the last failure to record.
+    """A snapshot of address allocation: its status and its counters.
 
     ``counters`` are the messages ignored and merges refused, by reason.
-    ``store_error`` is the reason why nothing can be stored, None if the last commit succeeded.
     ``gateways`` are addresses removed from the bridge that containers still use as their gateway.
     """
 
@@ -158,5 +157,4 @@ class IpamView(msgspec.Struct, frozen=True):
     counters: dict[str, int]
     commits: int
     failures: int
-    store_error: str | None = None
     gateways: tuple[Cidr, ...] = ()

@@ -26,6 +26,7 @@ from weftnet.ipam.store import Entry
 SPACE_REQUEST, RING_UPDATE, SPACE_DENIED = range(3)
 
 BYTES_MAX: Final = 16 << 20
+#: Releases before 0.6.0 refuse a ring with more entries.
 ENTRIES_MAX: Final = 65_536
 PEERS_MAX: Final = 16_384
 NICK_LEN_MAX: Final = 255
@@ -318,7 +319,7 @@ def _proposal_id(value: Any) -> ProposalId:
 
 def _ring_state(found: dict[str, Any]) -> RingState:
     rows = found.get("Entries", [])
-    if not isinstance(rows, list) or len(rows) > ENTRIES_MAX:
+    if not isinstance(rows, list):
         raise gob.GobError("gob: bad ring entries")
     universe = Range(_number(found, "Start", 0, ADDRESS_MAX), _number(found, "End", 0, ADDRESS_MAX))
     if universe.start > universe.end or len(rows) > universe.size:

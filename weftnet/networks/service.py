@@ -17,6 +17,7 @@ from weftnet.base.ip import Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.features import Feature
@@ -34,15 +35,15 @@ from weftnet.networks.custom import CheckRoutes, CustomNetworks
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import Space
 from weftnet.networks.wire import Settings, is_name
+from weftnet.state.store import StateWriteError
 
 log = logging.getLogger(__name__)
 
 #: Longest waits before a network is created: for first connections, and for the ring.
 CONNECT_S: Final = 4.0
 RING_S: Final = 2.0
-#: Pause between two writes of received records, and before a failed write is repeated.
+#: Pause between two writes of received records.
 SAVE_S: Final = 0.2
-SAVE_RETRY_S: Final = 5.0
 #: Longest wait of a report for the disk.
 STORED_S: Final = 1.0
 _POLL_S: Final = 0.01
@@ -75,11 +76,13 @@ class NetworkService:
         self._mesh = _without_peers(name) if node is None else node.mesh
         self._store = None if node is None else node.store
         stored = Stored() if self._store is None else self._store.load()
-        self._work, self._unsaved = Trigger(), Trigger()
+        self._work = Trigger()
+        self._saver = Reconciler(
+            "store the networks", self._save, pause_s=SAVE_S, expected=(StateWriteError,)
+        )
         self._names, self._writing = KeyedLocks(), anyio.Lock()
         self._saved_earlier = stored.earlier
         self._saved = Notification()
-        self._disk_error = ""
         self._has_mesh_started = False
         #: The owner of each token of the ring.
         self._tokens: dict[int, int] = {}
@@ -263,25 +266,26 @@ class NetworkService:
 
     async def run(self) -> None:
         """Exchange and store records until cancelled."""
-        core = self._core
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._save)
-            while True:
-                began = time.thread_time()
-                deadline = core.poll()
-                if self._is_unsaved() or self._obsolete():
-                    self._unsaved.set()
-                # a round costs more with each network, so a burst of records has to share rounds
-                if (cost_s := time.thread_time() - began) > _POLL_S:
-                    await anyio.sleep(min(3 * cost_s, _PAUSE_MAX_S))
-                wait_s = None if deadline == math.inf else deadline - self._mesh.now()
-                await self._work.wait(wait_s)
+            tasks.start_soon(self._saver.run)
+            await keep_running("exchange networks with its peers", self._exchange)
+
+    async def _exchange(self) -> None:
+        while True:
+            began = time.thread_time()
+            deadline = self._core.poll()
+            if self._is_unsaved() or self._obsolete():
+                self._saver.request()
+            # a round costs more with each network, so a burst of records has to share rounds
+            if (cost_s := time.thread_time() - began) > _POLL_S:
+                await anyio.sleep(min(3 * cost_s, _PAUSE_MAX_S))
+            await self._work.wait(None if deadline == math.inf else deadline - self._mesh.now())
 
     async def until_stored(self) -> None:
         """Wait briefly until all records are stored, so that a report still holds after a crash."""
         with anyio.move_on_after(STORED_S):
-            while not self._disk_error and (self._is_unsaved() or self._writing.locked()):
-                self._unsaved.set()
+            while not self._saver.last_error and (self._is_unsaved() or self._writing.locked()):
+                self._saver.request()
                 await self._saved.wait()
 
     async def stop(self) -> None:
@@ -374,17 +378,10 @@ class NetworkService:
             self._core.apply(changes)
 
     async def _save(self) -> None:
-        while True:
-            await self._unsaved.wait(SAVE_RETRY_S if self._disk_error else None)
-            try:
-                await self._change(self._obsolete)
-                self._disk_error = ""
-            except ConfigError as err:
-                if str(err) != self._disk_error:
-                    log.error("networks cannot be recorded", extra=kv(reason=str(err)))
-                self._disk_error = str(err)
+        try:
+            await self._change(self._obsolete)
+        finally:
             self._saved.notify_all()
-            await anyio.sleep(SAVE_S)
 
 
 def _without_peers(name: PeerName) -> Mesh:

@@ -41,6 +41,8 @@ class NetworkStore:
         self._state = state
         self._copy = copy
         self._own = json_table(state, _OWN, OwnClaim)
+        #: The networks that were restored from the copy, which a full disk may not have yet.
+        self._recovered: dict[str, OwnClaim] = {}
         self._records = Table(state, _RECORD, _encode_record, _decode_record)
 
     def recover(self, in_use: Collection[Cidr]) -> None:
@@ -52,13 +54,15 @@ class NetworkStore:
         for each in copied:
             key, network = each.claim.key, each.claim.settings
             if network.subnet in in_use and key not in self._own.texts():
-                self._own.put(key, each)
+                self._recovered[key] = each
+                self._state.set_or_defer(_OWN + key, msgspec.json.encode(each).decode())
                 log.warning("network restored to the state file", extra=kv(name=network.name))
-        self._write_copy()
+        if not self._state.write_error:
+            self._write_copy()
 
     def own_claims(self) -> list[OwnClaim]:
         """Read this host's own networks."""
-        return list(self._own.load(self._refuse_damage).values())
+        return list((self._recovered | self._own.load(self._refuse_damage)).values())
 
     def _refuse_damage(self, _key: str, err: Exception) -> None:
         """Raise ConfigError, since to go on would end the isolation of a network."""
@@ -91,6 +95,7 @@ class NetworkStore:
                 connection.execute(SET_SETTING, (_EARLIER, msgspec.json.encode(nicks).decode()))
             else:
                 connection.execute("DELETE FROM setting WHERE key = ?", (_EARLIER,))
+        self._recovered = {}
         if changes:
             self._write_copy()
 

@@ -138,13 +138,27 @@ def test_invalid_unicasts_are_counted() -> None:
     assert host.core.encode_state() == before
 
 
-@pytest.mark.parametrize("version", [1 << 31, (1 << 32) - 1, (1 << 20) + 500])
+@pytest.mark.parametrize("version", [1 << 31, (1 << 32) - 1])
 def test_hostile_versions_are_refused(version: int) -> None:
     host = alone()
     host.allocate("a")
     us = int(host.name)
     with pytest.raises(RemoteProtocolError, match="version"):
         gossip(host, [Entry(0x0A200000, us, version, 3)])
+
+
+@pytest.mark.parametrize("version", [(1 << 20) + 500, (1 << 31) - 1])
+def test_a_version_may_rise_by_any_step(version: int) -> None:
+    """A host that was down for long has missed many versions, also of its own pieces."""
+    cluster = Cluster(2)
+    one, two = cluster.hosts
+    one.allocate("a")
+    gossip(one, [each._replace(version=version) for each in one.core.durable_ring])
+    assert one.allocate("b") == "10.32.0.2/26"
+    cluster.gossip()
+    cluster.gossip()  # the second has raised the version of its own piece
+    assert min(each.version for each in two.core.durable_ring) >= version
+    assert one.core.encode_digest() == two.core.encode_digest()
 
 
 def test_donation_at_the_highest_version_keeps_our_ring_valid() -> None:

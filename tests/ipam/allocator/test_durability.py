@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from tests.ipam.cluster import Cluster, alone, name_of, text_of
+from tests.ipam.cluster import Cluster, Host, alone, name_of, text_of
 from tests.ipam.shapes import free_boundaries
 from weftnet.base.errors import LocalProtocolError, NotStoredError
+from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range, parse_address
-from weftnet.ipam.events import RequestResult
+from weftnet.ipam.allocator.allocator import TICK_S, Allocator
+from weftnet.ipam.events import Broadcast, Event, RequestResult, SendUnicast
 from weftnet.ipam.store import Allocation, Change, Identity
 
 
@@ -125,3 +127,74 @@ def test_addresses_in_use_survive_a_lost_database() -> None:
     cluster.pass_time(10)
     assert text_of(two.results[waiting]) == "10.32.0.33/26"
     assert dict(two.core.owned())["b"] == (Cidr.parse("10.32.0.32/26"),)
+
+
+def step_on_a_full_disk(host: Host) -> list[Event]:
+    if host.core.take_change() is not None:
+        host.core.rollback("disk full")
+    return host.core.take_events()
+
+
+def test_a_full_disk_does_not_keep_a_node_from_relaying_the_pieces_of_others() -> None:
+    cluster = Cluster(3)
+    full, donor, other = cluster.hosts
+    full.allocate("a")
+    stored = full.store.load().entries
+    cluster.lose(1)
+    assert other.claim("b", str(Cidr(stored[1].token + 3, 26))) == "ok"
+    full.core.allocate(1000, "refused", None, cluster.now)
+    full.core.on_broadcast(donor.name, donor.core.encode_state(), cluster.now)
+    assert Broadcast(donor.name) in step_on_a_full_disk(full)
+    sent = wire.decode_state(full.core.encode_state()).ring
+    assert sent is not None
+    assert sent.entries == (stored[0], *donor.core.durable_ring[1:]) != stored
+    cluster.pass_time(TICK_S)  # the disk has room again
+    assert full.store.load().entries == sent.entries
+
+
+def test_a_donation_that_was_not_stored_is_not_shown() -> None:
+    """The node owns the same before and after, since it passes on a piece that it has just got."""
+    cluster = Cluster(3)
+    full, donor, other = cluster.hosts
+    full.allocate("a")
+    before = full.core.durable_ring
+    addr = before[1].token + 3
+    request = wire.encode_space_request(Range(addr, addr + 1))
+    donor.core.on_unicast(full.name, request, cluster.now)
+    donor.step()
+    full.core.on_gossip(donor.core.encode_state(), cluster.now)
+    full.core.on_unicast(other.name, request, cluster.now)
+    assert full.core._context.state.ring.owner(addr) == int(other.name)
+    assert step_on_a_full_disk(full) == []
+    assert full.core.durable_ring == before
+
+
+def test_after_a_start_on_a_full_disk_only_changes_fail() -> None:
+    cluster = Cluster(2)
+    host, peer = cluster.hosts
+    host.allocate("stored")
+    core = host.core = Allocator(host.core.options, cluster.now, host.core._context.rng)
+    found = Allocation(parse_address("10.32.0.9"), 26, "found", True)
+    core.restore(host.store.load(), [found], cluster.now)
+    step_on_a_full_disk(host)
+    core.on_unicast(peer.name, wire.encode_inquiry(1, {}), cluster.now)
+    core.allocate(1000, "found", None, cluster.now)
+    ring, result = step_on_a_full_disk(host)
+    assert ring == SendUnicast(peer.name, wire.encode_ring_update(core.encode_state()))
+    assert result == RequestResult(1000, Cidr(found.addr, 26))
+    cluster.pass_time(TICK_S)
+    assert found in host.store.load().allocations
+
+
+def test_the_address_of_a_dead_container_is_freed_once_the_disk_has_room() -> None:
+    host = alone()
+    cluster, retention_s = host.cluster, host.core.options.dead_retention_s
+    for ident in ("dead", "returning"):
+        host.allocate(ident, is_container=True)
+        host.core.container_died(ident, cluster.now)
+    cluster.now += retention_s
+    host.core.timeout(cluster.now)
+    step_on_a_full_disk(host)
+    host.allocate("returning", "10.32.0.32/27", is_container=True)
+    cluster.pass_time(retention_s)
+    assert {one.ident for one in host.store.load().allocations} == {"returning"}

@@ -14,7 +14,7 @@ from weftnet.ipam.address import Cidr, parse_address
 from weftnet.ipam.allocator.outside import KEEP_S, OUTSIDE_CHANNEL
 from weftnet.ipam.options import CHANNEL, Mode
 from weftnet.ipam.ring.delta import DELTA_CHANNEL
-from weftnet.mesh.gossip.gossip import GossipData, Gossiper, Surrogate
+from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S, GossipData, Gossiper, Surrogate
 
 pytestmark = pytest.mark.sim
 
@@ -191,3 +191,48 @@ def test_each_peer_gets_a_donation_in_a_form_that_it_reads(
     assert (len(whole.received), len(deltas.received)) == (
         (1, 0) if has_old and few > 1 else (0, 1)
     )
+
+
+def _count_rings(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Return the list to which each whole ring that a node receives is appended."""
+    rings: list[bytes] = []
+    states = shell.allocator._peer_states
+    on_state = states.on_state
+
+    def record(data: bytes, source: PeerName | None, now: float) -> bool:
+        if wire.decode_state(data).ring is not None:
+            rings.append(data)
+        return on_state(data, source, now)
+
+    monkeypatch.setattr(states, "on_state", record)
+    return rings
+
+
+@pytest.mark.parametrize("middle", ["today's", "without digests", "without deltas"])
+def test_idle_nodes_compare_digests_and_repair_a_difference(
+    line: tuple[Net, list[Host]], monkeypatch: pytest.MonkeyPatch, middle: str
+) -> None:
+    net, hosts = line
+    for host in hosts:
+        host.mesh.describe()
+    one, two, three = shells = _shells(net, hosts, mode=Mode.SEED, seeds=(hosts[0].name,))
+    if middle != "today's":
+        monkeypatch.setattr(two.allocator, "encode_digest", bytes)
+        monkeypatch.setattr(two.channel, "next_digests", lambda _: {})
+    if middle == "without deltas":
+        two.host.mesh.describe(features=())
+        two.core.gossip.register(DELTA_CHANNEL, Surrogate())
+    net.run(4 * GOSSIP_INTERVAL_S)
+    received = _count_rings(two, monkeypatch)
+    net.run(4 * GOSSIP_INTERVAL_S)
+    assert bool(received) == (middle != "today's")
+
+    with monkeypatch.context() as patch:  # the second misses the round that has the change
+        patch.setattr(two.allocator, "on_gossip", lambda *_: None)
+        one.allocator.allocate(1, "a", None, net.now)
+        one.wake()
+        net.run(GOSSIP_INTERVAL_S)
+    assert two.allocator.durable_ring != one.allocator.durable_ring
+    net.run(3 * GOSSIP_INTERVAL_S)
+    assert {each.allocator.durable_ring for each in shells} == {one.allocator.durable_ring}
+    assert three.allocator.durable_ring[0].version

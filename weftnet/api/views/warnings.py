@@ -116,8 +116,9 @@ def _ipam(view: IpamView, members: MembersView | None, remedies: Remedies) -> It
     yield from _unreachable_owners(view.status, members)
     yield from _low(view.status)
     if (tokens := len(view.status.entries)) >= RING_LARGE:
-        text = f"the IPAM ring has {tokens} tokens, and nodes refuse one of more than {ENTRIES_MAX}"
-        yield NodeWarning(WarningCode.RING_LARGE, text, "plan a move to a new network")
+        text = f"the IPAM ring has {tokens} tokens; releases before 0.6.0 refuse over {ENTRIES_MAX}"
+        remedy = "upgrade all hosts, and plan a move to a new network"
+        yield NodeWarning(WarningCode.RING_LARGE, text, remedy)
     for one in view.gateways:
         address = format_address(one.addr)
         yield NodeWarning(

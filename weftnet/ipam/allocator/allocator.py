@@ -42,7 +42,7 @@ from weftnet.ipam.allocator.waiting import list_waiting
 from weftnet.ipam.events import Broadcast, Event, SendUnicast
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status, state_of
-from weftnet.ipam.ring.delta import Delta
+from weftnet.ipam.ring.delta import DIGEST_LEN, Delta, encode_digest
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.status import IpamStatus, State, Waiting, WaitReason
 from weftnet.ipam.store import Allocation, Change, Entry, Stored
@@ -90,7 +90,10 @@ class Allocator:
         self._requests = Requests(self._context, self._donations)
         self._lifecycle = Lifecycle(self._context, self._requests, self._donations)
         self._encoded: bytes | None = None
+        self._digest: bytes | None = None
         self._tick_at = now + TICK_S
+        #: After a failed commit, the time at which to store what is still owed to the store.
+        self._store_at: float | None = None
 
     # --- start -----------------------------------------------------------------------------------
 
@@ -381,8 +384,10 @@ class Allocator:
         self._retry_if(self._peer_states.on_state(data, None, now), now)
 
     def on_delta(self, source: PeerName, data: bytes, now: float, *, is_unicast: bool) -> None:
-        """Handle a delta that ``source`` has sent or broadcast."""
+        """Handle a delta that ``source`` has sent or broadcast, or its digest."""
         self._donations.heard(int(source))
+        if len(data) == DIGEST_LEN and data == self.encode_digest():
+            return
         self._retry_if(self._peer_states.on_delta(data, source, now, is_unicast=is_unicast), now)
 
     def encode_state(self) -> bytes:
@@ -390,6 +395,13 @@ class Allocator:
         if self._encoded is None:
             self._encoded = wire.encode_state(self._gossip_state())
         return self._encoded
+
+    def encode_digest(self) -> bytes:
+        """Return the digest of the ring in :meth:`encode_state`; the result is cached."""
+        if self._digest is None:
+            state = self._context.state
+            self._digest = encode_digest(state.universe, state.shown.seeds, state.shown.entries)
+        return self._digest
 
     # --- time ------------------------------------------------------------------------------------
 
@@ -402,6 +414,7 @@ class Allocator:
             self.outside.next_deadline(),
             self._peer_states.refusals.next_deadline(),
             self._context.hold_down.next_deadline(),
+            self._store_at,
         ]
         if not self._context.stopped:
             moments.append(self._context.election.next_at)
@@ -456,7 +469,10 @@ class Allocator:
         if self._out.is_sealed:
             raise LocalProtocolError("a commit is still in progress")
         self.outside.poll(self._now)
-        change = self._context.state.seal()
+        state, change = self._context.state, None
+        # a batch that changes nothing must not fail for what an earlier one could not store
+        if self._store_at is None or self._now >= self._store_at or state.has_new_changes:
+            change, self._store_at = state.seal(), None
         self._out.seal()
         if change is None:
             self._out.publish()
@@ -476,7 +492,9 @@ class Allocator:
         """
         context = self._context
         had_ring = bool(context.state.ring)
-        context.state.rollback()
+        if context.state.rollback():
+            self._gossip_changed()
+        self._store_at = self._now + TICK_S
         self._donations.drop_requests()
         self.outside.rolled_back(self._now)
         if had_ring and not context.state.ring:
@@ -518,7 +536,7 @@ class Allocator:
 
     @property
     def durable_ring(self) -> tuple[Entry, ...]:
-        """The ring's entries as of the last commit."""
+        """The ring's entries as peers see them; our own are those of the last commit."""
         return self._context.state.shown.entries
 
     def owns(self, addr: int) -> bool:
@@ -547,7 +565,7 @@ class Allocator:
         self._context.hold_down.withhold()
 
     def _gossip_changed(self) -> None:
-        self._encoded = None
+        self._encoded = self._digest = None
 
     def _state_event(self, peer: PeerName | None, ranges: list[Range] | None) -> Event:
         state, delta = self._context.state, b""

@@ -155,12 +155,12 @@ class EventBuffer:
             self._sealed = None
 
     def rollback(self, reason: str) -> None:
-        """Undo both batches: send nothing, and fail or recompute the results."""
+        """Undo both batches: send only relayed broadcasts, and fail or recompute the results."""
         for batch in (self._sealed, self._open):
             if batch is None:
                 continue
             for event in batch.events:
-                if isinstance(event, Notice):
+                if isinstance(event, Notice | Broadcast):
                     self._published.append(event)
                 elif isinstance(event, RequestResult):
                     again = self._again(event, batch.redos.get(event.request), reason)

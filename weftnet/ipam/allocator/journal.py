@@ -18,6 +18,10 @@ class Journal:
         self._open: list[tuple[Callable[..., object], tuple[object, ...]]] = []
         self._sealed: list[tuple[Callable[..., object], tuple[object, ...]]] = []
 
+    def __bool__(self) -> bool:
+        """Return whether the open batch has a step."""
+        return bool(self._open)
+
     def record(self, undo: Callable[..., object], *arguments: object) -> None:
         """Record that ``undo(*arguments)`` undoes the last step; it must not record any step."""
         self._open.append((undo, arguments))

@@ -92,7 +92,8 @@ class Lifecycle:
         retention_s = self._context.options.dead_retention_s
         gone = [one for one, since in self._requests.dead.items() if since + retention_s <= now]
         for ident in gone:
-            self._requests.free_all(ident, now)
+            if self._requests.free_all(ident, now):
+                self._requests.dead[ident] = now  # to try again, should the disk refuse the change
         if gone:
             self._requests.retry_waiting(now)
 

@@ -143,6 +143,7 @@ class Requests:
         if self._refused(one):
             return
         assert one.cidr is not None
+        self.dead.pop(one.ident, None)
         if one.ident != ANONYMOUS and self._already(one, one.cidr):
             return
         if not one.cidr.range.overlaps(self._universe):
@@ -162,7 +163,6 @@ class Requests:
         network_of = self._context.subnets.allocated_for
         for held in self._context.state.allocations.of(one.ident):
             if subnet.range.contains(held.addr) and network_of(cidr_of(held)) is network_of(subnet):
-                self.dead.pop(one.ident, None)
                 result = Cidr(held.addr, subnet.prefix_len)
                 redo = self._redo(one, self.allocates, RequestResult(one.request, result), held)
                 self._context.out.respond(one.request, result, redo=redo)
@@ -430,6 +430,7 @@ class Requests:
             self._context.out.fail(request, NotHeldError(text))
             return
         self._context.state.rename(Allocation(addr, held.prefix_len, to, held.is_container))
+        self.dead.pop(to, None)
         self._context.out.respond(request)
 
     def delete(self, request: int, ident: str, now: float) -> None:

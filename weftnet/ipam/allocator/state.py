@@ -1,7 +1,8 @@
 """This node's ring, space and allocations, kept consistent, and which part of them is durable.
 
 Other peers see only :attr:`LocalState.shown`, the ring of the last commit. Everything after it can
-be undone.
+be undone. A rollback keeps only what peers have reported about each other's pieces, which is
+durable on their disks, so that a node with a full disk still learns the ring and passes it on.
 
 An address that is in use here although the ring assigns it to another peer, or to nobody yet, is
 *unconfirmed*. Either it was granted on this host before its owner could be contacted, or another
@@ -104,9 +105,10 @@ class LocalState:
         self.outside: dict[int, None] = {}
         self.shown = Shown()
         self._sealed: Shown | None = None
-        # what the start has to write to the store, until a commit succeeds
+        # what the start and rollbacks leave to be written to the store, until a commit succeeds
         self._owed_reset = self._owed_identity = False
         self._owed_addrs: frozenset[int] = frozenset()
+        self._owed_tokens: set[int] = set()
         #: Whether this node is drained; None once that is in the store.
         self.owed_drained: bool | None = None
         # the change of each piece's free addresses, or whether all have to be counted again, and
@@ -320,6 +322,7 @@ class LocalState:
 
     def grant(self, where: Range, peer: int) -> None:
         """Donate free addresses of ours to a peer."""
+        self._journal.record(self._restore_ring)
         self.space.drop(where)
         self.ring.grant(where, peer)
         self._ring_changed()
@@ -334,6 +337,7 @@ class LocalState:
 
     def hand_over(self, heir: int, now: float) -> None:
         """Transfer all our ranges to ``heir``, and drop the allocations in them."""
+        self._journal.record(self._restore_ring)
         for piece in self.ring.owned_joined(self.peer):
             for addr in self.space.used_in(piece):
                 self.free(addr, now)
@@ -384,10 +388,17 @@ class LocalState:
 
     # --- what is durable -------------------------------------------------------------------------
 
+    @property
+    def has_new_changes(self) -> bool:
+        """True if an input since the last seal has changed something that is stored."""
+        ring = self.ring
+        changed = self._journal or ring.dirty or ring.seeds != self.shown.seeds
+        return bool(changed) or self.owed_drained is not None
+
     def seal(self) -> Change | None:
         """Return the change that holds everything since the last seal; None if nothing changed."""
         self._report_free()
-        ring, dirty = self.ring, self.ring.dirty
+        ring, dirty = self.ring, self.ring.dirty | self._owed_tokens
         entries: tuple[Entry, ...] = ()
         if dirty:
             entries = tuple(map(ring.entry_at, sorted(dirty)))
@@ -434,16 +445,30 @@ class LocalState:
         if self._sealed is not None:
             self.shown, self._sealed = self._sealed, None
         self._owed_reset = self._owed_identity = False
-        self._owed_addrs = frozenset()
+        self._owed_addrs, self._owed_tokens = frozenset(), set()
         return changed
 
-    def rollback(self) -> None:
-        """Return to the state of the last commit."""
+    def rollback(self) -> bool:
+        """Return to the state of the last commit; return whether the ring shown has changed."""
         self._journal.rollback()
         self.fixed.is_stored = False
         self.resting.is_stored = not self.resting.ranges
-        self.ring = Ring(self.universe, self.peer, self.shown.entries, self.shown.seeds)
         self._sealed = None
         self.allocations.touched.clear()
         self._touched.clear()
         self._ring_changed()
+        merged = self.ring
+        self._restore_ring()
+        # all entries or none: without the next token, a piece would include its neighbour
+        if merged.seeds != self.ring.seeds or merged.owned(self.peer) != self.ring.owned(self.peer):
+            return False
+        known = set(self.ring.entries)
+        foreign = [one for one in merged.entries if one.peer != self.peer and one not in known]
+        self._owed_tokens.update(one.token for one in foreign)
+        entries = {one.token: one for one in (*self.ring.entries, *foreign)}
+        self.shown = Shown(tuple(sorted(entries.values())), merged.seeds)
+        self._restore_ring()
+        return bool(foreign)
+
+    def _restore_ring(self) -> None:
+        self.ring = Ring(self.universe, self.peer, self.shown.entries, self.shown.seeds)

@@ -5,6 +5,10 @@ that token would give the owner its neighbour's addresses too. So a delta names 
 piece, and is merged only if each end is a token afterwards. Whichever deltas are lost or reordered,
 no piece is then larger than it was for the sender of its entry.
 
+A *digest* is a delta without entries, whose ID also covers all tokens, owners and versions. A peer
+with another digest takes it for a delta of an unknown ring, and requests the sender's ring.
+Releases that know no digests always do that, so a digest needs no feature of its own.
+
 Source of truth: docs/protocol/addresses.md#deltas.
 """
 
@@ -24,9 +28,10 @@ from weftnet.ipam.store import Entry
 DELTA_CHANNEL: Final = "WeftRing"
 #: The first byte of a delta, with which no unicast of Weave Net's channel begins.
 FORM: Final = b"D"
-ENTRIES_MAX: Final = 65_536
 _HEAD_LEN: Final = 9
+DIGEST_LEN: Final = _HEAD_LEN
 _ROW: Final = struct.Struct(">I6sIII")
+_VERSION: Final = struct.Struct(">I6sI")
 
 
 class Delta(NamedTuple):
@@ -64,7 +69,7 @@ class Delta(NamedTuple):
     def decode(cls, data: bytes) -> Delta:
         """Decode a delta; the merge checks its entries. Raises RingError."""
         count, rest = divmod(len(data) - _HEAD_LEN, _ROW.size)
-        if not data.startswith(FORM) or rest or not 0 <= count <= ENTRIES_MAX:
+        if not data.startswith(FORM) or rest or count < 0:
             raise RingError("malformed delta")
         rows = list(_ROW.iter_unpack(data[_HEAD_LEN:]))
         entries = (Entry(row[0], int.from_bytes(row[1]), row[2], row[3]) for row in rows)
@@ -82,6 +87,13 @@ class Delta(NamedTuple):
     def concerns(self, ring: Ring) -> bool:
         """Return whether an entry is this node's, or lies in one of its pieces."""
         return any(ring.peer in (one.peer, ring.entry_at(one.token).peer) for one in self.entries)
+
+
+def encode_digest(universe: Range, seeds: tuple[int, ...], entries: Iterable[Entry]) -> bytes:
+    """Encode the digest of a ring. It leaves out the free counts, on which peers need not agree."""
+    rows = (_VERSION.pack(token, peer.to_bytes(6), version) for token, peer, version, _ in entries)
+    hashed = hashlib.sha256(_ring_id(universe, seeds) + b"".join(rows))
+    return FORM + hashed.digest()[: _HEAD_LEN - 1]
 
 
 @lru_cache(maxsize=1)

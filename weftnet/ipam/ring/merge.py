@@ -18,7 +18,6 @@ random_walk).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
 
 import msgspec
 
@@ -34,10 +33,6 @@ from weftnet.ipam.ring.ring import (
     raised,
 )
 from weftnet.ipam.store import Entry
-
-#: A version that rises by more than this at once is an attack: the owner could soon no longer raise
-#: its own version above it.
-VERSION_JUMP_MAX: Final = 1 << 20
 
 Used = Callable[[Sequence[Range]], int | None]
 
@@ -180,8 +175,6 @@ def _walk(ours: Ring, theirs: Sequence[Entry]) -> Outcome:
         if version < my.version or (version == my.version and peer == my.peer):
             emit(my)
         elif version > my.version:
-            if version - my.version > VERSION_JUMP_MAX:
-                raise RingError(f"version of {format_address(token)} jumps to {version}")
             changed.add(token)
             if peer == own == my.peer:
                 # this node raised the version and has lost that state; its own data is still right

@@ -24,7 +24,7 @@ from weftnet.ipam.store import Entry
 TAKEOVER_STEP: Final = 100
 #: The lowest version that is refused. Our own versions stay below it. If a peer gave us a piece
 #: whose version is just below the limit, our next update would otherwise reach it, and all peers
-#: would refuse our ring.
+#: would refuse our ring. At one update a second, a version needs 68 years to get there.
 VERSION_MAX: Final = 1 << 31
 
 _token: Final = itemgetter(0)

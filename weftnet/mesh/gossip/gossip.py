@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import random
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Protocol, runtime_checkable
 
 import msgspec
@@ -90,6 +90,10 @@ class WholeGossiper(Protocol):
 
     def state_len(self) -> int:
         """Return the number of bytes of the complete state."""
+        ...
+
+    def next_digests(self, neighbours: Iterable[PeerName], /) -> dict[PeerName, tuple[str, bytes]]:
+        """Return the unicasts, each with its channel, that replace the state in this round."""
         ...
 
 

@@ -102,6 +102,8 @@ class GossipRouter:
         self.routes_pending = False
         #: Number of unicasts that could not be forwarded.
         self.unicasts_lost = 0
+        #: The neighbour whose gossip an owner is handling, or has handled last.
+        self.sender: PeerName | None = None
         #: See :meth:`weftnet.mesh.gossip.detours.Detours.divert`.
         self.divert: Callable[[Connection, Unicast | Broadcast], bool] = lambda *_: False
         self._ourself = peers.ourself.name
@@ -151,7 +153,9 @@ class GossipRouter:
             data = owner.on_broadcast(envelope.source, envelope.data, now)
             if data is not None:
                 self.relay(channel, envelope.source, data)
-        elif (data := owner.on_gossip(envelope.data, now)) is not None:
+            return
+        self.sender = envelope.source
+        if (data := owner.on_gossip(envelope.data, now)) is not None:
             self._choose(channel, None, envelope.source, data)
         elif channel == CHANNEL and self.topology.has_updates:
             self.topology.note_sender(envelope.source)
@@ -197,9 +201,19 @@ class GossipRouter:
             if data is None:
                 continue
             if isinstance(owner, WholeGossiper):
-                self._queue(channel, data, self._affordable_neighbours(owner))
+                self._queue(channel, data, self._send_digests(owner))
             else:
                 self.gossip(channel, data)
+
+    def _send_digests(self, owner: WholeGossiper) -> list[PeerName]:
+        """Send a digest to this round's neighbours; return those that need the whole state."""
+        chosen = self._affordable_neighbours(owner)
+        digests = owner.next_digests(chosen)
+        for name, (channel, digest) in digests.items():
+            if (connection := self._local.get(name)) is not None:
+                payload = encode_envelope(Envelope(channel, self._ourself, digest, name))
+                connection.queue.add_message(Tag.GOSSIP_UNICAST, payload)
+        return [name for name in chosen if name not in digests]
 
     def _affordable_neighbours(self, owner: WholeGossiper) -> list[PeerName]:
         """Choose random neighbours, but no more than ROUND_BYTES suffice for."""
