@@ -131,9 +131,6 @@ def test_names_go_with_their_router_and_deleted_ones_in_time(clock: Clock) -> No
 @pytest.mark.parametrize(
     ("name", "state", "at"),
     [
-        (WEB, State(0, 0), NOW + 901),
-        (WEB, State(0, 0), NOW - 901),
-        (WEB, State(1, NOW + 901), NOW),
         (WEB, State(1 << 41, 0), NOW),
         (WEB._replace(hostname="a\x1b[2J."), State(0, 0), NOW),
         (WEB._replace(container="x" * 129), State(0, 0), NOW),
@@ -186,3 +183,10 @@ def test_any_bytes(garbage: bytes, place: int) -> None:
         relay.on_gossip(data, 0.0)
         relay.on_broadcast(ONE, data, 0.0)
         gossiped(relay)
+
+
+@pytest.mark.parametrize("skew_s", [-7200, 901])
+def test_entries_of_a_wrong_clock_are_cached_in_local_time(clock: Clock, skew_s: int) -> None:
+    relay = make(clock)
+    assert deliver(relay, (WEB, State(1, NOW + skew_s - 5)), at=NOW + skew_s)
+    assert gossiped(relay) == [(WEB, State(1, NOW - 5))]

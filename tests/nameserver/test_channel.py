@@ -9,8 +9,9 @@ import pytest
 
 from tests.golden import load
 from tests.nameserver.world import NOW, ONE, THREE, TWO, US, Clock, Router, entries, said
+from tests.sim.mesh.net import Net
 from weftnet.base.names import PeerName
-from weftnet.mesh.gossip.dns_wire import TOMBSTONE_LIFE_S, Name, State, decode, encode
+from weftnet.mesh.gossip.dns_wire import CHANNEL, TOMBSTONE_LIFE_S, Name, State, decode, encode
 from weftnet.mesh.topology.departures import LEAVE_S
 from weftnet.nameserver import channel
 from weftnet.nameserver.table import MergeResult
@@ -30,7 +31,11 @@ def test_merges_of_the_vectors(vector: dict[str, Any]) -> None:
     assert ours.state() == dict(entries(vector["ours_after"]))
 
 
-@pytest.mark.parametrize("vector", VECTORS["receive"], ids=lambda vector: vector["name"])
+@pytest.mark.parametrize(
+    "vector",
+    [each for each in VECTORS["receive"] if each["error"] is None],  # the errors are of clocks
+    ids=lambda vector: vector["name"],
+)
 def test_received_messages_of_the_vectors(vector: dict[str, Any]) -> None:
     known = [] if vector["unknown_origins"] else [ONE]
     for way in ("gossip", "broadcast"):
@@ -48,7 +53,7 @@ def test_received_messages_of_the_vectors(vector: dict[str, Any]) -> None:
             assert said(passed) == present
             assert len(present) == len(vector["relay_on_broadcast"] or ())
         assert ours.state() == dict(entries(vector["ours_after"]))
-        assert (ours.channel.skew is not None) == (vector["error"] is not None)
+        assert not ours.channel.skews()
         announced = [entry for each in vector["we_broadcast_back"] or () for entry in entries(each)]
         assert ours.updates() == announced
 
@@ -193,14 +198,71 @@ def test_queued_updates_merge_with_a_part_of_the_table(monkeypatch: pytest.Monke
         assert len(sent) < 3
 
 
-def test_damaged_messages_and_wrong_clocks_cost_no_connection() -> None:
+def test_damaged_messages_cost_no_connection() -> None:
     ours = Router(US, ONE)
     assert ours.channel.on_gossip(b"\x07damaged", 0.0) is None
     assert ours.channel.on_broadcast(ONE, b"", 0.0) is None
     assert ours.channel.damaged == 2
     ours.channel.on_unicast(ONE, b"?", 0.0)
-    assert ours.channel.on_broadcast(ONE, encode(NOW + 1200, []), 0.0) is None
-    assert ours.channel.skew == channel.Skew(ONE, 1200, NOW)
+
+
+@pytest.mark.parametrize("skew_s", [-86400, -901, 1200, 86400])
+def test_names_follow_their_versions_whatever_the_clocks_say(skew_s: int) -> None:
+    ours, then = Router(US, ONE), NOW + skew_s
+    assert ours.receive((WEB, NEW), at=then) == [(WEB, NEW)]
+    assert ours.channel.on_broadcast(ONE, encode(then, [(WEB, State(1, then - 5))]), 0.0) is None
+    assert ours.table.lookup(WEB.hostname) == []
+    # it goes on as gossip, with a time that Weave Net accepts
+    _, relayed = ours.channel.take_updates()
+    assert relayed is not None
+    assert list(map(decode, relayed.encode())) == [(NOW, [(WEB, State(1, NOW - 5))])]
+    ours.clock.now += 1  # a delay on the way makes the deletion no newer
+    assert ours.receive((WEB, State(1, then - 5)), at=then) == []
+
+
+def test_a_router_with_a_wrong_clock_does_not_correct_its_own_tombstones() -> None:
+    ours = Router(US, ONE)
+    ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
+    ours.channel.remove([OURS])
+    ours.updates()
+    assert ours.receive((OURS, State(1, NOW + 1201)), at=NOW + 1200) == []
+    assert ours.updates() == []
+
+
+def test_a_deletion_from_before_the_clock_was_set_back_reaches_those_who_missed_it() -> None:
+    ours = Router(US, ONE, clock=Clock(NOW + 86400))
+    ours.channel.add(OURS.hostname, OURS.container, OURS.addr)
+    ours.channel.remove([OURS])
+    ours.clock.now = NOW
+    assert ours.channel.complete() is None
+    assert ours.receive((OURS, NEW)) == [(OURS, State(1, NOW))]
+
+
+@pytest.mark.parametrize("has_prefix", [None, True], ids=["IPv4", "IPv6"])
+def test_a_wrong_clock_is_reported_until_its_next_right_message(has_prefix: bool | None) -> None:
+    ours = Router(US, ONE, has_prefix=has_prefix)
+    ours.channel.sender = lambda: ONE
+    wire, name = ours.channel.wire, WEB._replace(addr=ours.table.numbers.start + 1)
+    for skew_s in (900, -1200, 0, 901):  # all but the first message are known by their digest
+        message = wire.encode_message(NOW + skew_s, wire.encode_entries([(name, NEW)]))
+        ours.channel.on_gossip(message, 0.0)
+        assert ours.channel.skews() == ({ONE: skew_s} if abs(skew_s) > 900 else {})
+    assert name in ours.table
+    ours.clock.now += channel.SKEW_SHOWN_S
+    assert not ours.channel.skews()
+
+
+def test_gossip_names_the_neighbour_with_the_wrong_clock() -> None:
+    net = Net()
+    right, late = net.add(1), net.add(2)
+    ours = channel.NameChannel(right.mesh.peers, Clock(), lambda: None)
+    theirs = channel.NameChannel(late.mesh.peers, Clock(NOW - 1200), lambda: None)
+    right.mesh.channel(CHANNEL, ours)
+    late.mesh.channel(CHANNEL, theirs)
+    theirs.add(WEB.hostname, WEB.container, WEB.addr)
+    late.connect(1)
+    net.run(5.0)
+    assert ours.skews() == {late.name: -1200}
 
 
 def test_a_large_table_is_sent_in_parts_and_decoded_once(monkeypatch: pytest.MonkeyPatch) -> None:

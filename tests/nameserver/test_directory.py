@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tests.nameserver.responders import addresses, ask, tables
-from tests.nameserver.world import NOW, ONE
+from tests.nameserver.world import ONE
 from weftnet.contract.networks import Endpoint
 from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.nameserver.domain import Domain
@@ -47,7 +47,7 @@ LISTED = {
 
 def directory():
     made = Directory(tables(LISTED), Domain())
-    made.tables[0].add("printer.weave.local.", "weave:extern", int(ip_address("192.0.2.7")), NOW)
+    made.tables[0].add("printer.weave.local.", "weave:extern", int(ip_address("192.0.2.7")))
     made.set_isolated(["prod", "test"])
     made.set_endpoints(int(ONE), ENDPOINTS)
     return made

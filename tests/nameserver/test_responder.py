@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from tests.golden import load
 from tests.nameserver.responders import ADDRESSES, DOMAIN, addresses, ask, responder, scoped, tables
-from tests.nameserver.world import NOW, ONE
+from tests.nameserver.world import ONE
 from weftnet.nameserver.responder import (
     DATAGRAM_LEN_MAX,
     Responder,
@@ -100,7 +100,7 @@ def test_addresses_of_this_host_come_first_if_asked_for() -> None:
     theirs, ours = ["10.32.0.1", "10.32.0.2"], ["10.33.0.1", "10.33.0.2", "10.33.0.3"]
     known = tables({"web": theirs})
     for address in ours:
-        known[0].add("web.weave.local.", "c", int(IPv4Address(address)), NOW)
+        known[0].add("web.weave.local.", "c", int(IPv4Address(address)))
     served = Responder(known, DOMAIN, 1, random.Random(1), prefer_local=True)
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     orders = set()
@@ -120,7 +120,7 @@ def test_a_table_change_flushes_the_cache() -> None:
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     served.respond(query)
     assert served.cached(query) is not None
-    known[0].add("web.weave.local.", "c", 7, NOW)
+    known[0].add("web.weave.local.", "c", 7)
     assert served.cached(query) is None
     assert len(addresses(ask(served, "web.weave.local."))) == 2
 

@@ -133,7 +133,7 @@ WEB = Name("web.weave.local.", int(ONE), "c0ffee", 1)
 @pytest.mark.parametrize(
     ("name", "state"),
     [
-        (WEB, State(1, NOW + 901)),
+        (WEB, State(1, NOW + 1801)),
         (WEB, State(VERSION_MAX + 1, 0)),
         (WEB, State(-1, 0)),
         (WEB._replace(hostname="a\x1b[2J."), State(0, 0)),
@@ -161,7 +161,7 @@ def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="no more fit"):
         ours.channel.add("web.weave.local.", "c", 1)
     with pytest.raises(ConfigError, match="a name has letters"):
-        NameTable(1).add("a b.weave.local.", "c", 1, NOW)
+        NameTable(1).add("a b.weave.local.", "c", 1)
 
 
 def test_the_messages_of_a_table_cover_all_entries() -> None:
@@ -182,9 +182,9 @@ def test_every_router_has_the_own_name_first_also_after_restarts() -> None:
     other = NameTable(int(ONE))
     for own in ("db1.", "db1.", "zzz.", "db1.", "db1."):
         table = NameTable(int(US))
-        table.add("a.", "weave:extern", 1, NOW)
+        table.add("a.", "weave:extern", 1)
         for hostname in ("aaa.", "db1.", "zzz."):
-            name = table.add(hostname, "c1", 1, NOW)
+            name = table.add(hostname, "c1", 1)
             assert name is not None
             table.rank(name, is_alias=hostname != own)
         table.merge(other.entries(), NOW)

@@ -86,7 +86,7 @@ class CatchUpChannel(NameChannel):
             self._to_ask |= dict.fromkeys(new, self._clock())
             self._wake()
 
-    def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
+    def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
         """Note a request, or merge a response."""
         try:
             digests = decode_request(data)
@@ -94,7 +94,7 @@ class CatchUpChannel(NameChannel):
             self.damaged += 1
             return
         if digests is None:
-            self.on_gossip(data, now)  # not relayed: other routers ask for themselves
+            self._merge_table(data, source)  # not relayed: other routers ask for themselves
         elif len(self.table) and len(self._to_respond) < PEERS_MAX:
             self._to_respond[source], self._digests_of[source] = self._clock(), digests
             self._wake()
@@ -142,7 +142,7 @@ class CatchUpChannel(NameChannel):
                 yield peer
 
     def _digests(self, parts: dict[int, bytes]) -> dict[int, bytes]:
-        return {origin: self.wire.digest(part) for origin, part in parts.items()}
+        return {origin: self.wire.peek(part)[1] for origin, part in parts.items()}
 
     def _age(self, since: float) -> float:
         return abs(self._clock() - since)  # the clock may be set back

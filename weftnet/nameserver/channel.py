@@ -7,8 +7,8 @@ new neighbour gets the whole table at once. Unlike in Weave Net
   small table, and some of a large one in turn;
 - a part that was merged before is recognised by its digest and not decoded again, since all
   neighbours send the same parts;
-- a message with a skewed timestamp is ignored, and :attr:`NameChannel.skew` reports it; the
-  connection stays;
+- a message is merged whatever its sender's clock says, with its tombstones shifted to our time.
+  :meth:`NameChannel.skews` reports clocks that Weave Net and earlier releases would not accept;
 - entries of a router that is not known yet are kept for a minute, since they may arrive before the
   topology update;
 - the names of a router that has left stay for ten seconds, since its frames still arrive while its
@@ -30,7 +30,7 @@ import msgspec
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.mesh.gossip.dns_wire import CLOCK_SKEW_MAX_S, Name, State
+from weftnet.mesh.gossip.dns_wire import CLOCK_SKEW_MAX_S, Name, State, in_local_time
 from weftnet.mesh.gossip.gossip import GossipData
 from weftnet.mesh.topology.departures import Departures
 from weftnet.mesh.topology.peers import Peers
@@ -47,18 +47,8 @@ EARLY_S: Final = 60
 EARLY_MAX: Final = 10_000
 #: One part for each router.
 _DIGESTS_MAX: Final = PEERS_MAX
-
-
-class Skew(msgspec.Struct, frozen=True):
-    """A message whose time is ``seconds`` ahead of this host's clock (or behind: negative).
-
-    ``source`` is the router that created it, None for a neighbour that is not known. ``at`` is the
-    time of its arrival.
-    """
-
-    source: PeerName | None
-    seconds: int
-    at: float
+#: Time for which a wrong clock is reported if its router sends nothing further.
+SKEW_SHOWN_S: Final = 120
 
 
 class _Update(msgspec.Struct, frozen=True):
@@ -111,13 +101,15 @@ class NameChannel:
     ) -> None:
         self.wire = wire
         self.table = NameTable(int(peers.ourself.name), wire.family)
-        #: The last message with a skewed timestamp.
-        self.skew: Skew | None = None
+        #: Returns the neighbour that has sent the gossip which is being merged.
+        self.sender: Callable[[], PeerName | None] = lambda: None
         #: Number of messages that were not valid.
         self.damaged = 0
         #: Returns whether a direct path leads to a router.
         self.has_path: Callable[[PeerName], bool] = lambda _: False
         self._invalid_logged = False
+        #: The seconds by which each wrong clock is ahead, and when that was seen.
+        self._skews: dict[PeerName, tuple[int, int]] = {}
         self._peers = peers
         self._clock = clock
         self._wake = wake
@@ -138,7 +130,7 @@ class NameChannel:
 
     def add(self, hostname: str, container: str, address: int) -> None:
         """Add a name of this router, and announce it. Raises as :meth:`NameTable.add`."""
-        name = self.table.add(hostname, container, address, self.now())
+        name = self.table.add(hostname, container, address)
         if name is not None:
             self._announce([name])
 
@@ -204,23 +196,32 @@ class NameChannel:
 
     def on_broadcast(self, source: PeerName, data: bytes, _now: float) -> GossipData | None:
         """Merge a broadcast and relay it, without entries that its sender may not write."""
-        if (message := self._read(data, source)) is None:
+        if (message := self._read(data, source, skips_known=False)) is None:
             return None
-        timestamp, entries = message
+        timestamp, _, entries = message
         writers = (int(source), self.table.ourself)
         allowed = [entry for entry in entries if entry[0].origin in writers]
-        self._merge(self._of_peers(allowed))
+        merge = self._merge(self._of_peers(allowed))
+        if abs(timestamp - self.now()) > CLOCK_SKEW_MAX_S:
+            # Weave Net would close its connection to us for that timestamp
+            self._to_relay.update(merge.updated)
+            self._wake()
+            return None
         names = frozenset(name for name, _ in allowed if name in self.table)
         return _Update(self, names, timestamp) if names else None
 
     def on_gossip(self, data: bytes, _now: float) -> GossipData | None:
         """Merge a neighbour's table; return the updates in it."""
-        if (message := self._read(data, None)) is None:
+        return self._merge_table(data, self.sender())
+
+    def _merge_table(self, data: bytes, sender: PeerName | None) -> GossipData | None:
+        if (message := self._read(data, sender, skips_known=True)) is None:
             return None
-        known = self._of_peers(message[1])
+        _, digest, entries = message
+        known = self._of_peers(entries)
         merge = self._merge(known)
-        if merge.is_final and len(known) == len(message[1]):
-            self._merged[self.wire.digest(data)] = None
+        if merge.is_final and len(known) == len(entries):
+            self._merged[digest] = None
             if len(self._merged) > _DIGESTS_MAX:
                 del self._merged[next(iter(self._merged))]
         return _Update(self, frozenset(merge.all)) if merge.all else None
@@ -253,24 +254,34 @@ class NameChannel:
             entries += counts[origin]
         return _Table(self, frozenset(chosen))
 
+    def skews(self) -> dict[PeerName, int]:
+        """Return the routers with a wrong clock, and the seconds by which each is ahead of ours."""
+        now, seen = self.now(), self._skews.items()
+        self._skews = {peer: one for peer, one in seen if abs(now - one[1]) < SKEW_SHOWN_S}
+        return {peer: seconds for peer, (seconds, _) in self._skews.items()}
+
     def _read(
-        self, data: bytes, source: PeerName | None
-    ) -> tuple[int, list[tuple[Name, State]]] | None:
-        """Decode a message; return None if it is malformed, has a skewed timestamp, or is known.
+        self, data: bytes, sender: PeerName | None, *, skips_known: bool
+    ) -> tuple[int, bytes, list[tuple[Name, State]]] | None:
+        """Return a message's time, digest and entries; None if it is malformed or skipped.
 
         The neighbour that has sent it may only have relayed it, so its connection stays.
         """
         try:
-            if source is None and self.wire.digest(data) in self._merged:
-                return None
-            timestamp, entries = self.wire.decode(data)
+            timestamp, digest = self.wire.peek(data)
+            is_skipped = skips_known and digest in self._merged
+            timestamp, entries = (timestamp, []) if is_skipped else self.wire.decode(data)
         except RemoteProtocolError:
             self.damaged += 1
             return None
-        if abs(seconds := timestamp - self.now()) > CLOCK_SKEW_MAX_S:
-            self.skew = Skew(source, seconds, self._clock())
+        skew_s = timestamp - self.now()
+        if sender is not None and sender in self._peers:
+            self._skews.pop(sender, None)
+            if abs(skew_s) > CLOCK_SKEW_MAX_S:
+                self._skews[sender] = skew_s, self.now()
+        if is_skipped:
             return None
-        return timestamp, entries
+        return timestamp, digest, in_local_time(entries, skew_s, self.table.state)
 
     def _merge(self, entries: Iterable[tuple[Name, State]]) -> MergeResult:
         merge = self.table.merge(entries, self.now())

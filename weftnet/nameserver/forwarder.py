@@ -33,6 +33,7 @@ import msgspec
 
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
+from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.exchange import UpstreamExchange, question_of
@@ -250,10 +251,8 @@ class UpstreamQueries:
         """Receive responses, and query further servers in time, until cancelled."""
         try:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._run_timers)
-                while True:
-                    await anyio.wait_readable(self._epoll.fileno())
-                    self._receive()
+                tasks.start_soon(keep_running, "repeat DNS queries", self._run_timers)
+                await keep_running("receive DNS responses", self._run_receiver)
         finally:
             for attempt in list(self._attempts.values()):
                 self._close(attempt.upstream)
@@ -266,6 +265,11 @@ class UpstreamQueries:
         self._advance(upstream, time.monotonic())
 
     # --- inside ----------------------------------------------------------------------------------
+
+    async def _run_receiver(self) -> None:
+        while True:
+            await anyio.wait_readable(self._epoll.fileno())
+            self._receive()
 
     async def _run_timers(self) -> None:
         while True:

@@ -21,6 +21,7 @@ from anyio.abc import TaskGroup
 
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.log import kv
+from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.base.user_namespace import in_user_namespace
@@ -256,4 +257,4 @@ class Listeners:
 
 async def _run(running: _Running) -> None:
     with running.server as server, running.scope:
-        await server.run()
+        await keep_running("serve DNS", server.run)

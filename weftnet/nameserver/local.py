@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 import anyio
@@ -16,6 +18,7 @@ from anyio.abc import TaskGroup
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
+from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
 from weftnet.linux.devices import index_of
@@ -23,6 +26,7 @@ from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain, is_hostname
 from weftnet.nameserver.registry import NameRegistry, Row
 from weftnet.nameserver.store import NameStore
+from weftnet.state.store import StateWriteError
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +80,8 @@ class LocalNames:
         self.unmanaged_changed = Signal[[list[str]]]()
         #: An owner registers a name, maybe one that it has already.
         self.registered = Signal[[str]]()
+        #: Repeats a write that has failed; the service runs it.
+        self.saver = Reconciler("store DNS records", self._save, expected=(StateWriteError,))
         self._channels = channels
         self._domain = domain
         self._store = store
@@ -92,7 +98,7 @@ class LocalNames:
         for ident in self._registry.sync(attached):
             if ident not in self._undecided:
                 self._undecided.add(ident)
-                tasks.start_soon(self._decide, ident)
+                tasks.start_soon(keep_running, "name a container", partial(self._decide, ident))
         self._apply()
         await self._try_to_save()
 
@@ -178,8 +184,8 @@ class LocalNames:
         """Remove the names that match everything that is given.
 
         Raises:
-            ConfigError: the disk write failed, which the next change repeats. After a restart
-                before that the names are back.
+            ConfigError: the disk write failed, and is repeated later. After a restart before that
+                the names are back.
         """
         full = None if name is None else self._domain.of_user(name)
         if name is None or full is not None:
@@ -200,11 +206,9 @@ class LocalNames:
             await self.name_container(ident, names)
 
     async def _try_to_save(self) -> None:
-        """Store the changes; a failure is only logged, since the next change tries again."""
-        try:
+        """Store the changes; names are served even if that fails."""
+        with suppress(ConfigError):
             await self._save()
-        except ConfigError as err:
-            log.warning("cannot store the names of containers", extra=kv(err=err))
 
     async def _save(self) -> None:
         async with self._saving:
@@ -213,6 +217,8 @@ class LocalNames:
                 await run_in_thread(self._store.save, changes)
             except ConfigError:
                 self._registry.mark_unsaved(changes)
+                if not self.saver.last_error:
+                    self.saver.request()
                 raise
 
     def _apply(self) -> None:

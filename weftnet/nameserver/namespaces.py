@@ -248,7 +248,7 @@ class NamespaceServers:
                         space.is_running = True
                         await anyio.sleep(pause_s)
                     await self._serve_in(netns, space, bridge)
-        except* (WeftError, OSError) as group:
+        except* Exception as group:  # noqa: BLE001  one container must not end the process
             space.problem = _reason(group)
             log.warning("cannot serve DNS in a container", extra=kv(err=space.problem))
         finally:

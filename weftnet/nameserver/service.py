@@ -29,8 +29,11 @@ import msgspec
 from anyio.abc import TaskGroup, TaskStatus
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
+from weftnet.base.errors import WeftError
 from weftnet.base.ip import Family, Interface, Network, join_host_port
-from weftnet.base.names import PeerName
+from weftnet.base.names import PeerName, format_peer
+from weftnet.base.reconciler import Reconciler, keep_running
+from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.containers.records import Attachment, is_of_docker_driver
@@ -65,8 +68,6 @@ GOSSIP_DELAY_S: Final = 0.05
 DEBOUNCE_S: Final = 0.05
 #: Time between two reconciliations while a port is taken, or the names of a router are about to go.
 RETRY_S: Final = 5.0
-#: Time for which a wrong clock of another router is shown.
-SKEW_SHOWN_S: Final = 600.0
 #: Clients whose responders are kept, and the cache of those that are on no isolated network.
 _CLIENTS_MAX: Final = 16384
 _OPEN_CACHE_BYTES: Final = 8 * 1024 * 1024
@@ -116,7 +117,14 @@ class NameService:
         self._settings = settings
         self._mesh = mesh
         self._updates = Trigger()
-        self._change = Trigger()
+        self._reconciler = Reconciler(
+            "serve DNS on this host's addresses",
+            self._reconcile,
+            interval_s=lambda: (
+                RETRY_S if self._listeners.problems or not self._is_settled() else None
+            ),
+            debounce_s=DEBOUNCE_S,
+        )
         shell = (mesh.peers, time.time, self._updates.set)
         self._ipv6 = CatchUpChannel(
             *shell, mesh.routes.gossip_hop, has_prefix=settings.plan.prefix is not None
@@ -171,17 +179,24 @@ class NameService:
                     self._files, self._scopes, self._scoped, self._clients, self._forwarder, tasks
                 )
                 self._follow_networks()
-                tasks.start_soon(self._listeners.watch_tables, self.reconcile_soon)
-                await self._reconcile()
-                tasks.start_soon(self._listeners.watch_others, self.reconcile_soon)
-                tasks.start_soon(self._gossip_updates)
-                tasks.start_soon(self._forwarder.run)
-                tasks.start_soon(self._watch_links, links)
-                task_status.started()
-                while True:
-                    is_idle = self._is_settled() and not self._listeners.problems
-                    await self._change.wait(None if is_idle else RETRY_S, debounce_s=DEBOUNCE_S)
+                listeners, notify = self._listeners, self.reconcile_soon
+                tasks.start_soon(
+                    keep_running, "watch the rules for DNS", partial(listeners.watch_tables, notify)
+                )
+                try:
                     await self._reconcile()
+                except (WeftError, OSError):
+                    notify()  # the reconciler reports the error, and the node starts
+                for name, task in (
+                    ("watch other DNS servers", partial(listeners.watch_others, notify)),
+                    ("gossip DNS records", self._gossip_updates),
+                    ("watch links for DNS", partial(self._watch_links, links)),
+                ):
+                    tasks.start_soon(keep_running, name, task)
+                tasks.start_soon(self._forwarder.run)
+                tasks.start_soon(self.local.saver.run)
+                task_status.started()
+                await self._reconciler.run()
 
     async def attached_by_cni(
         self, ident: str, records: Sequence[Attachment], netns: Netns
@@ -208,7 +223,7 @@ class NameService:
 
     def reconcile_soon(self) -> None:
         """Reconcile with the host's containers and addresses soon, because some have changed."""
-        self._change.set()
+        self._reconciler.request()
 
     def topology_changed(self) -> None:
         """Handle routers that have joined or left the mesh."""
@@ -450,14 +465,16 @@ class NameService:
                 f"have it forward only {self.domain.text} to the node, or name other resolvers "
                 "with --resolv-conf",
             )
-        skews = filter(None, (channel.skew for channel in self._channels))
-        skew = max(skews, key=lambda each: each.at, default=None)
-        if skew is not None and time.time() - skew.at < SKEW_SHOWN_S:
-            who = "another host" if skew.source is None else str(skew.source)
-            direction = "ahead of" if skew.seconds > 0 else "behind"
+        skews = {name: s for channel in self._channels for name, s in channel.skews().items()}
+        if clocks := [
+            f"the clock of {format_peer(name, peer.nick)} is {abs(seconds)} s "
+            f"{'ahead of' if seconds > 0 else 'behind'} this host's"
+            for name, seconds in sorted(skews.items())
+            if (peer := self._mesh.peers.get(name)) is not None
+        ]:
             yield NodeWarning(
                 WarningCode.CLOCK_SKEW,
-                f"the clock of {who} is {abs(skew.seconds)} s {direction} this host's, so its "
-                "DNS records are ignored",
+                f"{list_some(clocks)}, which is too much for the DNS records of Weave Net and of "
+                "releases before 0.6.0",
                 "synchronise the clocks",
             )

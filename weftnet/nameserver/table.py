@@ -140,7 +140,7 @@ class NameTable:
 
     # --- this router's own names -----------------------------------------------------------------
 
-    def add(self, hostname: str, container: str, address: int, now: int) -> Name | None:
+    def add(self, hostname: str, container: str, address: int) -> Name | None:
         """Add a name of this router; return the entry if it is new or revived.
 
         Raises:
@@ -152,7 +152,7 @@ class NameTable:
         known = self._states.get(name)
         if known is not None and not known.tombstone:
             return None
-        if not is_valid(name, NEW, now, self.numbers):
+        if not is_valid(name, NEW, self.numbers):
             raise ConfigError(
                 f'name "{hostname}" of "{container}": a name has letters, digits, "-", "_" and "."'
             )
@@ -188,7 +188,7 @@ class NameTable:
             known = states.get(name)
             if known == state or is_expired(state, now):
                 continue
-            if not is_valid(name, state, now, self.numbers):
+            if not is_valid(name, state, self.numbers):
                 merge.refused += 1
                 merge.invalid = merge.invalid or name
             elif name.origin == self.ourself:

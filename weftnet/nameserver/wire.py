@@ -33,7 +33,7 @@ _HEAD: Final = struct.Struct("!cq")
 class Wire(msgspec.Struct, frozen=True):
     """The channel of one family, and its codec; see :mod:`weftnet.mesh.gossip.dns_wire`.
 
-    ``decode`` and ``digest`` raise RemoteProtocolError for a message that is malformed.
+    ``decode`` and ``peek`` raise RemoteProtocolError for a message that is malformed.
     """
 
     family: Family
@@ -41,7 +41,7 @@ class Wire(msgspec.Struct, frozen=True):
     encode_entries: Callable[[Iterable[Entry]], bytes]
     encode_message: Callable[[int, bytes], bytes]
     decode: Callable[[bytes], tuple[int, list[Entry]]]
-    digest: Callable[[bytes], bytes]
+    peek: Callable[[bytes], tuple[int, bytes]]
 
 
 class _Row(msgspec.Struct, array_like=True, gc=False):
@@ -82,8 +82,9 @@ def _decode(data: bytes) -> tuple[int, list[Entry]]:
     return _HEAD.unpack_from(data)[1], entries
 
 
-def _digest(data: bytes) -> bytes:
-    return blake2b(_body(data), digest_size=16).digest()
+def _peek(data: bytes) -> tuple[int, bytes]:
+    digest = blake2b(_body(data), digest_size=16).digest()
+    return _HEAD.unpack_from(data)[1], digest
 
 
 def _body(data: bytes) -> bytes:
@@ -121,6 +122,6 @@ WIRE4: Final = Wire(
     dns_wire.encode_entries,
     dns_wire.encode_message,
     dns_wire.decode,
-    dns_wire.digest,
+    dns_wire.peek,
 )
-WIRE6: Final = Wire(Family.IPV6, "WeftNames6", _encode_entries, _encode_message, _decode, _digest)
+WIRE6: Final = Wire(Family.IPV6, "WeftNames6", _encode_entries, _encode_message, _decode, _peek)

@@ -26,11 +26,11 @@ import msgspec
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import (
-    CLOCK_SKEW_MAX_S,
     Name,
     State,
     decode,
     encode,
+    in_local_time,
     is_expired,
     is_valid,
 )
@@ -92,14 +92,13 @@ class DnsRelay:
             timestamp, entries = decode(data)
         except gob.GobError:
             return True
-        if abs(timestamp - now) > CLOCK_SKEW_MAX_S:
-            return True
+        entries = in_local_time(entries, timestamp - now, self._entries.get)
         return sum(self._store(name, state, now) for name, state in entries) > 0
 
     def _store(self, name: Name, state: State, now: int) -> bool:
         if name.origin == int(self._peers.ourself.name) or is_expired(state, now):
             return False
-        if not is_valid(name, state, now) or not self._is_known(name):
+        if not is_valid(name, state) or not self._is_known(name):
             return True
         known = self._entries.get(name)
         if known is not None and known >= state:

@@ -8,7 +8,7 @@ An entry says that a container has a name and an address. Its key is a :class:`N
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from ipaddress import ip_address
 from typing import Final, NamedTuple
@@ -19,7 +19,7 @@ from weftnet.base.ip import Family
 CHANNEL: Final = "nameserver"
 #: Time for which deleted entries are still sent, in seconds.
 TOMBSTONE_LIFE_S: Final = 1800
-#: Largest accepted difference between another router's clock and ours, in seconds.
+#: Largest difference of clocks that Weave Net and releases before 0.6.0 accept, in seconds.
 CLOCK_SKEW_MAX_S: Final = 900
 VERSION_MAX: Final = 1 << 40
 #: Longest full name, with the dot at its end.
@@ -128,18 +128,40 @@ def decode(data: bytes) -> tuple[int, list[tuple[Name, State]]]:
     return timestamp, [(name(row[:4]), state(row[4:]) if row[4] or row[5] else NEW) for row in rows]
 
 
-def digest(data: bytes) -> bytes:
-    """Return a digest of a message that does not depend on the time when the message was made.
+def peek(data: bytes) -> tuple[int, bytes]:
+    """Return the time of a message, or 0, and a digest of the rest, without decoding the entries.
 
     Raises:
         GobError: ``data`` is not a gob stream.
     """
     value = gob.Decoder(data).next_raw()
-    start = value.start
+    start, number = value.start, 0
     if data[start : start + 1] == b"\1" and start + 1 < value.end:  # the first field is the time
-        length = data[start + 1]
-        start += 2 if length <= gob.SHORT_MAX else 2 + 256 - length
-    return blake2b(data[start : value.end], digest_size=16).digest()
+        number, start = data[start + 1], start + 2
+        if number > gob.SHORT_MAX:
+            end = start + 256 - number
+            number, start = int.from_bytes(data[start:end]), end
+    timestamp = ~(number >> 1) if number & 1 else number >> 1
+    return timestamp, blake2b(data[start : value.end], digest_size=16).digest()
+
+
+def in_local_time(
+    entries: list[tuple[Name, State]], skew_s: int, known: Callable[[Name], State | None]
+) -> list[tuple[Name, State]]:
+    """Shift the tombstones of a message whose time is ``skew_s`` ahead, if that is much.
+
+    A shifted time is not exact, so it never replaces the ``known`` time of the same deletion: that
+    would be relayed as an update, again and again.
+    """
+
+    def shifted(name: Name, state: State) -> State:
+        if (ours := known(name)) and ours.tombstone and ours.version == state.version:
+            return ours
+        return State(state.version, max(1, state.tombstone - skew_s))
+
+    if abs(skew_s) <= CLOCK_SKEW_MAX_S:
+        return entries
+    return [(name, shifted(name, state) if state.tombstone else state) for name, state in entries]
 
 
 def parse_address(text: str) -> int | None:
@@ -152,11 +174,11 @@ def parse_address(text: str) -> int | None:
 
 
 def is_expired(state: State, now: int) -> bool:
-    """Return True if an entry was deleted so long ago that its tombstone has expired."""
-    return 0 < state.tombstone < now - TOMBSTONE_LIFE_S
+    """Return True if a tombstone has expired, or lies as far ahead since a clock was set back."""
+    return state.tombstone != 0 and abs(now - state.tombstone) > TOMBSTONE_LIFE_S
 
 
-def is_valid(name: Name, state: State, now: int, numbers: range = NUMBERS[Family.IPV4]) -> bool:
+def is_valid(name: Name, state: State, numbers: range = NUMBERS[Family.IPV4]) -> bool:
     """Return True if an entry can do no harm to other routers; ``numbers`` are its family's."""
     return (
         HOSTNAME.fullmatch(name.hostname) is not None
@@ -165,5 +187,5 @@ def is_valid(name: Name, state: State, now: int, numbers: range = NUMBERS[Family
         and 0 <= name.origin < 1 << 48
         and name.addr in numbers
         and 0 <= state.version <= VERSION_MAX
-        and 0 <= state.tombstone <= now + CLOCK_SKEW_MAX_S
+        and state.tombstone >= 0
     )

@@ -97,6 +97,14 @@ class WholeGossiper(Protocol):
         ...
 
 
+@runtime_checkable
+class SenderGossiper(Protocol):
+    """The owner of a channel that needs to know whose gossip it is merging."""
+
+    #: Returns the neighbour that has sent the gossip; set when the owner is registered.
+    sender: Callable[[], PeerName | None]
+
+
 class WithoutGossip:
     """The base of a :class:`Gossiper` that exchanges no state with its neighbours.
 

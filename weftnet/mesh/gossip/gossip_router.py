@@ -23,7 +23,14 @@ from weftnet.contract.features import Feature
 from weftnet.mesh.connection.connection import Connection
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
 from weftnet.mesh.gossip.detours import Broadcast, Unicast
-from weftnet.mesh.gossip.gossip import GossipData, Gossiper, PartGossiper, Surrogate, WholeGossiper
+from weftnet.mesh.gossip.gossip import (
+    GossipData,
+    Gossiper,
+    PartGossiper,
+    SenderGossiper,
+    Surrogate,
+    WholeGossiper,
+)
 from weftnet.mesh.gossip.topology_gossip import TopologyGossiper
 from weftnet.mesh.timers import RateLimits
 from weftnet.mesh.topology.local_peer import LocalPeer
@@ -102,8 +109,6 @@ class GossipRouter:
         self.routes_pending = False
         #: Number of unicasts that could not be forwarded.
         self.unicasts_lost = 0
-        #: The neighbour whose gossip an owner is handling, or has handled last.
-        self.sender: PeerName | None = None
         #: See :meth:`weftnet.mesh.gossip.detours.Detours.divert`.
         self.divert: Callable[[Connection, Unicast | Broadcast], bool] = lambda *_: False
         self._ourself = peers.ourself.name
@@ -116,11 +121,14 @@ class GossipRouter:
         self._waiting: dict[tuple[str, PeerName | None, PeerName | None], GossipData] = {}
         self._overflowed: list[Connection] = []
         self._loops = LoopGuard()
+        self._sender: PeerName | None = None
 
     def register(self, channel: str, gossiper: Gossiper) -> None:
         """Make ``gossiper`` the owner of ``channel``."""
         self._surrogates.pop(channel, None)
         self._channels[channel] = gossiper
+        if isinstance(gossiper, SenderGossiper):
+            gossiper.sender = lambda: self._sender
 
     def take_overflowed(self) -> list[Connection]:
         """Return the connections whose send queue was found full since the last call."""
@@ -154,7 +162,7 @@ class GossipRouter:
             if data is not None:
                 self.relay(channel, envelope.source, data)
             return
-        self.sender = envelope.source
+        self._sender = envelope.source
         if (data := owner.on_gossip(envelope.data, now)) is not None:
             self._choose(channel, None, envelope.source, data)
         elif channel == CHANNEL and self.topology.has_updates:
