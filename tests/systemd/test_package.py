@@ -353,6 +353,7 @@ def test_the_units_sandbox_needs_no_write(hosts: tuple[Machine, Machine], option
         host.shell("systemctl stop weft; umount -l /tmp /var/tmp /var/lib")
 
 
+@pytest.mark.daily
 def test_a_node_outlives_its_files(hosts: tuple[Machine, Machine]) -> None:
     """The files vanish only for the node, as if the next release had another Python."""
     host, other = hosts

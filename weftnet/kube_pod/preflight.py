@@ -19,6 +19,7 @@ from weftnet.api.http_addr import parse_group, parse_http_addrs
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.base.threads import run_in_thread
+from weftnet.base.watchdog import keeping_alive
 from weftnet.cni.install import plugin_directory
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.identity import parse_name
@@ -86,7 +87,7 @@ class Preflight:
         return anyio.run(self._check)
 
     async def _check(self) -> str:
-        async with self._api.session():
+        async with keeping_alive(), self._api.session():
             on_host = await self._check_host()
             in_cluster = await self._check_cluster(may_go=on_host is None)
             hold = on_host or in_cluster
