@@ -34,7 +34,7 @@ _FILTERING: Final = (
     *("bench", "cni", "containers", "control", "doctor", "host", "ipam", "linux", "policy"),
     *("runtimes", "netns/containers", "netns/flow_cache", "netns/host", "netns/ipv6"),
     *("netns/kubernetes", "netns/node", "netns/security", "api", "kube_pod", "migration"),
-    "chaos",
+    *("chaos", "faults"),
 )
 _FAST_PATH: Final = ("bench", "capture", "lab", "native/fast_path", "netns", "router")
 FEATURES: Final = (

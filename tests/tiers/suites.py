@@ -32,7 +32,13 @@ _CORES: Final = len(os.sched_getaffinity(0))
 
 #: Root's tests here start whole nodes, runtimes or labs. The quickest come last, so that no
 #: worker waits long for another at the end.
-SYSTEM_DIRECTORIES: Final = ("tests/bench", "tests/runtimes", "tests/netns", "tests/lab")
+SYSTEM_DIRECTORIES: Final = (
+    "tests/bench",
+    "tests/runtimes",
+    "tests/faults",
+    "tests/netns",
+    "tests/lab",
+)
 #: The tests of the benchmarks, the fuzz seeds, and the tests that need Helm and Prometheus.
 SLOW_DIRECTORIES: Final = ("tests/bench/", "tests/fuzz/", "tests/monitoring/")
 

@@ -1,0 +1,1 @@
+"""Faults of a host, under which its running containers have to keep their network."""

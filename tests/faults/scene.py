@@ -1,0 +1,163 @@
+"""The network on which a fault is staged: two hosts, joined by a token, with a container each."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+import anyio
+import dns.message
+import pytest
+
+from tests.faults.traffic import Traffic
+from tests.waiting import until
+from weftnet.base.readiness import wait_readable
+from weftnet.lab.guest import Guest
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
+
+#: The first host's range, which the other one takes from it.
+RANGE = "10.50.0.0/16"
+#: The time for a ready node to connect to its peer, on a busy machine.
+RECONNECT_S = 10.0
+#: A router that is killed takes the frames in its queues with it.
+_IN_FLIGHT_S = 1.0
+
+
+class Site:
+    """A host with a state directory on a small disk of its own, and a log that is a pipe.
+
+    Its node is launched with ``options`` and ``peers``, below the command ``wrapper``.
+    """
+
+    def __init__(self, lab: Lab, host: Host, patch: pytest.MonkeyPatch) -> None:
+        self.host = host
+        self.options: list[str] = []
+        self.peers: list[str] = []
+        self.wrapper: list[str] = []
+        #: Runs between the stop and the launch of a restart.
+        self.while_stopped: Callable[[], Awaitable[object]] = anyio.lowlevel.checkpoint
+        self.directory = str(Path(host.http_socket).parent)
+        self.disk, self.log = f"{self.directory}/disk", f"{self.directory}/log"
+        self.container = lab.new_guest(host, f"c{host.index}")
+        self.dns_server = ""
+        self._lab = lab
+        usual = host.launch_argv
+        logging = ("sh", "-c", 'exec "$@" 2>"$0"', self.log)
+        patch.setattr(host, "launch_argv", lambda **how: [*logging, *self.wrapper, *usual(**how)])
+
+    async def prepare(self) -> None:
+        await self.sh(f"mkdir {self.disk} && mount -t tmpfs -o size=8m disk {self.disk}")
+        await self.sh(f"mkfifo {self.log}")
+        self.host.sysctl({"net/ipv4/ip_forward": 1})
+        self.log_reader = self.host.spawn("sh", "-c", f"exec cat <>{self.log}")
+
+    async def sh(self, script: str, *, check: bool = True) -> None:
+        await self.host.run("sh", "-c", script, check=check)
+
+    async def launch(self, *once: str) -> None:
+        options = (f"--db-prefix={self.disk}/weft-", *self.options, *once)
+        await self.host.start_weft(*options, peers=self.peers, ready_timeout_s=120)
+
+    async def until_ready(self) -> None:
+        """Wait until control responds, and has a router."""
+
+        async def is_ready() -> bool:
+            with suppress(CommandError):
+                return bool((await self.host.report())["Ready"])
+            return False
+
+        await until(is_ready, f"{self.host.name} is ready")
+
+    async def warnings(self) -> dict[str, str]:
+        """Return the texts of the node's warnings and errors, by their codes."""
+        found = (await self.host.report())["WarningDetails"] or ()
+        return {each["Code"]: each["Text"] for each in found if each["Severity"] != "info"}
+
+    async def new_container(self, name: str) -> Guest:
+        guest = self._lab.new_guest(self.host, name)
+        await guest.attach()
+        return guest
+
+    async def resolve(self, name: str) -> list[str]:
+        """Ask this host's name server for a container, from the host's own container."""
+        query = dns.message.make_query(f"{name}.weave.local", "A")
+        with self.container.call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as client:
+            client.sendto(query.to_wire(), (self.dns_server, 53))
+            with anyio.move_on_after(1):
+                await wait_readable(client.fileno())
+                answer = dns.message.from_wire(client.recv(512)).answer
+                return [record.address for records in answer for record in records]
+        return []
+
+
+class Scene:
+    """The host with the fault, the healthy one, and the traffic between their containers."""
+
+    def __init__(self, faulty: Site, healthy: Site, traffic: Traffic, scratch: Path) -> None:
+        self.faulty, self.healthy, self.traffic, self.scratch = faulty, healthy, traffic, scratch
+        #: The periods in which a router did not run, or had no connection yet.
+        self.outages: list[tuple[float, float]] = []
+
+    @asynccontextmanager
+    async def outage(self) -> AsyncIterator[None]:
+        """Excuse the losses of a block that ends with a ready node, until traffic flows again."""
+        begun = time.monotonic()
+        yield
+        ready = time.monotonic()
+        self.outages.append((begun, min(await self.traffic.until_flowing(), ready + RECONNECT_S)))
+
+    async def restart(self, site: Site | None = None, *, kill: bool = False) -> None:
+        """Stop or kill a node, by default the faulty host's, and launch it again."""
+        site = site or self.faulty
+        async with self.outage():
+            if kill:
+                await site.host.kill_weft()
+            else:
+                assert await site.host.stop_weft() == 0
+            await site.while_stopped()
+            await site.launch()
+
+    def unexcused_losses(self, since: float, before: float) -> list[float]:
+        """List the seconds after ``since`` at which datagrams were lost outside of outages."""
+        return [
+            round(at - since, 2)
+            for at in self.traffic.lost(since, before)
+            if not any(begun - _IN_FLIGHT_S <= at <= ended for begun, ended in self.outages)
+        ]
+
+
+@asynccontextmanager
+async def running_scene(
+    patch: pytest.MonkeyPatch, scratch: Path, *, on_first_host: bool
+) -> AsyncIterator[Scene]:
+    """Build the network, and keep its traffic running."""
+    async with Lab(2, containers=0) as lab:
+        first, second = sites = [Site(lab, host, patch) for host in lab.hosts]
+        for site in sites:
+            await site.prepare()
+        first.options = [f"--ipalloc-range={RANGE}"]
+        try:
+            await first.launch()
+            await second.launch("--join", await first.host.invite())
+            for site in sites:
+                await site.container.attach()
+                (site.dns_server,) = await site.host.expose()
+            await lab.converged()
+            with ExitStack() as held:
+                traffic = Traffic(first.container, second.container, held)
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(traffic.run)
+                    yield Scene(*(sites if on_first_host else sites[::-1]), traffic, scratch)
+                    tasks.cancel_scope.cancel()
+        except Exception as err:
+            for site in sites:
+                site.log_reader.kill(signal.SIGCONT)
+                lines = site.log_reader.stdout().replace("\0", "").splitlines()[-60:]
+                err.add_note("\n  ".join([f"the log of {site.host.name} ends:", *lines]))
+            raise
