@@ -12,10 +12,12 @@ from weftnet.linux.parent import die_with_parent
 die_with_parent()
 pinned_files.Start()
 with importing():
+    from weftnet.base.stderr import queue_stderr
     from weftnet.base.watchdog import log_stacks_on_hang
     from weftnet.router.daemon import main
 
 pinned_files.pin(pinned_files.ROUTER)
 core_dumps.disable()
 log_stacks_on_hang()
+queue_stderr()
 sys.exit(main())

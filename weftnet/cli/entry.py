@@ -8,14 +8,13 @@ import sys
 
 #: The supervisor sets this variable for control, whose options it has parsed already.
 SUPERVISED = "WEFT_SUPERVISED"
+_NODE_COMMANDS = frozenset(("launch", "control", "docker-node", "kube-node", "kube-spare"))
 
 
 def main() -> int:
     """Run this process's command line and return the exit code."""
     try:
-        if {"launch", "control", "docker-node", "kube-node", "kube-spare"}.intersection(
-            sys.argv[1:3]
-        ):
+        if is_node := not _NODE_COMMANDS.isdisjoint(sys.argv[1:3]):
             from weftnet.linux import core_dumps
             from weftnet.linux.parent import die_with_parent
 
@@ -33,6 +32,10 @@ def main() -> int:
             return spare.main()
         from weftnet.base.importing import importing
 
+        if is_node and "--detach" not in sys.argv:
+            from weftnet.base.stderr import queue_stderr
+
+            queue_stderr()
         if os.environ.pop(SUPERVISED, "") and sys.argv[1:2] == ["control"]:
             with importing():
                 from weftnet.cli.errors import reporting_errors

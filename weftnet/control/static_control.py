@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -61,7 +62,8 @@ class StaticControl(Control):
                     "peers send to another port than this router listens on",
                     extra=kv(addr=join_host_port(addr, port), port=options.port),
                 )
-        PasswordRecord(options.db_prefix).save(False)
+        with suppress(ConfigError):  # a record that stays only asks for --no-password again
+            PasswordRecord(options.db_prefix).save(False)
         super().__init__(options, snapshot_of(self._table, ourself))
 
     def parts(self, api: Part) -> list[Part]:
