@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
 import anyio
@@ -123,11 +124,12 @@ class Scene:
             await site.while_stopped()
             await site.launch()
 
-    def unexcused_losses(self, since: float, before: float) -> list[float]:
-        """List the seconds after ``since`` at which datagrams were lost outside of outages."""
+    def unexcused_losses(self, since: float, before: float) -> list[str]:
+        """Describe the datagrams of a period that were lost outside of outages."""
+        offset_s = time.time() - time.monotonic()  # the nodes' logs have the time of day
         return [
-            round(at - since, 2)
-            for at in self.traffic.lost(since, before)
+            f"from {sender} at {datetime.fromtimestamp(at + offset_s, UTC):%T.%f}"
+            for sender, at in self.traffic.lost(since, before)
             if not any(begun - _IN_FLIGHT_S <= at <= ended for begun, ended in self.outages)
         ]
 

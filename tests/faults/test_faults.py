@@ -76,6 +76,7 @@ async def test_running_containers_keep_their_network(fault, monkeypatch, tmp_pat
 
         ended = time.monotonic()
         await scene.traffic.until_flowing()
-        assert scene.unexcused_losses(begun, ended) == []
+        lost = scene.unexcused_losses(begun, ended)
+        assert not lost, f"{len(lost)} datagrams were lost, {lost[0]} to {lost[-1]}"
         for site in (faulty, healthy):
             assert "Traceback" not in site.log_reader.stdout()

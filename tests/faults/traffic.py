@@ -19,6 +19,7 @@ class Traffic:
     """Datagrams in both directions. Only the sender's clock counts, so delays are no loss."""
 
     def __init__(self, one: Container, other: Container, held: ExitStack) -> None:
+        self._senders = one.name, other.name
         self._sockets = []
         for source, target in ((one, other), (other, one)):
             end = held.enter_context(source.call(lambda: socket.socket(type=socket.SOCK_DGRAM)))
@@ -47,7 +48,7 @@ class Traffic:
 
         def is_flowing() -> bool:
             nonlocal first
-            while len(self._arrived) and first + 10 <= max(self._arrived) + 1:
+            while first + 10 <= max(self._arrived, default=0) + 1:
                 if self._arrived.issuperset(range(first, first + 10)):
                     return True
                 first += 1
@@ -56,7 +57,10 @@ class Traffic:
         await until(is_flowing, "datagrams pass in both directions")
         return self._sent_at[first]
 
-    def lost(self, since: float, before: float) -> list[float]:
-        """List when the datagrams of a period were sent that have not arrived."""
-        sent = enumerate(self._sent_at)
-        return [at for number, at in sent if since <= at < before and number not in self._arrived]
+    def lost(self, since: float, before: float) -> list[tuple[str, float]]:
+        """List sender and time of the datagrams of a period that have not arrived."""
+        return [
+            (self._senders[number % 2], at)
+            for number, at in enumerate(self._sent_at)
+            if since <= at < before and number not in self._arrived
+        ]

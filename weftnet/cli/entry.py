@@ -32,7 +32,7 @@ def main() -> int:
             return spare.main()
         from weftnet.base.importing import importing
 
-        if is_node and "--detach" not in sys.argv:
+        if is_node and {"--detach", "-d"}.isdisjoint(sys.argv):
             from weftnet.base.stderr import queue_stderr
 
             queue_stderr()
