@@ -22,8 +22,8 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError
 
-#: The first host's range, which the other one takes from it.
-RANGE = "10.50.0.0/16"
+#: The first host's options, which the other one takes from it.
+RANGE, PORT = "10.50.0.0/16", 7783
 #: The time for a ready node to connect to its peer, on a busy machine.
 RECONNECT_S = 10.0
 #: A router that is killed takes the frames in its queues with it.
@@ -143,7 +143,7 @@ async def running_scene(
         first, second = sites = [Site(lab, host, patch) for host in lab.hosts]
         for site in sites:
             await site.prepare()
-        first.options = [f"--ipalloc-range={RANGE}"]
+        first.options = [f"--ipalloc-range={RANGE}", f"--port={PORT}"]
         try:
             await first.launch()
             await second.launch("--join", await first.host.invite())

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import anyio
 
-from tests.faults.scene import RANGE, Scene
+from tests.faults.scene import PORT, RANGE, Scene
 from tests.waiting import until
 from weftnet.lab import cgroups
 from weftnet.lab.host import Role
@@ -189,6 +189,12 @@ async def nothing(_: Scene) -> Staged:
     yield
 
 
+async def slow_start(scene: Scene) -> Staged:
+    """Keep the node down until about when its peer gives up the old connection."""
+    scene.faulty.while_stopped = partial(anyio.sleep, 7)
+    yield
+
+
 async def nft_fails(scene: Scene) -> Staged:
     """Break nft, as an interrupted upgrade may. The previous run's rules stay in the kernel."""
     nft = shutil.which("nft")
@@ -208,10 +214,11 @@ async def vpn_routes(destinations: str, scene: Scene) -> Staged:
     host.ip("route flush dev tun0")
 
 
-async def range_left_out(scene: Scene) -> Staged:
+async def options_left_out(scene: Scene) -> Staged:
     scene.faulty.options = []
     yield
-    assert (await scene.faulty.host.report())["IPAM"]["Range"] == RANGE
+    report = await scene.faulty.host.report()
+    assert (report["IPAM"]["Range"], report["Router"]["Port"]) == (RANGE, PORT)
 
 
 async def peer_name_gone(scene: Scene) -> Staged:
@@ -296,11 +303,12 @@ FAULTS = (
     Fault("control-stays-down", control_stays_down, restart=kill_control, lacks_control=True),
     Fault("control-hangs", nothing, restart=partial(until_replaced, "control")),
     Fault("router-hangs", nothing, restart=until_router_replaced),
+    Fault("slow-start", slow_start),
     Fault("nft-fails", nft_fails, "packet-filter-failed"),
     Fault("vpn-default-route", partial(vpn_routes, "0.0.0.0/1 128.0.0.0/1")),
     Fault("vpn-wide-route", partial(vpn_routes, "10.0.0.0/8"), "range-inside-route"),
     Fault("vpn-route-in-range", partial(vpn_routes, "10.50.7.0/24"), "range-overlap", daily=False),
-    Fault("range-left-out", range_left_out, on_first_host=True, daily=False),
+    Fault("options-left-out", options_left_out, on_first_host=True, daily=False),
     Fault("peer-name-gone", peer_name_gone),
     Fault("metrics-port-taken", metrics_port_taken, "metrics-port-taken"),
     Fault("clock-behind", clock_behind),

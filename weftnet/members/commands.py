@@ -5,6 +5,7 @@ Source of truth: docs/guides/members.md.
 
 from __future__ import annotations
 
+import json
 import logging
 import re
 import time
@@ -110,6 +111,7 @@ class MemberCommands:
             invitations, secret = service.invitations.with_new(roster, uses, ttl_s, time.time())
             network, stamp = roster.list.network[:NETWORK_LEN], roster.list.stamp
             await service.commit(None, invitations)
+            await run_in_thread(self._store_shared)
         needs_password = roster.keyless is Keyless.PASSWORD
         if root_file and needs_password:
             await self._wait_for_keys(roster)
@@ -117,6 +119,13 @@ class MemberCommands:
         token = Token(roster.key.public, secret, found, uses > 1, network, stamp, own, names)
         ident = token.id.hex()[:TOKEN_SHOWN_LEN]
         return Invite(token.encode(), self._shared, shown, root_file, ident, needs_password)
+
+    def _store_shared(self) -> None:
+        """Store the options that invited hosts take, so that this host keeps them too."""
+        path = self._service.files.shared
+        if self._shared and not path.exists():
+            settings = dict(word.split("=", 1) for word in self._shared)
+            key_files.write(path, json.dumps(settings).encode())
 
     async def join(self, text: str, peers: Sequence[str] = ()) -> Joined:
         """Join by a token; ``peers`` are further ``HOST:PORT`` that may lead to its inviter."""
