@@ -7,6 +7,7 @@ import re
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.host.netns_host import sh
@@ -175,3 +176,14 @@ def test_a_running_node_warns_of_the_routes_that_matter() -> None:
     assert "10.32.0.0/12 by vpn7, not by weave" in diverted.text
     sh(diverted.remedy.split("'")[3])
     assert warnings() == []
+
+
+@in_new_netns
+def test_a_subnet_may_lie_in_a_vpns_route_but_not_on_a_link_of_the_host() -> None:
+    sh(
+        "ip link add va type veth peer name vb; ip link set va up; ip link set vb up;"
+        "ip addr add 172.17.0.1/16 dev va; ip route add 10.0.0.0/8 via 172.17.0.2"
+    )
+    anyio.run(overlap.check_subnet, IPv4Network("10.5.0.0/24"), "weave", ())
+    with pytest.raises(OverlapError, match=re.escape("route to 172.17.0.0/16 by va")):
+        anyio.run(overlap.check_subnet, IPv4Network("172.17.3.0/24"), "weave", ())

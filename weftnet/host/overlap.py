@@ -142,13 +142,19 @@ def check_range(
 
 
 async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network]) -> None:
-    """Refuse the custom subnet of a network if it overlaps with a route, but one by ``bridge``.
+    """Refuse the custom subnet of a network if it conflicts with a route, but one by ``bridge``.
+
+    So does a subnet inside a network on which the host has an address, such as that of docker0.
 
     Raises:
-        OverlapError: it overlaps.
+        OverlapError: it conflicts.
         NetlinkError: netlink failed.
     """
-    if route := find_overlap(subnet, await run_in_thread(third_party_routes, bridge), allowed):
+    for route in await run_in_thread(third_party_routes, bridge):
+        is_on_link = route.source is not None and route.source in route.network
+        conflicts = route.network.overlaps(subnet) if is_on_link else route.conflicts_with(subnet)
+        if not conflicts or is_allowed(route.network, allowed):
+            continue
         by = f" by {route.device}" if route.device else ""
         raise OverlapError(
             f"the subnet {subnet} overlaps this host's route to {route.network}{by}",
