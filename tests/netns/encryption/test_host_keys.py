@@ -70,7 +70,9 @@ async def until_warned(host: Host, text: str) -> None:
 
 
 def has_tls_library(host: Host) -> bool:
-    return b"/cryptography/" in proc_file(host.pids("control")[0], "maps")
+    """Return whether control has loaded the library; files that are only pinned cannot execute."""
+    mappings = proc_file(host.pids("control")[0], "maps").splitlines()
+    return any(b" r-xp " in each and b"/cryptography/" in each for each in mappings)
 
 
 @pytest.mark.smoke
