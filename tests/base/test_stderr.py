@@ -31,6 +31,12 @@ def test_messages_and_a_last_traceback_arrive_in_order():
     assert lines[-1].startswith("ZeroDivisionError")
 
 
+def test_the_last_line_of_a_killed_process_arrives():
+    script = "import os; sys.setswitchinterval(9); logging.error('last'); os.kill(os.getpid(), 9)"
+    with start(script) as process:
+        assert process.communicate(timeout=60)[1].endswith(" last\n")
+
+
 def test_a_stalled_reader_loses_whole_lines_and_learns_how_many():
     with start(FLOOD + "print('done'); input()") as process:
         assert process.stdout.readline() == "done\n"

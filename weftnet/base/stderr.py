@@ -1,8 +1,11 @@
-"""A standard error that never blocks, for the processes of a node.
+"""A standard error that cannot stall its writers, for the processes of a node.
 
 The reader of a node's log may stop: a log driver whose server is down, a terminal after Ctrl-S, a
 hanging disk. So log lines, messages and tracebacks all go into one bounded queue, and a thread
 writes them. Lines that do not fit, or that the disk refuses, are dropped and counted.
+
+While the reader keeps up, a caller waits a moment for its line. So the log has the last lines of a
+process that is killed, and shows an event before the node reports that event to anybody.
 """
 
 from __future__ import annotations
@@ -29,6 +32,9 @@ log = logging.getLogger(__name__)
 QUEUE_BYTES: Final = 1 << 20
 #: A write that has taken this long has stalled. A process that exits does not wait for it.
 _STALL_S: Final = 2.0
+#: The longest wait for one line, and the share of the time that all these waits may take.
+_WAIT_MAX_S: Final = 0.2
+_WAIT_SHARE: Final = 0.05
 
 
 class QueuedWriter(io.RawIOBase):
@@ -43,6 +49,7 @@ class QueuedWriter(io.RawIOBase):
         self._dropped_lines = 0
         self._writing_since_s: float | None = None
         self._error = ""
+        self._may_wait_s, self._waited_at = _WAIT_MAX_S, 0.0
 
     def fileno(self) -> int:
         """Return the descriptor that the queue is written to."""
@@ -53,7 +60,7 @@ class QueuedWriter(io.RawIOBase):
         return True
 
     def write(self, data: ReadableBuffer, /) -> int:
-        """Queue a text, or drop it if the queue is full. Never blocks."""
+        """Queue a text, or drop it if the queue is full."""
         text = bytes(data)
         with self._changed:
             if self._queued_bytes + len(text) > QUEUE_BYTES:
@@ -62,7 +69,17 @@ class QueuedWriter(io.RawIOBase):
                 self._texts.append(text)
                 self._queued_bytes += len(text)
                 self._changed.notify_all()
+                if len(self._texts) == 1:
+                    self._wait_briefly()
         return len(text)
+
+    def _wait_briefly(self) -> None:
+        begun_s = time.monotonic()
+        earned_s = _WAIT_SHARE * (begun_s - self._waited_at)
+        limit_s = min(self._may_wait_s + earned_s, _WAIT_MAX_S)
+        self._changed.wait_for(lambda: not self._texts, limit_s)
+        self._waited_at = time.monotonic()
+        self._may_wait_s = max(limit_s - (self._waited_at - begun_s), 0.0)
 
     def problem(self) -> str:
         """Return why lines are not written; "" if they are."""
