@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 import anyio
+import pytest
 
 from tests.faults.scene import PORT, RANGE, Scene
 from tests.waiting import until
@@ -169,6 +170,8 @@ async def kill_control(scene: Scene) -> None:
         site.container.ip("neigh flush all")
     await scene.traffic.until_flowing()
     assert await scene.healthy.resolve(scene.faulty.container.name)
+    with pytest.raises(CommandError, match="still forwards frames"):
+        await scene.healthy.host.ask_weft("rmpeer", scene.faulty.host.peer_name)
 
 
 async def until_replaced(role: Role, scene: Scene) -> None:

@@ -114,7 +114,7 @@ class MeshControl(Control):
         keeper = self._add_path_keeper()
         found = find_containers(store, options.bridge, self._has_flow_cache, resources)
         stored = NetworkStore(store, options.control_socket.parent / NETWORKS_COPY)
-        self.ipam = self._add_ipam(allocation, found, stored)
+        self.ipam = self._add_ipam(allocation, found, stored, keeper)
         networks = self._add_networks(stored, keeper)
         self.host = self._add_host()
         self._add_range_watch(allocation)
@@ -190,7 +190,11 @@ class MeshControl(Control):
         return keeper
 
     def _add_ipam(
-        self, allocation: IpamSettings | None, found: Recovered, stored: NetworkStore
+        self,
+        allocation: IpamSettings | None,
+        found: Recovered,
+        stored: NetworkStore,
+        keeper: PathKeeper,
     ) -> IpamService | None:
         options, plan, mesh = self.options, self.plan, self.mesh
         if allocation is not None and not options.kubernetes:
@@ -200,7 +204,13 @@ class MeshControl(Control):
             fill_plan(plan, (each.claim.settings for each in stored.own_claims()))
         on_bridge = partial(numbers_on_bridge, options.bridge, plan)
         ipam = make_ipam(
-            allocation, plan, mesh.node, self._store, found.addresses_in_use, on_bridge
+            allocation,
+            plan,
+            mesh.node,
+            self._store,
+            found.addresses_in_use,
+            on_bridge,
+            keeper.forwarding,
         )
         if ipam is None:
             return None

@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address
@@ -116,6 +116,7 @@ class IpamService:
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
         has_recovered: Callable[[], bool] = lambda: False,
+        forwarding: Callable[[], Container[int]] = frozenset,
         rng: random.Random | None = None,
     ) -> None:
         """Load the state from the store.
@@ -126,6 +127,7 @@ class IpamService:
         Without a ``mesh`` no other peer is reachable.
         ``disk_error`` returns the reason why nothing can be recorded now, or None.
         ``has_recovered`` returns whether the disk's last write has succeeded, whoever made it.
+        ``forwarding`` returns the peers whose containers are reached while their control is down.
 
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
@@ -150,6 +152,7 @@ class IpamService:
         self.commits = self.failures = 0
         self._store_error: str | None = None
         self._has_recovered = has_recovered
+        self._forwarding = forwarding
         self._disk_error = disk_error
         #: The ranges that this peer owns, at the start and after every change of them.
         self.ranges_changed = Signal[[list[Range]]]()
@@ -422,7 +425,8 @@ class IpamService:
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
         """Take a dead peer's ranges; return how many addresses. Raises TakeOverRefusedError."""
-        value = await self._submit(partial(self.allocator.take_over, force=force), peer)
+        request = partial(self.allocator.take_over, force=force, forwarding=self._forwarding())
+        value = await self._submit(request, peer)
         if not isinstance(value, int):
             raise AssertionError("take_over returns a number")
         self.peer_removed.emit(peer)
@@ -649,6 +653,7 @@ def make_ipam(
     state: StateStore,
     in_use: Callable[[AddressMapping], Iterable[Allocation]],
     on_bridge: Callable[[Range], Iterable[Allocation]],
+    forwarding: Callable[[], Container[int]],
 ) -> IpamService | None:
     """Restore a node's :class:`IpamService` from its state file; None without a range."""
     if settings is None:
@@ -668,4 +673,5 @@ def make_ipam(
         mesh=mesh,
         disk_error=state.stall_reason,
         has_recovered=lambda: not state.write_error,
+        forwarding=forwarding,
     )

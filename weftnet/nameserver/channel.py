@@ -165,7 +165,7 @@ class NameChannel:
     @property
     def is_settled(self) -> bool:
         """False while :meth:`topology_changed` has to be called again, in a few seconds."""
-        return not self._departures.leaving
+        return not (self._departures.leaving or self._early)
 
     def fell_silent(self, peer: PeerName) -> None:
         """Record that a router has timed out, so that its names expire without delay."""
@@ -173,6 +173,12 @@ class NameChannel:
 
     def topology_changed(self) -> None:
         """Drop the names of routers that have left, and merge those of new ones."""
+        now = self.now()
+        self._early = {one: kept for one, kept in self._early.items() if kept[0] >= now}
+        for origin in [each for each in self._early if self._is_peer(each) or self._forwards(each)]:
+            _, entries = self._early.pop(origin)
+            self._to_relay.update(self._merge(entries.items()).all)
+            self._wake()
         departed = {origin for origin in self.table.origins() if not self._is_peer(origin)}
         gone = self._departures.expired(
             departed, lambda origin: self.has_path(PeerName.from_int(origin)), self._clock()
@@ -181,10 +187,12 @@ class NameChannel:
             self.table.forget(gone)
             self._merged.clear()
             self._encoded.clear()
-        for origin in [each for each in self._early if self._is_peer(each)]:
-            _, entries = self._early.pop(origin)
-            self._to_relay.update(self._merge(entries.items()).all)
-            self._wake()
+
+    def _forwards(self, origin: int) -> bool:
+        """Return whether frames reach a router that is missing from the topology."""
+        if not 0 <= origin < 1 << 48:
+            return False
+        return (name := PeerName.from_int(origin)) not in self._peers and self.has_path(name)
 
     def _is_peer(self, origin: int) -> bool:
         return 0 <= origin < 1 << 48 and self._peers.get(PeerName.from_int(origin)) is not None

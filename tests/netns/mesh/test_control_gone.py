@@ -103,6 +103,7 @@ async def test_frames_and_names_last_without_control_until_a_revocation(monkeypa
                 await anyio.sleep(RETENTION_S + 4)
                 assert await resolves_and_reaches(target, source)
                 assert await resolves_and_reaches(first, target)
+                assert await knows_name(admin), "a neighbour has passed it to the new control"
                 with pytest.raises(CommandError, match=rf"confirmed by {third.peer_name}\(h3\);"):
                     await admin.ask_weft("revoke", "h4")
                 assert await is_shut_out(first, target)

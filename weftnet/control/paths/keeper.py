@@ -56,6 +56,11 @@ def make_grant(
     return PathGrant(salt, proof, peer_key=peer_key)
 
 
+def _names(listed: bytes) -> list[bytes]:
+    """Split the field ``retained`` of a peer's record."""
+    return [listed[at : at + NAME_LEN] for at in range(0, len(listed), NAME_LEN)]
+
+
 @dataclass(slots=True)
 class _Path:
     """A path as the router has reported it. ``has_password`` is None if that cannot be known."""
@@ -105,6 +110,11 @@ class PathKeeper:
         if peer.octets in self._behind or peer.octets in self._held:
             return True
         return (path := self._paths.get(peer)) is not None and path.report.usable
+
+    def forwarding(self) -> frozenset[int]:
+        """Return the numbers of the peers that go on forwarding while their control is down."""
+        own = self._mesh.own_info()
+        return frozenset(map(int.from_bytes, (*self._held, *_names(own.retained if own else b""))))
 
     def router_linked(self) -> None:
         """Forget all paths, since a router reports them anew on each link."""
@@ -163,10 +173,8 @@ class PathKeeper:
         self._announce(ended, now)
         if self._has_new_records:
             self._has_new_records = False
-            lists = filter(None, (each.retained for each in self._mesh.peer_infos().values()))
-            self._held = frozenset(
-                each[at : at + NAME_LEN] for each in lists for at in range(0, len(each), NAME_LEN)
-            )
+            records = self._mesh.peer_infos().values()
+            self._held = frozenset(name for each in records for name in _names(each.retained))
         verdicts = PathVerdicts(frozenset(kept), ended, self._held)
         if kept or ended or verdicts != self._sent:
             self._to_router(verdicts)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
@@ -239,15 +239,23 @@ class Allocator:
         if not self._lifecycle.cancel(request):
             self._requests.cancel(request, now)
 
-    def take_over(self, request: int, peer: str, now: float, *, force: bool = False) -> None:
+    def take_over(
+        self,
+        request: int,
+        peer: str,
+        now: float,
+        *,
+        force: bool = False,
+        forwarding: Container[int] = (),
+    ) -> None:
         """Take over a dead peer's ranges (``rmpeer``); respond with the number of addresses gained.
 
         The result is 0 if no such peer owns addresses. Reachable peers are queried for their rings
         first, which takes a few seconds if one of them does not respond. ``peer`` is a name or
-        nickname. The result is TakeOverRefusedError for a reachable peer, unless ``force`` is set,
-        and for a nickname that several peers have.
+        nickname. The result is TakeOverRefusedError for a peer that is reachable or ``forwarding``
+        without its control, unless ``force`` is set, and for a nickname that several peers have.
         """
-        self._lifecycle.take_over(request, peer, now, force=force)
+        self._lifecycle.take_over(request, peer, now, force=force, forwarding=forwarding)
 
     def shutdown(self, request: int, now: float, *, persistent: bool = False) -> None:
         """Hand our ranges to another peer, then respond with None; cancel all other requests.

@@ -13,7 +13,7 @@ Source of truth: docs/protocol/addresses.md#life-of-a-node.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Container
 from typing import Final
 
 import msgspec
@@ -107,7 +107,9 @@ class Lifecycle:
 
     # --- peers -----------------------------------------------------------------------------------
 
-    def take_over(self, request: int, text: str, now: float, *, force: bool) -> None:
+    def take_over(
+        self, request: int, text: str, now: float, *, force: bool, forwarding: Container[int] = ()
+    ) -> None:
         """Take over a dead peer's ranges, once the reachable peers have sent their rings."""
         context = self._context
         peer = self._named(request, text)
@@ -115,6 +117,13 @@ class Lifecycle:
             return
         if context.stopped:
             context.out.fail(request, _left())
+            return
+        if peer in forwarding and not force:
+            refusal = (
+                f"peer {text} still forwards frames, although its control is down: its addresses "
+                "are in use; restart or stop its node first"
+            )
+            context.out.fail(request, TakeOverRefusedError(refusal))
             return
         if context.peers.reachable(peer) and not force:
             one = _TakeOver(text, force, now + DEPARTURE_S, set(), departing=peer)
