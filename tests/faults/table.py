@@ -140,13 +140,18 @@ async def no_process_ids(scene: Scene) -> Staged:
     limit.write_text("max")
 
 
+def _first_free_descriptor(pid: int) -> int:
+    used = {int(each.name) for each in Path(f"/proc/{pid}/fd").iterdir()}
+    return min(set(range(len(used) + 1)) - used)
+
+
 async def no_open_files(scene: Scene) -> Staged:
-    """Let control and router open no file, and change routes, links and rules meanwhile."""
+    """Leave control and router no free descriptor, and change routes, links and rules meanwhile."""
     host = scene.faulty.host
     pids = [*host.pids("control"), *host.pids("router")]
     for pid in pids:
         _, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
-        resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, hard))
+        resource.prlimit(pid, resource.RLIMIT_NOFILE, (_first_free_descriptor(pid), hard))
     host.ip(f"route add 198.51.100.0/24 dev {host.uplink}", "link add other type veth")
     await scene.faulty.sh("nft add table ip other")
     await anyio.sleep(5)
