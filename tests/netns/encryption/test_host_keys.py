@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import signal
 import sys
 import textwrap
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ import pytest
 from tests.netns.encryption.test_eavesdrop import PAYLOAD_BYTES, occurrences, secrets, transfer
 from tests.netns.encryption.test_renewal import until_counted
 from tests.netns.mesh.routes import drop, until_route
+from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, Pinging, counters, http_get, netns, proc_file
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
@@ -225,15 +225,15 @@ async def test_a_revoked_host_that_ignores_the_record_loses_every_path(trusted):
             assert await reached_by(source, others) == [True] * 3
 
             # its router goes on sending with the keys that it has
-            lost.kill_control(signal.SIGSTOP)
-            assert await admin.ask_weft("revoke", "h4") == f"{lost.peer_name}(h4) is revoked\n"
-            assert await reached_by(source, others) == [False] * 3
+            with stopped(lost, "control"):
+                revoked = await admin.ask_weft("revoke", "h4")
+                assert revoked == f"{lost.peer_name}(h4) is revoked\n"
+                assert await reached_by(source, others) == [False] * 3
 
-            standby = await by_path.stand_by(*options, peers=[])
-            await by_path.hand_over(standby)
-            await admin.kill_weft()
-            await admin.start_weft(*options, peers=[])
-            lost.kill_control(signal.SIGCONT)
+                standby = await by_path.stand_by(*options, peers=[])
+                await by_path.hand_over(standby)
+                await admin.kill_weft()
+                await admin.start_weft(*options, peers=[])
             await until_warned(lost, "this host is revoked")
             await until_warned(admin, f"the key of {lost.peer_name}(h4) is revoked")
             assert await reached_by(source, others) == [False] * 3
@@ -244,9 +244,8 @@ async def test_a_revoked_host_that_ignores_the_record_loses_every_path(trusted):
             await lost.run(*argv, env=weft_environment())
             await lab.wait_connected()
 
-        relayed.kill_control(signal.SIGSTOP)
-        unconfirmed = await weft(admin, "revoke", lost.peer_name)
-        relayed.kill_control(signal.SIGCONT)
+        with stopped(relayed, "control"):
+            unconfirmed = await weft(admin, "revoke", lost.peer_name)
         assert unconfirmed.returncode == 1
         assert f"not confirmed by {relayed.peer_name}(h3);" in unconfirmed.stderr
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import itertools
 import os
-import signal
 import socket
 import struct
+from contextlib import ExitStack
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 
 from tests.netns.flow_cache.flows import VXLAN_PORT, Plan
 from tests.netns.flow_cache.network import HOSTS, PLANS, Network, flush_conntrack
+from tests.netns.stopping import killed, stopped
 from weftnet.base.ip import Family
 from weftnet.lab.vlan import load_program
 from weftnet.linux.netlink import attribute
@@ -163,34 +163,25 @@ class Move(Change):
 
 
 @dataclass(frozen=True)
-class KillRouter(Change):
-    """``kill -9`` of a host's router. Its supervisor is stopped, so no other one starts."""
-
-    host: str
-    _supervisors: dict[Network, int] = field(default_factory=dict)
-
-    def apply(self, network: Network) -> None:
-        host = network.hosts[self.host]
-        status = Path(f"/proc/{host.pids('router')[0]}/stat").read_text()
-        self._supervisors[network] = int(status.rpartition(")")[2].split()[1])
-        os.kill(self._supervisors[network], signal.SIGSTOP)
-        host.kill_router()
-
-    def undo(self, network: Network) -> None:
-        os.kill(self._supervisors.pop(network), signal.SIGCONT)
-
-
-@dataclass(frozen=True)
 class PauseRouter(Change):
     """SIGSTOP for a host's router, so that its programs go on whatever else changes."""
 
     host: str
+    _faults: dict[Network, ExitStack] = field(default_factory=dict)
+    _fault = staticmethod(stopped)
 
     def apply(self, network: Network) -> None:
-        network.hosts[self.host].kill_router(signal.SIGSTOP)
+        stack = self._faults[network] = ExitStack()
+        stack.enter_context(self._fault(network.hosts[self.host], "router"))
 
     def undo(self, network: Network) -> None:
-        network.hosts[self.host].kill_router(signal.SIGCONT)
+        self._faults.pop(network).close()
+
+
+class KillRouter(PauseRouter):
+    """``kill -9`` of a host's router. No other one starts until the change is undone."""
+
+    _fault = staticmethod(killed)
 
 
 @dataclass(frozen=True)

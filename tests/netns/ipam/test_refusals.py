@@ -23,10 +23,12 @@ from tests.netns.addresses import (
     until_refused,
     until_up,
 )
+from tests.netns.stopping import killed
 from tests.netns.support import Pinging, netns
 from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
+from weftnet.router.held_routes import RETENTION_S
 
 pytestmark = netns()
 
@@ -171,10 +173,7 @@ async def _fill(host: Host, kept: dict[str, str]) -> str:
 
 @pytest.mark.daily
 async def test_a_disk_that_has_become_read_only() -> None:
-    """A restarted control process reports the error, and local traffic goes on.
-
-    Traffic with other hosts stops, because a node without control is not in the mesh.
-    """
+    """Control restarts with a warning, all traffic goes on, and only allocations wait."""
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/16", *seeds(lab.hosts))
@@ -186,15 +185,17 @@ async def test_a_disk_that_has_become_read_only() -> None:
         await near.attach()
         await until_all_reach([*guests, near])
         routers = first.pids("router")
-        async with Pinging(guests[0], near) as ping:
-            first.kill_control()
-            remount = partial(_remounted, first, directory)
-            await until(remount, "nobody writes there")
-            said = partial(_has_said, first, "weft: --db-prefix: ", "Read-only file system")
-            await until(said, "the reason")
-            await first.run("mount", "-o", "remount,rw", directory)
+        async with Pinging(guests[0], near) as local, Pinging(*guests) as remote:
+            with killed(first, "control"):
+                await until(partial(_remounted, first, directory), "nobody writes there")
             await until_up(first)
-        assert ping.missing == []
+            await until(partial(_cannot_write, first), "the node warns")
+            assert "Read-only file system" in await status(first)
+            assert (await ask(first, "POST", "/ip/refused")).status_code == 503
+            await first.run("mount", "-o", "remount,rw", directory)
+            await until(partial(_cannot_write, first, wanted=False), "the warning ends")
+        assert local.missing == []
+        assert remote.longest_gap_s < RETENTION_S / 4
         assert first.pids("router") == routers
         await until_all_reach([*guests, near])
         assert await allocate(first, guests[0].name) == f"{guests[0].ipv4}/16"
@@ -209,10 +210,8 @@ async def _remounted(host: Host, directory: str) -> bool:
     return done.returncode == 0
 
 
-def _has_said(host: Host, *texts: str) -> bool:
-    assert host.weft is not None
-    lines = host.weft.stderr().splitlines()
-    return any(all(text in line for text in texts) for line in lines)
+async def _cannot_write(host: Host, *, wanted: bool = True) -> bool:
+    return ("[state-not-writable]" in await status(host)) == wanted
 
 
 async def test_a_read_only_directory_ends_the_start() -> None:

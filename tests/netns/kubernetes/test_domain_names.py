@@ -22,6 +22,7 @@ import pytest
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, SLICES, SYSTEM_SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
+from tests.netns.stopping import stopped
 from tests.netns.support import http_get, netns
 from tests.policy.domains.packets import framed, response
 from tests.releases import WITHOUT_RENEWAL, built
@@ -345,13 +346,9 @@ async def _check_outages(scene: Scene, web: Pod) -> None:
     kept = scene.stack.enter_context(open_socket(web, socket.SOCK_STREAM))
     kept.settimeout(5)
     kept.connect((SERVICE, 53))
-    (control,) = host.pids("control")
-    os.kill(control, signal.SIGSTOP)
-    try:
+    with stopped(host, "control", then=signal.SIGKILL):
         assert not scene.resolves(web, "8.a.example")
         assert scene.resolves(web, "8.b.example", 5)
-    finally:
-        os.kill(control, signal.SIGKILL)
 
     def learns_again() -> bool:
         assert scene.reaches(web, "7.a.example")

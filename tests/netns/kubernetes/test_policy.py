@@ -20,6 +20,7 @@ from tests.cni.calls.runtime import Pod
 from tests.netns import firewalld
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.workloads import Shop, open_shop, reaches
+from tests.netns.stopping import stopped
 from tests.netns.support import http_get, netns
 from tests.releases import WITHOUT_RENEWAL, built
 from tests.waiting import until
@@ -64,9 +65,7 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
         await until(lambda: freed not in second.call(flow_addresses), "it is withdrawn")
 
         # the other node hangs, which delays no pod
-        (control,) = second.pids("control")
-        os.kill(control, signal.SIGSTOP)
-        try:
+        with stopped(second, "control", then=signal.SIGKILL):
             heir = shop.start(first, "heir", "other", shop.addresses["job"])
             assert shop.addresses["heir"] == shop.addresses["job"]
             assert freed not in first.call(flow_addresses)
@@ -75,8 +74,6 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
             client = shop.start(first, "web-0", "web")
             assert first.weft is not None
             assert "not confirmed" not in first.weft.stderr()
-        finally:
-            os.kill(control, signal.SIGKILL)
         # its successor has missed the announcement, and the API never tells the address
         await until(lambda: reaches(client, address), "the neighbour tells its pods")
         assert not reaches(heir, address)
@@ -112,17 +109,15 @@ async def test_a_deny_rule_holds_on_slow_nodes_of_any_release_and_spares_other_h
 
         shop.policy("open", podSelector={}, ingress=[{}])
         await until(partial(answers, second, old.name), "all but pods are allowed")
-        slow = [pid for host in (second, old) for pid in host.pids("control")]
-        for pid in slow:
-            os.kill(pid, signal.SIGSTOP)
-        late = threading.Timer(CONFIRM_S / 3, os.kill, (slow[1], signal.SIGCONT))
-        late.start()
-        try:
-            client = shop.start(first, "client", "web")
-            assert not any(reaches(client, shop.addresses[each.name]) for each in (old, second))
-        finally:
-            late.join()
-            os.kill(slow[0], signal.SIGCONT)
+        with stopped(second, "control"), stopped(old, "control"):
+            late = threading.Timer(CONFIRM_S / 3, old.kill_control, (signal.SIGCONT,))
+            late.start()
+            try:
+                client = shop.start(first, "client", "web")
+                for each in (old, second):
+                    assert not reaches(client, shop.addresses[each.name])
+            finally:
+                late.join()
         assert not any("not confirmed" in each.weft.stderr() for each in (first, second, old))
 
         await outside.start_weft("--ipalloc-init", "observer", attach=False, peers=[first.address])

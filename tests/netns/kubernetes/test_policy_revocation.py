@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import select
-import signal
 import socket
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,6 +13,7 @@ import pytest
 from tests.cluster.server import PODS
 from tests.cni.calls.runtime import Pod
 from tests.netns.kubernetes.workloads import open_shop
+from tests.netns.stopping import stopped
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -88,12 +88,11 @@ async def test_connections_end_with_their_right(tmp_path: Path) -> None:
             await cluster.kill(second)
             # file and API lack the address of web-2, and its node is slow to announce it
             (second.run_path / snapshot.FILE).unlink()
-            first.kill_control(signal.SIGSTOP)
-            shop.report("web-1")
-            relabel("web-1")
-            cluster.start(second, **_ENDING)
-            await ended(late[1:])
-            first.kill_control(signal.SIGCONT)
+            with stopped(first, "control"):
+                shop.report("web-1")
+                relabel("web-1")
+                cluster.start(second, **_ENDING)
+                await ended(late[1:])
             await second.wait_established(1)
             for sender, receiver in (kept, reversed(kept)):
                 sender.send(b"data")

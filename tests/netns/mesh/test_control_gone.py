@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import signal
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
 
 import anyio
 import pytest
 
 from tests.netns.mesh.routes import until_route
-from tests.netns.support import PASSWORD, Pinging, http_get, netns, proc_file
+from tests.netns.stopping import killed
+from tests.netns.support import PASSWORD, Pinging, http_get, netns
 from tests.waiting import until
 from weftnet.base import timer_scale
 from weftnet.lab.container import Container
@@ -58,19 +55,6 @@ async def test_control_killed(password: str | None) -> None:
         assert [each.pids("router") for each in lab.hosts] == routers
 
 
-@contextmanager
-def without_control(host: Host) -> Iterator[None]:
-    """Kill a host's control, and keep its supervisor from starting another during the block."""
-    (control,) = host.pids("control")
-    supervisor = int(proc_file(control, "stat").rpartition(b")")[2].split()[1])
-    os.kill(supervisor, signal.SIGSTOP)
-    try:
-        host.kill_control()
-        yield
-    finally:
-        os.kill(supervisor, signal.SIGCONT)
-
-
 async def resolves_and_reaches(source: Container, target: Container) -> bool:
     for each in (source, target):
         each.ip(f"neigh flush dev {each.interface}")
@@ -93,12 +77,12 @@ async def test_frames_and_names_last_without_control_until_a_revocation(monkeypa
 
         await until(partial(knows_name, distant), "the name has spread")
         await until_route(third, last, "connection")
-        with without_control(last):
+        with killed(last, "control"):
             await anyio.sleep(RETENTION_S + 2)
             assert await resolves_and_reaches(source, target)
             assert await knows_name(distant)
             assert await knows_name(admin)
-            with without_control(third):
+            with killed(third, "control"):
                 admin.kill_control()
                 await anyio.sleep(RETENTION_S + 4)
                 assert await resolves_and_reaches(target, source)
@@ -123,7 +107,7 @@ async def test_a_retained_connection_outlasts_a_handover_but_not_its_peer() -> N
         one, other = lab.hosts
         source, target = lab.containers
         await other.ask_weft("dns-add", target.ipv4, "-h", "far.weave.local")
-        with without_control(other):
+        with killed(other, "control"):
             await one.hand_over(await one.stand_by(peers=[]))
             await anyio.sleep(RETENTION_S + 2)
             assert await resolves_and_reaches(source, target)

@@ -7,13 +7,12 @@ docs/protocol/sleeve.md#sending-frames; docs/internals/testing.md#weave-nets-smo
 
 from __future__ import annotations
 
-import os
-import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, TIMER_SCALE, TcpFlow, netns, send
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -124,10 +123,7 @@ async def test_a_silent_neighbour_is_given_up() -> None:
     async with Lab(2) as lab:
         await lab.start_weft(mesh=True)
         first, second = lab.hosts
-        (supervisor,) = second.pids("launch")
-        os.kill(supervisor, signal.SIGSTOP)  # or it would replace the router
-        second.kill_router(signal.SIGSTOP)
-        try:
+        with stopped(second, "router"):
 
             async def warned() -> bool:
                 return 'degraded="no heartbeat for' in await first.weft_status("connections")
@@ -140,7 +136,4 @@ async def test_a_silent_neighbour_is_given_up() -> None:
 
             waited = await until(ended, "the connection is ended", poll_s=0.5)
             assert waited < 35 * TIMER_SCALE + 10
-        finally:
-            second.kill_router(signal.SIGCONT)
-            os.kill(supervisor, signal.SIGCONT)
         await lab.wait_connected()

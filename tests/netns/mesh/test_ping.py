@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from urllib.parse import urlencode
@@ -14,6 +13,7 @@ import pytest
 
 from tests.netns.containers.names import new_container
 from tests.netns.mesh.routes import drop, until_route
+from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, http_get, netns
 from tests.releases import OLD_ROUTER, built
 from tests.waiting import until
@@ -131,12 +131,9 @@ async def test_the_sleeve_does_not_vouch_for_vxlan(shared):
 
 async def test_a_router_that_hangs(shared):
     h1, h2 = shared.hosts
-    h2.kill_router(signal.SIGSTOP)
-    try:
+    with stopped(h2, "router"):
         assert (await cause_of(h1, "h2"))["Code"] == "peer-router-down"
         assert (await cause_of(h2, "h1"))["Code"] == "router-down"
-    finally:
-        h2.kill_router(signal.SIGCONT)
 
 
 async def test_an_old_relay_with_a_narrow_return_path_and_a_wrong_password():

@@ -5,8 +5,6 @@ tests/kernel has the same for ESP.
 
 from __future__ import annotations
 
-import os
-import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -16,6 +14,7 @@ import pytest
 
 from tests.netns.mesh.routes import drop, until_route
 from tests.netns.mesh.uplinks import Uplinks
+from tests.netns.stopping import stopped
 from tests.netns.support import PASSWORD, Pinging, netns
 from tests.releases import RELEASES, built
 from tests.waiting import until
@@ -167,13 +166,9 @@ async def test_a_direct_path_follows(family: Family, password: str | None) -> No
 async def test_the_router_follows_without_control() -> None:
     async with pair("vxlan", V4, "dialer") as (mover, peer, uplinks):
         await until_at(peer, mover.address, "fastdp")
-        (control,) = mover.pids("control")
-        os.kill(control, signal.SIGSTOP)
-        try:
+        with stopped(mover, "control"):
             async with short_gap(mover, peer):
                 uplinks.add_route("eth1")
-        finally:
-            os.kill(control, signal.SIGCONT)
 
 
 @pytest.mark.usefixtures("short_timers")

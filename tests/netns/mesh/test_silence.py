@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import signal
 import time
 
 import anyio
 import pytest
 
 from tests.netns.mesh.routes import drop
+from tests.netns.stopping import stopped
 from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -69,12 +69,11 @@ async def test_a_hung_relay_is_avoided_and_keeps_its_fast_path() -> None:
         one, _, three, _ = lab.hosts
         via = (await one.path_to(three))["Via"]
         relay = next(host for host in lab.hosts if host.peer_name == via)
-        relay.kill_router(signal.SIGSTOP)
-        with traffic_of(one, three) as traffic:
-            await arrives(traffic)
-        assert max(each.gap_s for each in traffic.flows()) < FAILOVER_S
-        assert (await one.containers[0].ping(relay.containers[0])).ok
-        relay.kill_router(signal.SIGCONT)
+        with stopped(relay, "router"):
+            with traffic_of(one, three) as traffic:
+                await arrives(traffic)
+            assert max(each.gap_s for each in traffic.flows()) < FAILOVER_S
+            assert (await one.containers[0].ping(relay.containers[0])).ok
         await lab.converged(overlay="fastdp")
 
 
