@@ -89,7 +89,7 @@ class ControlState:
         if self._paths is not None:
             self._paths.judge(verdicts)
         retention = self._table.retention
-        ended = retention.lasting & verdicts.ended.keys()
+        ended = retention.persistent & verdicts.ended.keys()
         for name in ended:
             extra = kv(peer=PeerName(name), reason=verdicts.ended[name])
             log.info("retained connection ends", extra=extra)
@@ -140,10 +140,10 @@ class ControlState:
         self._report_retained(repeat=False)
 
     def _report_retained(self, *, repeat: bool) -> None:
-        """Report the changes of the lasting connections to control; with ``repeat`` all of them."""
+        """Report the changed persistent connections to control; with ``repeat`` all of them."""
         table, before = self._table, self._reported
         self._reported = {}
-        for name, peers in table.behind_lasting().items():
+        for name, peers in table.behind_persistent().items():
             if (sleeve := self._connections.get(name)) is None:
                 continue
             report = self._reported[name] = PathAddress(

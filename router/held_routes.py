@@ -98,7 +98,7 @@ class HeldRoutes:
         self._returned_at: dict[bytes, float] = {}
         self._direct_at: dict[bytes, float] = {}
         #: The peers whose held routes and floods did not age at the last call.
-        self._lasting: AbstractSet[bytes] = frozenset()
+        self._persistent: AbstractSet[bytes] = frozenset()
         self._trees: tuple[BroadcastRoute, ...] = ()
         #: The parent of that time, by source and previous next hop; the oldest first.
         self._branches: dict[tuple[bytes, bytes], _Held] = {}
@@ -110,13 +110,13 @@ class HeldRoutes:
         preferred: AbstractSet[bytes],
         now: float,
         relayed: AbstractSet[bytes] = frozenset(),
-        lasting: AbstractSet[bytes] = frozenset(),
+        persistent: AbstractSet[bytes] = frozenset(),
     ) -> RoutingState:
         """Return ``state`` with the held routes and their peers.
 
         ``retained`` are the neighbours whose connection was aborted lately. The ``preferred`` ones
         are reached directly even if control has a detour. The ``relayed`` ones were not reached
-        directly before, as when UDP is blocked, and keep their last route. The ``lasting``
+        directly before, as when UDP is blocked, and keep their last route. The ``persistent``
         peers forward without their control, so routes to them and through them do not age.
         """
         self._now, self.deadline = now, math.inf
@@ -124,7 +124,7 @@ class HeldRoutes:
         if state.broadcast is not self._trees:
             self._note_trees(state.broadcast, usable, retained)
         self._note_routes({route.dst: route.via for route in state.unicast})
-        self._stop_ageing(lasting)
+        self._stop_ageing(persistent)
         self._lost = self._unexpired_losses(usable)
         via = {dst: held.neighbour for dst, held in self._lost.items()}
         via |= {name: name for name in retained if name not in relayed or name not in via}
@@ -145,11 +145,11 @@ class HeldRoutes:
         self.deadline = min(self.deadline, until)
         return True
 
-    def _stop_ageing(self, lasting: AbstractSet[bytes]) -> None:
-        """Renew what is held for lasting peers, and for those that lasted until now."""
-        before, lost = self._lasting, self._lost.items()
-        self._lasting = lasting | {dst for dst, held in lost if held.neighbour in lasting}
-        if not (renewed := before | self._lasting):
+    def _stop_ageing(self, persistent: AbstractSet[bytes]) -> None:
+        """Renew what is held for persistent peers, and for those that were persistent until now."""
+        before, lost = self._persistent, self._lost.items()
+        self._persistent = persistent | {dst for dst, held in lost if held.neighbour in persistent}
+        if not (renewed := before | self._persistent):
             return
         for dst in renewed & self._lost.keys():
             self._lost[dst] = self._lost[dst]._replace(renewed_at=self._now)
@@ -180,7 +180,8 @@ class HeldRoutes:
             for dst, held in self._lost.items()
             if held.neighbour in usable
             and (
-                dst in self._lasting or self._lasts(max(held.since, held.renewed_at) + RETENTION_S)
+                dst in self._persistent
+                or self._lasts(max(held.since, held.renewed_at) + RETENTION_S)
             )
         }
 
@@ -244,7 +245,7 @@ class HeldRoutes:
         for (src, hop), held in list(self._branches.items()):
             unrouted = [end for end in (src, hop) if end != state.name and end not in self._wanted]
             until = held.since + RETENTION_S
-            if src in self._lasting or hop in self._lasting:
+            if src in self._persistent or hop in self._persistent:
                 until = math.inf  # a router without control keeps to its old tree
             elif not unrouted:
                 returns = (self._returned_at.get(end, -math.inf) for end in (src, hop))

@@ -131,7 +131,7 @@ class PeerTable:
 
     @property
     def _retains(self) -> bool:
-        return self.deadline is not None or bool(self.retention.lasting or self.retention.held)
+        return self.deadline is not None or bool(self.retention.persistent or self.retention.held)
 
     @property
     def applied(self) -> RoutingState:
@@ -173,9 +173,9 @@ class PeerTable:
         """Return whether control names a peer."""
         return name in self._desired.known
 
-    def behind_lasting(self) -> dict[bytes, tuple[bytes, ...]]:
-        """Return each lasting neighbour, with the peers outside the topology that it leads to."""
-        behind: dict[bytes, list[bytes]] = {name: [] for name in self.retention.lasting}
+    def behind_persistent(self) -> dict[bytes, tuple[bytes, ...]]:
+        """Return the peers outside the topology that each persistent connection leads to."""
+        behind: dict[bytes, list[bytes]] = {name: [] for name in self.retention.persistent}
         for route in self._applied.unicast if behind else ():
             if route.via in behind and not self.is_in_topology(route.dst):
                 behind[route.via].append(route.dst)

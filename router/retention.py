@@ -5,7 +5,7 @@ Frames also need a connection that the mesh has closed as a surplus or a duplica
 have moved. Such a connection is retained for RETENTION_S, or until a new one takes its place, and
 :mod:`weftnet.router.held_routes` keeps routes over it. One that is closed for a fault ends at once.
 
-If the neighbour answers echo requests at the end of that time, the connection lasts: until a new
+If the neighbour answers echo requests at the end of that time, the connection persists: until a new
 one takes its place, its heartbeats time out, or control ends it
 (:mod:`weftnet.control.paths.keeper`).
 
@@ -48,7 +48,7 @@ class _Retained(msgspec.Struct):
     was_relayed: bool
     until: float
     #: The connection goes on beyond RETENTION_S if its echoes are answered.
-    may_last: bool
+    may_persist: bool
     replaced_at: float | None = None
 
     @property
@@ -76,9 +76,9 @@ class Retention:
         return any(self._applied_at < each.since + RETENTION_S for each in self._retained.values())
 
     @property
-    def lasting(self) -> set[bytes]:
-        """The neighbours whose retained connection lasts while its echoes are answered."""
-        return {name for name, each in self._retained.items() if each.may_last}
+    def persistent(self) -> set[bytes]:
+        """The neighbours whose retained connection persists while its echoes are answered."""
+        return {name for name, each in self._retained.items() if each.may_persist}
 
     @property
     def deadline(self) -> float:
@@ -108,13 +108,13 @@ class Retention:
                     was_direct,
                     not was_direct,
                     until=now + RETENTION_S,
-                    may_last=connection.echoes and connection.grant is not None,
+                    may_persist=connection.echoes and connection.grant is not None,
                 )
 
     def limit(self, name: bytes) -> None:
-        """End a lasting connection RETENTION_S after its loss, or at once if that has passed."""
-        if (retained := self._retained.get(name)) is not None and retained.may_last:
-            retained.may_last, retained.until = False, retained.since + RETENTION_S
+        """End a persistent connection RETENTION_S after its loss, or at once if that has passed."""
+        if (retained := self._retained.get(name)) is not None and retained.may_persist:
+            retained.may_persist, retained.until = False, retained.since + RETENTION_S
 
     def drop(self, name: bytes) -> None:
         """Stop retaining a neighbour's connection, because its new connection was closed."""
@@ -134,7 +134,7 @@ class Retention:
         """Return control's desired state, with the retained connections and held routes added."""
         self._applied_at = now
         for name, each in self._retained.items():
-            if each.may_last and now >= each.until and self.responds(name):
+            if each.may_persist and now >= each.until and self.responds(name):
                 each.until = math.inf
         self._retained = retained = {
             name: each for name, each in self._retained.items() if now < each.until
@@ -142,8 +142,8 @@ class Retention:
         state = self._with_connections(desired, now) if retained else desired
         preferred = {name for name, each in retained.items() if now < each.preferred_until}
         relayed = {name for name, each in retained.items() if each.was_relayed}
-        lasting = self.lasting | self.held
-        state = self._routes.apply(state, retained.keys(), preferred, now, relayed, lasting)
+        persistent = self.persistent | self.held
+        state = self._routes.apply(state, retained.keys(), preferred, now, relayed, persistent)
         return _with_direct_routes(state) if now < self._restarted_at + RETENTION_S else state
 
     def _with_connections(self, desired: RoutingState, now: float) -> RoutingState:
@@ -155,8 +155,8 @@ class Retention:
                 if connection.overlaps and now >= retained.preferred_until:
                     retained.was_direct = False  # the detour works, the new connection not yet
                 retained.replaced_at = now
-                if retained.may_last:  # the new connection needs time to get its routes
-                    retained.may_last, retained.until = False, now + RETENTION_S
+                if retained.may_persist:  # the new connection needs time to get its routes
+                    retained.may_persist, retained.until = False, now + RETENTION_S
             if connection.overlaps and not retained.connection.overlaps:
                 # in an upgrade, the neighbour's new control drives the predecessor for a while
                 connections[name] = msgspec.structs.replace(connection, overlaps=False)

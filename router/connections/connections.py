@@ -138,7 +138,7 @@ class SleeveConnections:
         self.liveness = Liveness(datapath, udp, box)
         self.liveness.changed.connect(self._liveness_changed)
         self._routes: object = None
-        self._lasting: set[bytes] = set()
+        self._persistent: set[bytes] = set()
         self.streams = Streams(datapath, table, self, emit)
 
     def subscribe(self, on_change: Callable[[bytes], None]) -> None:
@@ -434,14 +434,16 @@ class SleeveConnections:
 
     def _choose_transit(self) -> None:
         """Have the links probed always that are retained, or that relay frames of other peers."""
-        routes, lasting = self._table.applied.unicast, self._table.retention.lasting
-        if routes is self._routes and lasting == self._lasting:
+        routes, persistent = self._table.applied.unicast, self._table.retention.persistent
+        if routes is self._routes and persistent == self._persistent:
             return
-        self._routes, self._lasting = routes, lasting
+        self._routes, self._persistent = routes, persistent
         relays = {route.via for route in routes if route.via != route.dst}
         if relays and len(self._connections) <= _FEW_NEIGHBOURS:
             relays = set(self._connections)
-        self.liveness.set_transit({each.index for each in map(self.get, relays | lasting) if each})
+        self.liveness.set_transit(
+            {each.index for each in map(self.get, relays | persistent) if each}
+        )
 
     def _liveness_changed(self, forwarder: int) -> None:
         name = self._table.neighbour_of_forwarder(forwarder)

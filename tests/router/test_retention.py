@@ -428,7 +428,7 @@ GRANT = PathGrant(b"salt", b"proof")
 LATER_S = 100 * RETENTION_S
 
 
-def lasting(*, responds: bool = True, **changes: object) -> Router:
+def persistent(*, responds: bool = True, **changes: object) -> Router:
     """A router whose neighbour P1 has lost its control a long time ago."""
     router = running()
     fields = {"conn": 1, "overlaps": True, "echoes": True, "grant": GRANT} | changes
@@ -447,12 +447,12 @@ def wait(router: Router, seconds: float) -> None:
 
 
 def test_a_connection_lasts_while_its_echoes_are_answered() -> None:
-    router = lasting()
+    router = persistent()
     router.table.retention.responds = lambda _: False  # only its heartbeats time out now
     router.delta()
     assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]
     assert flooded(router) == BOTH
-    assert router.table.behind_lasting() == {P1: (P1, P3)}
+    assert router.table.behind_persistent() == {P1: (P1, P3)}
     assert not router.table.retention.has_connections, "a handover need not wait for it"
     assert deadline(router) is None
     router.table.retention.limit(P1)
@@ -464,17 +464,17 @@ def test_a_connection_lasts_while_its_echoes_are_answered() -> None:
     "change", [{"responds": False}, {"echoes": False}, {"grant": None}], ids=str
 )
 def test_any_other_connection_ends(change: dict[str, Any]) -> None:
-    assert lasting(**change).table.peers.keys() == {US, P2}
+    assert persistent(**change).table.peers.keys() == {US, P2}
 
 
 def test_a_revocation_ends_a_lasting_connection_under_a_new_control() -> None:
-    router = lasting()
+    router = persistent()
     router.snapshot(Snapshot(seq=1, name=US, nick="us", young=True, revoked=frozenset({P1})))
-    assert router.table.neighbours.keys() == router.table.retention.lasting == {P2}
+    assert router.table.neighbours.keys() == router.table.retention.persistent == {P2}
 
 
 def test_an_unencrypted_connection_does_not_outlast_its_trusted_subnet() -> None:
-    router = lasting(trusted=("10.0.0.0/24",))
+    router = persistent(trusted=("10.0.0.0/24",))
     empty = Snapshot(seq=1, name=US, nick="us", young=True)
     router.snapshot(empty, trusted=("10.0.0.0/24",))
     wait(router, LATER_S)
@@ -485,7 +485,7 @@ def test_an_unencrypted_connection_does_not_outlast_its_trusted_subnet() -> None
 
 
 def test_the_successor_of_a_lasting_connection_has_time_to_get_its_routes() -> None:
-    router = lasting()
+    router = persistent()
     router.delta(peers=(peer(P1),), connections=(connection(P1, conn=9, overlaps=True),))
     wait(router, RETENTION_S - 1)
     assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]

@@ -38,18 +38,8 @@ from typing import Final, NamedTuple
 SUPERVISOR: Final = ("anyio", "weftnet/base", "weftnet/api")
 ROUTER: Final = ("anyio", "uvloop", "pyroute2", "weftnet/base", "weftnet/capture", "weftnet/linux")
 CONTROL: Final = (
-    *(
-        "weftnet",
-        "anyio",
-        "msgspec",
-        "uvloop",
-        "pyroute2",
-        "dns",
-        "yaml",
-        "idna",
-        "pytun",
-        "truststore",
-    ),
+    *("weftnet", "anyio", "msgspec", "uvloop", "pyroute2", "pytun"),
+    *("dns", "idna", "yaml", "truststore"),
     *("starlette", "uvicorn", "httptools", "click", "h11", "httpcore2", "prometheus_client"),
     *("cffi", "_cffi_backend", "cryptography", "nacl", "OpenSSL", "typing_extensions"),
 )

@@ -54,12 +54,12 @@ class Router:
         apply(self.table, replace(snapshot, connections=connections), self._net.now)
 
     def report(self, keeper: PathKeeper) -> None:
-        """Give a keeper the lasting connections, in place of any earlier ones."""
-        lasting = self.table.behind_lasting()
-        for name in self._reported - lasting.keys():
+        """Give a keeper the persistent connections, in place of any earlier ones."""
+        persistent = self.table.behind_persistent()
+        for name in self._reported - persistent.keys():
             keeper.note(PathAddress(name))
-        self._reported = set(lasting)
-        for name, behind in lasting.items():
+        self._reported = set(persistent)
+        for name, behind in persistent.items():
             grant = self.table.applied.connections[name].grant
             usable = self.table.retention.responds(name)
             keeper.note(PathAddress(name, ip_of(name[-1]), PORT, grant, usable, True, behind))

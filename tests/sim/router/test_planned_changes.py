@@ -76,7 +76,7 @@ def test_controls_stay_down_in_a_chain(seed: int, down: Sequence[int]) -> None:
             network.start(number, *{number - 1, number + 1} & network.routers.keys())
             network.net.run(3)
         network.net.run(15)
-    assert not any(each.table.retention.lasting for each in network.routers.values())
+    assert not any(each.table.retention.persistent for each in network.routers.values())
     assert not any(each.table.retention.held for each in network.routers.values())
 
 
