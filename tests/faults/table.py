@@ -25,6 +25,7 @@ from weftnet.lab.host import Role
 from weftnet.lab.process import CommandError
 
 Staged = AsyncIterator[None]
+_ROLES: tuple[Role, ...] = ("launch", "control", "router")
 
 
 @dataclass(frozen=True)
@@ -108,14 +109,14 @@ async def log_on_a_full_disk(scene: Scene) -> Staged:
 # --- processes -----------------------------------------------------------------------------------
 
 
-def _limit(scene: Scene, controller: str, roles: tuple[Role, ...]) -> Path:
-    """Put processes of the faulty host's node into a cgroup, which ends with the lab."""
+def _cgroup(scene: Scene, controller: str) -> Path:
+    """Put the processes of the faulty host's node into a cgroup, which ends with the lab."""
     host = scene.faulty.host
     group = cgroups.ROOT if cgroups.is_v2() else cgroups.ROOT / controller
     for part in Path(host.control_group).parts:
         cgroups.delegate(group)
         (group := group / part).mkdir(exist_ok=True)
-    for pid in (pid for role in roles for pid in host.pids(role)):
+    for pid in (pid for role in _ROLES for pid in host.pids(role)):
         (group / "cgroup.procs").write_text(str(pid))
     return group
 
@@ -123,7 +124,7 @@ def _limit(scene: Scene, controller: str, roles: tuple[Role, ...]) -> Path:
 async def no_process_ids(scene: Scene) -> Staged:
     """Let the node start no process and no thread, and attach containers meanwhile."""
     site = scene.faulty
-    limit = _limit(scene, "pids", ("launch", "control", "router")) / "pids.max"
+    limit = _cgroup(scene, "pids") / "pids.max"
     control = site.host.pids("control")
 
     async def attach(name: str) -> None:
@@ -191,6 +192,35 @@ async def until_replaced(role: Role, scene: Scene) -> None:
 async def until_router_replaced(scene: Scene) -> None:
     async with scene.outage():
         await until_replaced("router", scene)
+
+
+async def hold_back(controller: str, file: str, values: tuple[str, str], scene: Scene) -> None:
+    """Apply a limit of a cgroup to the node for longer than the watchdog's time-out."""
+    host, setting = scene.faulty.host, _cgroup(scene, controller) / file
+    before = [host.pids(role) for role in _ROLES]
+    async with scene.outage():
+        setting.write_text(values[0])
+        try:
+            await anyio.sleep(45)
+        finally:
+            setting.write_text(values[1])
+        await scene.faulty.until_ready()
+    assert [host.pids(role) for role in _ROLES] == before
+
+
+async def freeze(scene: Scene) -> None:
+    if cgroups.is_v2():
+        await hold_back("freezer", "cgroup.freeze", ("1", "0"), scene)
+    else:
+        await hold_back("freezer", "freezer.state", ("FROZEN", "THAWED"), scene)
+
+
+async def starve(scene: Scene) -> None:
+    """Give the node the least CPU time that the kernel can: 1 ms in 100."""
+    if cgroups.is_v2():
+        await hold_back("cpu", "cpu.max", ("1000", "max"), scene)
+    else:
+        await hold_back("cpu", "cpu.cfs_quota_us", ("1000", "-1"), scene)
 
 
 async def nothing(_: Scene) -> Staged:
@@ -311,6 +341,8 @@ FAULTS = (
     Fault("control-stays-down", control_stays_down, restart=kill_control, lacks_control=True),
     Fault("control-hangs", nothing, restart=partial(until_replaced, "control")),
     Fault("router-hangs", nothing, restart=until_router_replaced),
+    Fault("frozen-cgroup", nothing, restart=freeze),
+    Fault("starved-of-cpu", nothing, restart=starve),
     Fault("slow-start", slow_start),
     Fault("nft-fails", nft_fails, "packet-filter-failed"),
     Fault("vpn-default-route", partial(vpn_routes, "0.0.0.0/1 128.0.0.0/1")),

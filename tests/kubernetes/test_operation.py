@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 
 import anyio
 import pytest
@@ -79,6 +80,23 @@ async def test_the_spare_stands_in_for_a_killed_container(
     print(silence)
     assert silence.longest_s < 10
     await serve_metrics(cluster)
+    await all_answer(cluster, servers)
+
+
+@pytest.mark.daily
+async def test_a_control_that_hangs_is_replaced_in_its_pod(
+    cluster: Cluster, servers: web.Web
+) -> None:
+    host = cluster.nodes[1].host
+    others = host.pids("launch"), host.pids("router")
+    async with flowing(cluster, servers) as silence:
+        hung = host.kill_control(signal.SIGSTOP)
+        await until(lambda: host.pids("control") not in ([], [hung]), "control is replaced")
+        await serve_metrics(cluster)
+        await cluster.rolled_out()
+    print(silence)
+    assert silence.longest_s < 2
+    assert (host.pids("launch"), host.pids("router")) == others
     await all_answer(cluster, servers)
 
 
