@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -100,6 +101,21 @@ def test_stop(sock: Path) -> None:
         assert stop(sock, said.append)
         assert process.wait() == -signal.SIGTERM
     assert said == []
+
+
+@pytest.mark.parametrize("has_new_file", [False, True])
+def test_stop_finds_a_node_whose_directory_was_removed(sock: Path, has_new_file: bool) -> None:
+    elsewhere = sock.parent.with_name("other") / sock.name
+    with _holder(sock) as process, _holder(elsewhere) as other:
+        for each in (sock, elsewhere):
+            shutil.rmtree(each.parent)
+        if has_new_file:  # as after a restart of control
+            sock.parent.mkdir()
+            RunLock(sock).mark()
+        assert stop(sock, print)
+        assert process.wait() == -signal.SIGTERM
+        assert not stop(sock, print)
+        assert other.poll() is None
 
 
 def test_stop_says_that_it_waits(sock: Path) -> None:

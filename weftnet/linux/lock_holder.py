@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -14,6 +16,8 @@ _PROC: Final = Path("/proc")
 _UNINTERRUPTIBLE: Final = "D"
 #: struct flock of Linux: type, whence (short), start, len (off_t), pid (int), native alignment.
 _FLOCK: Final = struct.Struct("@hhqqi")
+#: The holder in a line of /proc/locks. Ref: proc_locks(5).
+_POSIX_LOCK: Final = re.compile(r"(?m)^\d+: POSIX +ADVISORY +WRITE +(\d+) ")
 
 
 def lock_holder(fd: int) -> int | None:
@@ -24,6 +28,30 @@ def lock_holder(fd: int) -> int | None:
     query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
     kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
     return None if kind == fcntl.F_UNLCK else int(pid)
+
+
+def removed_lock_holder(path: Path) -> int | None:
+    """Return the pid of the process that holds a lock on a file which was removed from ``path``.
+
+    Only this network namespace counts, since a process of another may see other files at that path.
+    """
+    target = f"{os.path.realpath(path)} (deleted)"
+    try:
+        own = (_PROC / "self/ns/net").readlink()
+        pids = set(_POSIX_LOCK.findall((_PROC / "locks").read_text()))
+    except OSError:
+        return None
+    for pid in pids:
+        with suppress(OSError):  # the process has ended, or belongs to another user
+            if (_PROC / pid / "ns/net").readlink() == own and target in _open_files(pid):
+                return int(pid)
+    return None
+
+
+def _open_files(pid: str) -> Iterator[str]:
+    for descriptor in (_PROC / pid / "fd").iterdir():
+        with suppress(FileNotFoundError):  # it has just been closed
+            yield str(descriptor.readlink())
 
 
 def in_use_message(path: Path) -> str:

@@ -15,6 +15,7 @@ from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.base.node_container import in_container
 from weftnet.cli import pod
 from weftnet.control.run_lock import RunLock
+from weftnet.linux.lock_holder import removed_lock_holder
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 QUIET_S: Final = 1.0
@@ -36,8 +37,7 @@ def stop(
     Raises:
         ConfigError: the user may not stop the process, or it does not exit within ``timeout_s``.
     """
-    lock = RunLock(control_socket)
-    while (pid := lock.holder()) is not None:
+    while (pid := _node_pid(control_socket)) is not None:
         if pid <= 0:
             raise ConfigError("stop: the node runs in another pid namespace; stop it from there")
         try:
@@ -45,7 +45,7 @@ def stop(
         except ProcessLookupError:
             continue  # it has just exited
         try:
-            if lock.holder() != pid:
+            if _node_pid(control_socket) != pid:
                 continue  # the PID may have been reused
             _terminate(pid, pidfd, notify, quiet_s, timeout_s)
             return True
@@ -62,7 +62,7 @@ def require_stoppable(command: str, control_socket: Path, *, force: bool = False
     Raises:
         ConfigError: the node runs in a container.
     """
-    pid = RunLock(control_socket).holder()
+    pid = _node_pid(control_socket)
     if pid is None:
         return
     if pid <= 0:
@@ -83,7 +83,7 @@ def require_stoppable(command: str, control_socket: Path, *, force: bool = False
 
 def refuse_if_container(control_socket: Path) -> None:
     """Raise ConfigError if the node runs in a container, which Docker would start again."""
-    if in_container(RunLock(control_socket).holder()):
+    if in_container(_node_pid(control_socket)):
         raise ConfigError("stop: the node runs in a container; stop that with 'docker stop'")
 
 
@@ -104,6 +104,12 @@ def refuse_if_unsupervised(control_socket: Path) -> None:
         f"{_CREDENTIALS.unpack(credentials)[0]}); with the systemd units for control and router, "
         "run systemctl stop weft-control weft-router"
     )
+
+
+def _node_pid(control_socket: Path) -> int | None:
+    """Return the holder of the node's lock, even if somebody has removed the lock's file."""
+    lock = RunLock(control_socket)
+    return removed_lock_holder(lock.path) if (pid := lock.holder()) is None else pid
 
 
 def _terminate(
