@@ -361,6 +361,7 @@ def test_a_node_outlives_its_files(hosts: tuple[Machine, Machine]) -> None:
     supervisor = _pid(host, "weft")
     host.run("nsenter", "-m", "-t", supervisor, "mount", "-t", "tmpfs", "none", "/usr/lib/weftnet")
     other.shell(host.run("weft", "invite"))
+    host.shell("rm /var/lib/weave/weft-root-*.key")  # a reset would leave it to later tests
     attach(host, "c1")
     for command in (("network", "ls"), ("ping", "h2"), ("report",)):
         host.run("weft", *command)
