@@ -30,6 +30,16 @@ def lock_holder(fd: int) -> int | None:
     return None if kind == fcntl.F_UNLCK else int(pid)
 
 
+def holder_of(path: Path) -> int | None:
+    """Return :func:`lock_holder` for a path; None also if the file cannot be read.
+
+    This closes a descriptor of the file, which drops all locks that the calling process has on it.
+    """
+    with suppress(OSError), path.open("rb") as file:
+        return lock_holder(file.fileno())
+    return None
+
+
 def removed_lock_holder(path: Path) -> int | None:
     """Return the pid of the process that holds a lock on a file which was removed from ``path``.
 
@@ -57,13 +67,10 @@ def _open_files(pid: str) -> Iterator[str]:
 def in_use_message(path: Path) -> str:
     """Return a message that a file is locked, with the process that holds the lock and a remedy.
 
-    This closes a descriptor of the file, which drops all locks that the calling process has on it.
+    This drops the calling process's locks on the file, as :func:`holder_of` does.
     """
-    pid = None
-    with suppress(OSError), path.open("rb") as file:
-        pid = lock_holder(file.fileno())
     by, remedy = "", "is another node running with it?"
-    if pid is not None:
+    if (pid := holder_of(path)) is not None:
         threads = _threads(pid)
         by = f" by process {pid}" if pid else " by a process in another pid namespace"
         by += f" ({threads[0].name})" if threads else ""

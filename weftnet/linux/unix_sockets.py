@@ -108,15 +108,21 @@ def _remove_stale(path: Path, option: str, owner: str) -> None:
         raise OptionError(
             option, f"{path} exists and is not a socket; remove it or name another path"
         )
+    if is_listening(path):
+        raise OptionError(
+            option, f"{owner} is already running on {path}; stop it first or name another path"
+        )
+    path.unlink(missing_ok=True)
+
+
+def is_listening(path: Path) -> bool:
+    """Return whether a process listens on the socket at ``path``. Raises OSError."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC) as probe:
         probe.setblocking(False)
         try:
             probe.connect(str(path))
         except (ConnectionRefusedError, FileNotFoundError):
-            path.unlink(missing_ok=True)
-            return
+            return False
         except BlockingIOError:
             pass  # its backlog is full, so its process is alive
-    raise OptionError(
-        option, f"{owner} is already running on {path}; stop it first or name another path"
-    )
+    return True

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from ipaddress import IPv4Network
 from typing import NamedTuple
 
@@ -34,6 +33,7 @@ from weftnet.host.overlap import (
 from weftnet.ipam.database import IpamStore
 from weftnet.linux.settings.ipv6 import ipv6_problem
 from weftnet.options.common import DEFAULT_PREFIX, DEFAULT_RANGE
+from weftnet.state.database import StateInUseError
 from weftnet.state.own_bridge import stored_bridge
 from weftnet.state.store import StateStore, state_path
 
@@ -65,8 +65,8 @@ def resolve_range(
 
     Raises:
         ConfigError: the default or the plan's prefix of a new node conflicts with a route, its host
-            has no IPv6 for the prefix, one of ``allowed`` is not a network, or the node's
-            containers are on another bridge.
+            has no IPv6 for the prefix, one of ``allowed`` is not a network, the node's
+            containers are on another bridge, or another process has the state file.
     """
     accepted = parse_allowed(allowed)
     last = _last_run(db_prefix)
@@ -98,13 +98,17 @@ def resolve_range(
 
 
 def _last_run(db_prefix: str) -> _LastRun:
-    if state_path(db_prefix).exists():
-        # control opens the file next, and reports the error
-        with suppress(ConfigError), StateStore.open(db_prefix) as state:
+    if not state_path(db_prefix).exists():
+        return _LastRun()
+    try:
+        with StateStore.open(db_prefix) as state:
             owner = IpamStore(state).identity()
             range_ = DEFAULT_RANGE if owner is None else owner.universe.as_cidr_text()
             return _LastRun(range_, stored_bridge(state), state.has_served())
-    return _LastRun()
+    except StateInUseError:
+        raise  # the file may be free when control opens it, and would get the default range
+    except ConfigError:
+        return _LastRun()  # control opens the file next, and reports the error
 
 
 def _check_previous_bridge(

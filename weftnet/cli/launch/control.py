@@ -5,19 +5,23 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import time
 from collections.abc import Container, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import anyio
 
 from weftnet.base import log, pinned_files
 from weftnet.base.errors import ConfigError
 from weftnet.base.importing import importing
+from weftnet.base.sdnotify import Notifier, watchdog_interval_s
 from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.base.watchdog import log_stacks_on_hang
 from weftnet.cli.legacy import variable_warnings
+from weftnet.linux.lock_holder import holder_of
+from weftnet.linux.unix_sockets import is_listening
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.key_files import KeyFiles
@@ -26,6 +30,9 @@ if TYPE_CHECKING:
     from weftnet.control.daemon import MakeControl
 
 _Options = TypeVar("_Options", bound=ControlOptions)
+#: A predecessor that has not ended in this time is reported by the start.
+_PREDECESSOR_S: Final = 30.0
+_POLL_S: Final = 0.02
 
 logger = logging.getLogger(__name__)
 
@@ -58,16 +65,19 @@ def run_control(options: ControlOptions) -> None:
             from weftnet.kube_pod.failures import reporting_failures
 
             held.enter_context(reporting_failures())
-        if options.kubernetes and is_standby():
+        is_successor = is_standby()
+        if options.kubernetes and is_successor:
             from weftnet.kube_pod.preflight import Preflight
             from weftnet.policy.domains.predecessor import following_predecessor
 
             with following_predecessor(Path(options.db_prefix).parent):
                 wait_for_activation(Preflight(options).wait_reason)
         else:
-            if is_standby():
+            if is_successor:
                 _check_standby(options)
             wait_for_activation()
+        if is_successor:
+            _await_predecessor(options)
         if options.static is None:
             given, allowed = options.ipalloc_range, options.allow_overlap or ()
             resolved = resolve_range(
@@ -117,6 +127,24 @@ def _check_standby(options: ControlOptions) -> None:
     check_password(
         options, password, was_encrypted=running is not None and running.router.encryption
     )
+
+
+def _await_predecessor(options: ControlOptions) -> None:
+    """Wait until the previous control has released the state file and the control socket.
+
+    A node that is killed loses its lock before the kernel has ended its children.
+    """
+    from weftnet.state.store import state_path  # the supervisor imports this module too
+
+    deadline = time.monotonic() + _PREDECESSOR_S
+    with contextlib.suppress(OSError):  # the start reports a socket that it cannot use
+        while time.monotonic() < deadline and (
+            holder_of(state_path(options.db_prefix)) is not None
+            or is_listening(options.control_socket)
+        ):
+            if watchdog_interval_s():
+                Notifier().keep_alive()
+            time.sleep(_POLL_S)
 
 
 def check_static(options: ControlOptions) -> None:
