@@ -146,7 +146,7 @@ class HeldRoutes:
         return True
 
     def _stop_ageing(self, persistent: AbstractSet[bytes]) -> None:
-        """Renew what is held for persistent peers, and for those that were persistent until now."""
+        """Renew the held routes and floods of peers that are persistent, or were until now."""
         before, lost = self._persistent, self._lost.items()
         self._persistent = persistent | {dst for dst, held in lost if held.neighbour in persistent}
         if not (renewed := before | self._persistent):

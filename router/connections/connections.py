@@ -433,7 +433,7 @@ class SleeveConnections:
             self.liveness.watch(sleeve.index, sleeve.forwarder.uid)
 
     def _choose_transit(self) -> None:
-        """Have the links probed always that are retained, or that relay frames of other peers."""
+        """Keep probing the links that are retained, or that relay frames of other peers."""
         routes, persistent = self._table.applied.unicast, self._table.retention.persistent
         if routes is self._routes and persistent == self._persistent:
             return

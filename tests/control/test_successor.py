@@ -11,6 +11,8 @@ import pytest
 from tests.control.membership.meshed import Member, free_port
 from tests.control.processes import Control, Running
 from weftnet.base.standby import PREPARED, STANDBY, SUCCESSOR
+from weftnet.cli.commands.ranges import resolve_range
+from weftnet.state.database import StateInUseError
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +34,13 @@ def test_it_waits_for_the_state_file_and_keeps_the_range(tmp_path: Path) -> None
         with Member(tmp_path, 1, port, **{STANDBY: SUCCESSOR}) as new:
             check_succession(old, new)
             assert new.text("GET", "/ip/c1") == address
+
+
+def test_a_state_file_in_use_does_not_yield_the_default_range(tmp_path: Path) -> None:
+    with Member(tmp_path, 1, free_port(), "--ipalloc-range=10.50.0.0/16") as running:
+        running.until_ready()
+        with pytest.raises(StateInUseError):
+            resolve_range(None, "weave1", [], f"{tmp_path}/1-")
 
 
 def test_it_waits_for_the_control_socket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -194,33 +194,33 @@ async def until_router_replaced(scene: Scene) -> None:
         await until_replaced("router", scene)
 
 
-async def hold_back(controller: str, file: str, values: tuple[str, str], scene: Scene) -> None:
+async def hold_back(controller: str, file: str, limited: str, lifted: str, scene: Scene) -> None:
     """Apply a limit of a cgroup to the node for longer than the watchdog's time-out."""
     host, setting = scene.faulty.host, _cgroup(scene, controller) / file
     before = [host.pids(role) for role in _ROLES]
     async with scene.outage():
-        setting.write_text(values[0])
+        setting.write_text(limited)
         try:
             await anyio.sleep(45)
         finally:
-            setting.write_text(values[1])
+            setting.write_text(lifted)
         await scene.faulty.until_ready()
     assert [host.pids(role) for role in _ROLES] == before
 
 
 async def freeze(scene: Scene) -> None:
     if cgroups.is_v2():
-        await hold_back("freezer", "cgroup.freeze", ("1", "0"), scene)
+        await hold_back("freezer", "cgroup.freeze", "1", "0", scene)
     else:
-        await hold_back("freezer", "freezer.state", ("FROZEN", "THAWED"), scene)
+        await hold_back("freezer", "freezer.state", "FROZEN", "THAWED", scene)
 
 
 async def starve(scene: Scene) -> None:
-    """Give the node the least CPU time that the kernel can: 1 ms in 100."""
+    """Limit the node to 1 ms of CPU time in each period of 100 ms."""
     if cgroups.is_v2():
-        await hold_back("cpu", "cpu.max", ("1000", "max"), scene)
+        await hold_back("cpu", "cpu.max", "1000", "max", scene)
     else:
-        await hold_back("cpu", "cpu.cfs_quota_us", ("1000", "-1"), scene)
+        await hold_back("cpu", "cpu.cfs_quota_us", "1000", "-1", scene)
 
 
 async def nothing(_: Scene) -> Staged:

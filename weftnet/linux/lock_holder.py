@@ -16,7 +16,7 @@ _PROC: Final = Path("/proc")
 _UNINTERRUPTIBLE: Final = "D"
 #: struct flock of Linux: type, whence (short), start, len (off_t), pid (int), native alignment.
 _FLOCK: Final = struct.Struct("@hhqqi")
-#: The holder in a line of /proc/locks. Ref: proc_locks(5).
+#: Matches a write lock in /proc/locks, and captures its holder's pid. Ref: proc_locks(5).
 _POSIX_LOCK: Final = re.compile(r"(?m)^\d+: POSIX +ADVISORY +WRITE +(\d+) ")
 
 
@@ -31,7 +31,7 @@ def lock_holder(fd: int) -> int | None:
 
 
 def holder_of(path: Path) -> int | None:
-    """Return :func:`lock_holder` for a path; None also if the file cannot be read.
+    """Return the pid that :func:`lock_holder` finds for a file; None if it cannot be read.
 
     This closes a descriptor of the file, which drops all locks that the calling process has on it.
     """
@@ -43,7 +43,8 @@ def holder_of(path: Path) -> int | None:
 def removed_lock_holder(path: Path) -> int | None:
     """Return the pid of the process that holds a lock on a file which was removed from ``path``.
 
-    Only this network namespace counts, since a process of another may see other files at that path.
+    Only processes of this network namespace count. Another namespace may have a node of its own,
+    whose lock has the same path in its own mounts.
     """
     target = f"{os.path.realpath(path)} (deleted)"
     try:

@@ -189,11 +189,11 @@ async def test_a_disk_that_has_become_read_only() -> None:
             with killed(first, "control"):
                 await until(partial(_remounted, first, directory), "nobody writes there")
             await until_up(first)
-            await until(partial(_cannot_write, first), "the node warns")
+            await until(partial(_warning_is, first, shown=True), "the node warns")
             assert "Read-only file system" in await status(first)
             assert (await ask(first, "POST", "/ip/refused")).status_code == 503
             await first.run("mount", "-o", "remount,rw", directory)
-            await until(partial(_cannot_write, first, wanted=False), "the warning ends")
+            await until(partial(_warning_is, first, shown=False), "the warning ends")
         assert local.missing == []
         assert remote.longest_gap_s < RETENTION_S / 4
         assert first.pids("router") == routers
@@ -210,8 +210,8 @@ async def _remounted(host: Host, directory: str) -> bool:
     return done.returncode == 0
 
 
-async def _cannot_write(host: Host, *, wanted: bool = True) -> bool:
-    return ("[state-not-writable]" in await status(host)) == wanted
+async def _warning_is(host: Host, *, shown: bool) -> bool:
+    return ("[state-not-writable]" in await status(host)) == shown
 
 
 async def test_a_read_only_directory_ends_the_start() -> None:

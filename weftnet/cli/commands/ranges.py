@@ -106,7 +106,8 @@ def _last_run(db_prefix: str) -> _LastRun:
             range_ = DEFAULT_RANGE if owner is None else owner.universe.as_cidr_text()
             return _LastRun(range_, stored_bridge(state), state.has_served())
     except StateInUseError:
-        raise  # the file may be free when control opens it, and would get the default range
+        # If the file became free a moment later, the default range would replace the stored one.
+        raise
     except ConfigError:
         return _LastRun()  # control opens the file next, and reports the error
 

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from weftnet.control.daemon import MakeControl
 
 _Options = TypeVar("_Options", bound=ControlOptions)
-#: A predecessor that has not ended in this time is reported by the start.
+#: The longest wait for the predecessor's control to end. After that the start fails, and names the
+#: state file or the socket that is still in use.
 _PREDECESSOR_S: Final = 30.0
 _POLL_S: Final = 0.02
 
@@ -132,9 +133,10 @@ def _check_standby(options: ControlOptions) -> None:
 def _await_predecessor(options: ControlOptions) -> None:
     """Wait until the previous control has released the state file and the control socket.
 
-    A node that is killed loses its lock before the kernel has ended its children.
+    When a supervisor is killed, the kernel releases the node's lock before it has ended control.
+    The standby is therefore activated a moment too early.
     """
-    from weftnet.state.store import state_path  # the supervisor imports this module too
+    from weftnet.state.store import state_path  # imported late: the supervisor needs no SQLite
 
     deadline = time.monotonic() + _PREDECESSOR_S
     with contextlib.suppress(OSError):  # the start reports a socket that it cannot use
