@@ -306,7 +306,7 @@ def _network(shape: _Network, mapping: AddressMapping) -> Network:
         raise invalid("--opt no_default_route: give true or false")
     mtu = _number(options, "mtu")
     if mtu and mtu not in _MTUS:
-        raise invalid(f"--opt mtu: {mtu} is not between 68 and the MTU of the node's bridge")
+        raise invalid(f"--opt mtu: {mtu} is not between 68 and 65535")
     if mtu and mtu < IPV6_MTU_MIN and Family.IPV6 in mapping.plan.families:
         raise invalid(f"--opt mtu: {mtu} is too small for IPv6", f"give at least {IPV6_MTU_MIN}")
     routes = tuple(map(_route, shape.routes or ()))

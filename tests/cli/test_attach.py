@@ -164,7 +164,7 @@ def test_mistakes_are_one_line(tmp_path: Path) -> None:
             own = "/proc/self/ns/net"
             assert "host's own" in node.refuses("attach", "--netns", own, "c1")
             assert "no such bridge" in node.refuses("attach", *pid, "--bridge", "blue", "c1")
-            assert "between 68 and" in node.refuses("attach", *pid, "--mtu", "9000", "c1")
+            assert "at least 68" in node.refuses("attach", *pid, "--mtu", "67", "c1")
             assert "one of them" in node.refuses("attach", *pid, "--netns", "/x", "c1")
             assert "out of bounds" in node.refuses("attach", *pid, "net:10.99.0.0/24", "c1")
             assert links_in(one) == {"lo"}

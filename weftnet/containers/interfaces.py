@@ -160,7 +160,7 @@ class Attacher:
         Raises:
             NetnsError: ``netns`` is the host's own namespace.
             BridgeMissingError: there is no such bridge.
-            ConfigError: the MTU is below 68, with IPv6 below 1280, or larger than the bridge's.
+            ConfigError: the MTU is below 68, or with IPv6 below 1280.
             InterfaceExistsError: another interface has the name, or the attachment is on another
                 bridge.
             NetlinkError: the kernel refused.
@@ -226,11 +226,8 @@ class Attacher:
             if bridge is not None:
                 reason = f"it is a {bridge.kind or 'plain link'}, not a bridge"
             raise BridgeMissingError("use", desired.bridge, reason, errno.ENODEV)
-        if desired.mtu is not None and not 68 <= desired.mtu <= bridge.mtu:
-            raise ConfigError(
-                f"mtu: {desired.mtu} is not between 68 and the MTU of bridge {desired.bridge}, "
-                f"{bridge.mtu}"
-            )
+        if desired.mtu is not None and desired.mtu < 68:
+            raise ConfigError(f"mtu: {desired.mtu} is too small for IP; give at least 68")
         return bridge
 
     def _own_host_end(self, desired: DesiredInterface, container: Link) -> Link:
@@ -281,7 +278,7 @@ class Attacher:
             desired.ifname,
             bridge.index,
             None if netns is None else netns.fileno(),
-            bridge.mtu if desired.mtu is None else desired.mtu,
+            _mtu_on(bridge, desired),
             desired.mac,
         )
         made, lookup = self._request_pair(pair)
@@ -497,9 +494,14 @@ def has_ipv6(addresses: Sequence[Interface]) -> bool:
     return any(each.version == 6 for each in addresses)
 
 
+def _mtu_on(bridge: Link, desired: DesiredInterface) -> int:
+    """Return the MTU of a new interface; the user's is an upper bound."""
+    return min(desired.mtu or bridge.mtu, bridge.mtu)
+
+
 def _check_ipv6_mtu(desired: DesiredInterface, bridge: Link, existing: Link | None) -> None:
     """Refuse IPv6 addresses for an interface from which the kernel would remove IPv6."""
-    mtu = (desired.mtu or bridge.mtu) if existing is None else existing.mtu
+    mtu = _mtu_on(bridge, desired) if existing is None else existing.mtu
     if mtu < IPV6_MTU_MIN and has_ipv6(desired.addresses):
         raise ConfigError(
             f"mtu: IPv6 needs at least {IPV6_MTU_MIN}, and {desired.ifname} on bridge "

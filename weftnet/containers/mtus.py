@@ -2,13 +2,14 @@
 
 A bridge drops a packet that is too long for a port, without an ICMP error. So the containers that
 Weave Net attached get the MTU of new containers, and all are updated when that changes. Only an MTU
-that a user has chosen stays; status warns of it. A container with IPv6 stays at 1280 or more, since
-the kernel would remove its addresses.
+that a user has chosen stays, unless it exceeds the bridge's; status warns of it. A container with
+IPv6 stays at 1280 or more, since the kernel would remove its addresses.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
@@ -180,7 +181,9 @@ class MtuKeeper:
                     return
                 # one that an earlier run has adopted has no namespace, unless it is Docker's
                 is_adopted = record.host_ifname in self._adopted or not record.netns
-                follows = is_adopted or record.mtu == _fitted(before, record)
+                follows = (
+                    is_adopted or record.mtu == _fitted(before, record) or record.mtu > bridge_mtu
+                )
                 if follows and record.mtu != (new := _fitted(mtu, record)):
                     await self._change(locked, netlink, namespaces, replace(record, mtu=new))
                 if record.key in self._unstored:
@@ -189,6 +192,8 @@ class MtuKeeper:
                 self._adopted.discard(record.host_ifname)
 
         with RouteSocket() as netlink:
+            bridge = await self._host.run(find_link, netlink, self._bridge)
+            bridge_mtu = math.inf if bridge is None else bridge.mtu
             namespaces = Namespaces(netlink, self._host.files)
             await attempt_all(fit(*each.key) for each in self._ours())
         await self._host.run(self._state.set_or_defer, _SETTING, str(mtu))

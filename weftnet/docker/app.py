@@ -44,7 +44,8 @@ _CONSTANT: Final[dict[str, Reply]] = {
     "IpamDriver.GetCapabilities": {"RequiresMACAddress": False, "RequiresRequestReplay": False},
     "IpamDriver.GetDefaultAddressSpaces": {
         "LocalDefaultAddressSpace": SPACES[0],
-        "GlobalDefaultAddressSpace": SPACES[1],
+        # from version 27, Docker does not compare a pool of this space with the host's routes
+        "GlobalDefaultAddressSpace": SPACES[0],
     },
     "IpamDriver.ReleasePool": {},
     "IpamDriver.ReleaseAddress": {},

@@ -1,7 +1,7 @@
-"""The question whether Docker's own IPAM has chosen a subnet, or the user has given it.
+"""How Docker chooses a subnet if the user gives none.
 
-Docker says so neither to a driver nor in its API. But it chooses only from its default pools, and
-from version 27 on the first subnet that is free.
+Docker says neither to a driver nor in its API whether it has chosen a subnet. But its own IPAM
+chooses only from its default pools, and from version 27 on the first subnet that is free.
 
 Source of truth: moby, daemon/libnetwork/ipams/defaultipam and netutils.InferReservedNetworks.
 """
@@ -13,22 +13,26 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from ipaddress import IPv6Network, ip_network
+from itertools import filterfalse
 from typing import Final
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.ip import Network
+from weftnet.base.ip import Family, Network
 from weftnet.base.resolv_conf import parse_resolver
 from weftnet.base.threads import run_in_thread
-from weftnet.docker.engine import DefaultPool, Engine, Info
+from weftnet.docker.engine import DefaultPool, Engine, Info, api_deadline
 from weftnet.host.files import HostFiles
-from weftnet.host.overlap import host_routes
+from weftnet.host.overlap import is_part_of_default_route
+from weftnet.linux.routes import list_routes
+from weftnet.linux.rtnetlink import RouteSocket
 
 #: The defaults of ``default-address-pools``, which the API does not list.
 _BUILT_IN: Final = (
     *(DefaultPool(f"172.{each}.0.0/16", 16) for each in range(17, 32)),
     DefaultPool("192.168.0.0/16", 20),
 )
-_FIRST_FREE_FROM: Final = 27
+#: The version in which Docker's choice of subnets was rewritten.
+_REWRITTEN_IN: Final = 27
 _RESOLVERS: Final = ("/etc/resolv.conf", "/run/systemd/resolve/resolv.conf")
 _FILE_LEN_MAX: Final = 64 * 1024
 _RECENT_MAX: Final = 64
@@ -48,16 +52,22 @@ class DefaultPools:
         info = await self._engine.info()
         pools = pools_of(info)
         found = {each for each in subnets if any(pool.has(each) for pool in pools)}
-        major = info.server_version.partition(".")[0]
-        if major.isdecimal() and int(major) >= _FIRST_FREE_FROM:
+        if info.major >= _REWRITTEN_IN:
             taken = [
                 *await self._engine.subnets(),
-                *await run_in_thread(self._reserved),
+                *filterfalse(is_part_of_default_route, await run_in_thread(self._reserved)),
                 *self._recent,
             ]
             found = {one for one in found if one.version == 6 or is_first_free(one, pools, taken)}
         self._recent.extend(each for each in found if each not in self._recent)
         return found
+
+    async def may_reject(self, pool: Network) -> bool:
+        """Return whether Docker may ask the driver for another pool instead, without end."""
+        if not any(map(pool.overlaps, await run_in_thread(self._reserved))):
+            return False
+        with api_deadline():
+            return (await self._engine.info()).major < _REWRITTEN_IN
 
 
 def pools_of(info: Info) -> list[DefaultPool]:
@@ -86,7 +96,9 @@ def is_first_free(
 
 def reserved_subnets(files: HostFiles) -> list[Network]:
     """List the host's routes and resolvers. Blocks, and raises NetlinkError."""
-    found = [each.network for each in host_routes()]
+    with RouteSocket() as host:
+        routes = list_routes(host, Family.IPV4)
+    found = [each.destination for each in routes if each.destination.prefixlen]
     for path in _RESOLVERS:
         with suppress(OSError, ConfigError, ValueError):
             text = (files.read(path, _FILE_LEN_MAX) or b"").decode(errors="replace")

@@ -215,6 +215,8 @@ class DockerDriver:
         endpoints = Endpoints(containers, pools, self._networks, table, sandboxes, join_host, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
+        for record in filter(is_endpoint, containers.stored):  # also those that a boot has ended
+            pools.remember(each.ip for each in record.addresses)
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
         with logged("cannot restore the routes to Docker's containers"):

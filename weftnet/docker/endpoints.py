@@ -369,8 +369,7 @@ class Endpoints:
         """Detach the endpoint with this host end."""
         async with self._locks.hold(port):
             if (record := self.find(port)) is not None:
-                for number in filter(None, (self._plan.number(one.ip) for one in record.addresses)):
-                    self._pools.remember(number)  # an earlier run of the node may have leased it
+                self._pools.remember(each.ip for each in record.addresses)
                 await self._attachments.detach(*record.key, everything=True)
 
     def has_next_hop(self, container: str) -> bool:

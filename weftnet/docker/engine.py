@@ -116,6 +116,12 @@ class Info(msgspec.Struct, rename="pascal"):
     server_version: str = ""
     default_address_pools: list[DefaultPool] | None = None
 
+    @property
+    def major(self) -> int:
+        """The major version; 0 if it is unknown."""
+        text = self.server_version.partition(".")[0]
+        return int(text) if text.isdecimal() else 0
+
 
 class Engine:
     """The Docker at ``socket``. Methods raise what those of :class:`Docker` raise."""

@@ -38,6 +38,7 @@ from weftnet.docker.settings import (
 from weftnet.docker.specs import with_our_ipam
 from weftnet.docker.subnets import is_custom, numbers_of
 from weftnet.ipam.service import IpamService
+from weftnet.networks.admission import default_gateway
 from weftnet.networks.service import NetworkService
 from weftnet.state.store import StateStore
 from weftnet.state.table import json_table
@@ -78,7 +79,7 @@ class Networks:
         self._addresses = addresses
         self._engine = engine
         self._adopts = adopts
-        self._default_pools = DefaultPools(engine, reserved)
+        self.default_pools = DefaultPools(engine, reserved)
         if state.is_new:
             state.set_or_defer(_UNLISTED, "1")
         self._is_unlisted = state.setting(_UNLISTED) is not None
@@ -146,6 +147,17 @@ class Networks:
         given = (each for each in self._known.values() if each.gateways or each.gateways6)
         return any(number in each.gateway_numbers(self._addresses.plan) for each in given)
 
+    def expected_gateway(self, subnet: ip.Network) -> ip.Address | None:
+        """Return the gateway that a subnet has on all hosts, unless the user gives another."""
+        for each in self.service.networks():
+            if each.isolated and subnet in self._addresses.plan.networks(each.subnet):
+                if each.gateway is None or subnet.version == 4:
+                    return each.gateway
+                return self._addresses.plan.mapped(each.gateway)
+        if isinstance(subnet, IPv4Network) and is_custom(subnet, self._addresses):
+            return default_gateway(subnet)
+        return None
+
     def with_token(self, token: str) -> str | None:
         """Return the ID of the network that has this placeholder."""
         return next((ident for ident, one in self._known.items() if token in one.tokens), None)
@@ -179,7 +191,7 @@ class Networks:
         if dockers := [each.pool for each in request.pools if each.address_space == DOCKERS_SPACE]:
             with api_deadline():
                 subnets = [parsed(ip_network, each, "--subnet") for each in dockers]
-                chosen = await self._default_pools.chosen(subnets)
+                chosen = await self.default_pools.chosen(subnets)
         network, problems = read_request(request, self._addresses, chosen)
         if self._replacing.isdisjoint(given := {network.subnet, network.subnet6} - {""}):
             with noted(problems):

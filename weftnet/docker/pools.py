@@ -23,7 +23,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.errors import ConfigError, NotHeldError
-from weftnet.base.ip import Family, Network
+from weftnet.base.ip import Address, Family, Network
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification
@@ -31,7 +31,15 @@ from weftnet.containers.audit import Owned
 from weftnet.docker.endpoint_table import EndpointTable
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
 from weftnet.docker.network_ids import Networks
-from weftnet.docker.subnets import PLACEHOLDERS, is_custom, new_token, numbers_of, require_ipv6
+from weftnet.docker.subnets import (
+    PLACEHOLDERS,
+    SPARE_PLACEHOLDER,
+    is_custom,
+    is_placeholder,
+    new_token,
+    numbers_of,
+    require_ipv6,
+)
 from weftnet.ipam.service import IpamService
 
 log = logging.getLogger(__name__)
@@ -110,24 +118,29 @@ class Pools:
         """
         for key in request.options or ():
             raise ConfigError(f"the IPAM option {key} is not supported; leave it out")
-        if not request.pool:
+        subnet = parsed(ip_network, request.pool, "--subnet") if request.pool else None
+        if subnet is None or is_placeholder(subnet):
             if request.sub_pool:
                 raise ConfigError("--ip-range needs a --subnet")
-            return self._placeholder(6 if request.v6 else 4)
-        subnet = parsed(ip_network, request.pool, "--subnet")
+            return await self._placeholder(6 if request.v6 else 4)
         within = parsed(ip_network, request.sub_pool, "--ip-range") if request.sub_pool else subnet
         if not (within[0] in subnet and within[-1] in subnet):
             raise ConfigError(f"--ip-range: {within} is outside the subnet {subnet}")
         if within != subnet and subnet.version == 6 and is_custom(subnet, self.addresses):
             raise ConfigError(f"--ip-range: IPv6 follows the IPv4 addresses; leave out {within}")
-        # without a gateway in the response, Docker would allocate an address for one on each host
-        data = {_GATEWAY: str(subnet)}
+        # Without a gateway in the response, Docker would allocate one on each host. The subnet's
+        # own address stands for none. CreateNetwork knows the expected one by its prefix length.
+        gateway = self.networks.expected_gateway(subnet)
+        data = {_GATEWAY: str(subnet if gateway is None else ip_network(gateway))}
         return {"PoolID": f"weave-{subnet}-{within}", "Pool": str(subnet), "Data": data}
 
-    def _placeholder(self, version: int) -> Reply:
-        pool, token = PLACEHOLDERS[version], new_token(version)
+    async def _placeholder(self, version: int) -> Reply:
+        pool = PLACEHOLDERS[version]
+        if version == 4 and await self.networks.default_pools.may_reject(pool):
+            pool = SPARE_PLACEHOLDER
+        token = new_token(pool)
         while self.networks.with_token(str(token)) is not None:
-            token = new_token(version)
+            token = new_token(pool)
         data = {_GATEWAY: f"{token}/{pool.prefixlen}"}
         return {"PoolID": f"{_NAMED}{token}", "Pool": str(pool), "Data": data}
 
@@ -203,12 +216,13 @@ class Pools:
         self._leases.pop(ident, None)
         self._ident_at = {at: one for at, one in self._ident_at.items() if one != ident}
 
-    def remember(self, number: IPv4Address) -> None:
-        """Prefer an address of an endpoint for later leases."""
-        self._former.pop(int(number), None)
-        self._former[int(number)] = None
-        if len(self._former) > _FORMER_MAX:
-            del self._former[next(iter(self._former))]
+    def remember(self, addresses: Iterable[Address]) -> None:
+        """Prefer the addresses of an endpoint for later leases."""
+        for number in filter(None, map(self.addresses.plan.number, addresses)):
+            self._former.pop(int(number), None)
+            self._former[int(number)] = None
+            if len(self._former) > _FORMER_MAX:
+                del self._former[next(iter(self._former))]
 
     def expired(self) -> list[str]:
         """Return the idents whose lease is over."""
@@ -229,7 +243,7 @@ class Pools:
             finally:
                 await self.end_lease(ident, is_attached=False)
         self._ident_at[number] = ident
-        self.remember(number)
+        self.remember([number])
         return number
 
     async def _acquire(self, pool_id: str) -> tuple[Network, Network]:
@@ -240,7 +254,7 @@ class Pools:
             return subnet, within
         token = parsed(ip_address, pool_id.removeprefix(_NAMED), "pool")
         numbers, part = await self.networks.acquire_placeholder(str(token))
-        if token.version == 4:
+        if token.version == 4 or token in SPARE_PLACEHOLDER:
             return numbers, part
         require_ipv6(self.addresses)
         return self.addresses.plan.mapped(numbers), part

@@ -23,6 +23,7 @@ from weftnet.docker.engine import NetworkInfo
 from weftnet.docker.messages import DRIVERS, NetworkRequest, PoolData, parsed
 from weftnet.docker.subnets import (
     SPACES,
+    SPARE_PLACEHOLDER,
     is_custom,
     is_placeholder,
     is_served,
@@ -259,8 +260,10 @@ def _with_pool(
     network: Network, pool: PoolData, addresses: IpamService, chosen: Container[ip.Network]
 ) -> Network:
     subnet = parsed(ip_network, pool.pool, "--subnet")
-    if subnet.version == 6:
+    if subnet.version == 6 and subnet != SPARE_PLACEHOLDER:
         require_ipv6(addresses)
+    if (pool.gateway or "").endswith(f"/{subnet.max_prefixlen}"):  # the driver's, not the user's
+        pool = replace(pool, gateway=None)
     if subnet in chosen and not is_served(subnet, addresses):
         return network
     if subnet.version == 6 and is_custom(subnet, addresses):

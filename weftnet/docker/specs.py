@@ -1,19 +1,25 @@
-"""The networks that the node creates in Docker: "weave", and replacements with the node's IPAM.
+"""Networks as they should be in Docker: "weave", and replacements of those with a defect.
 
 Source of truth: docs/protocol/docker.md#networks.
 """
 
 from __future__ import annotations
 
+import shlex
+from typing import Final
+
 from msgspec.structs import replace
 
 from weftnet.base.ip import Family
 from weftnet.contract.networks import DEFAULT_NETWORK
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.engine import Ipam, NetworkInfo, NetworkSpec, Subnet
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.settings import MULTICAST, Network
-from weftnet.docker.subnets import is_custom, is_placeholder, is_served
+from weftnet.docker.subnets import contains_clients, is_custom, is_placeholder, is_served
 from weftnet.ipam.service import IpamService
+
+_COMPOSE_PROJECT: Final = "com.docker.compose.project"
 
 
 def default_spec(addresses: IpamService, *, needs_ipv4: bool) -> NetworkSpec:
@@ -68,3 +74,31 @@ def defect(found: NetworkInfo, addresses: IpamService) -> str:
     if not found.ipv4 and Family.IPV4 in addresses.plan.families:
         return "has no IPv4"
     return ""
+
+
+def wide_placeholder(found: NetworkInfo) -> NodeWarning | None:
+    """Return a warning if Docker shows a subnet that contains clients, as earlier releases had."""
+    if (shown := next(filter(contains_clients, found.subnets()), None)) is None:
+        return None
+    text = (
+        f'Docker shows the subnet of its network "{found.name}" as {shown}, so a firewall or proxy '
+        "that trusts Docker's subnets trusts every client"
+    )
+    if project := (found.labels or {}).get(_COMPOSE_PROJECT):
+        compose = shlex.join(("docker", "compose", "-p", project))
+        steps = f"in the project's directory, run: {compose} down && {compose} up -d"
+    else:
+        remove = shlex.join(("docker", "network", "rm", found.name))
+        steps = f"remove or disconnect its containers, and run: {remove} && {_creation(found)}"
+    return NodeWarning(WarningCode.DOCKER_NETWORK, text, steps, found.name)
+
+
+def _creation(found: NetworkInfo) -> str:
+    """Return the command that creates a network like this one."""
+    flags = {"--internal": found.internal, "--attachable": found.attachable, "--ipv6": found.ipv6}
+    words = ["docker", "network", "create", "-d", found.driver, "--ipam-driver", found.ipam.driver]
+    words += filter(flags.get, flags)
+    words += (f"--subnet={each}" for each in found.subnets() if not is_placeholder(each))
+    for option, values in (("--opt", found.options), ("--label", found.labels)):
+        words += (f"{option}={key}={value}" for key, value in (values or {}).items())
+    return shlex.join((*words, found.name))

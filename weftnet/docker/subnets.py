@@ -4,6 +4,9 @@ A network's subnet depends on its name, which Docker passes in no call. So the p
 without ``--subnet`` is a placeholder. Its random gateway is also in the pool's ID, and comes back
 in CreateNetwork and in Docker's API. That ties a pool to its network without any state.
 
+Firewalls and proxies trust the subnets and gateways that Docker shows. So no placeholder contains
+the address of any client.
+
 Source of truth: docs/protocol/docker.md#addresses.
 """
 
@@ -18,23 +21,33 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Address, Family, Network
 from weftnet.ipam.service import IpamService
 
-#: The address spaces by which the network driver recognises the pools of the IPAM driver.
+#: The address spaces by which the network driver recognises the pools of the IPAM driver. Only
+#: earlier releases and Weave Net have used the second.
 SPACES: Final = ("weavelocal", "weaveglobal")
-#: By IP version. Docker asks again without end while a pool overlaps a route or a resolver of the
-#: host. It exempts the first of these, and no resolver is in the second (RFC 6666, discard only).
-PLACEHOLDERS: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/0"), 6: IPv6Network("100::/64")}
-#: Tokens of IPv4 stay in 0.0.0.0/8, where nobody takes them for the address of a host.
+#: By IP version: "this network" of RFC 1122, and the discard prefix of RFC 6666.
+PLACEHOLDERS: Final[dict[int, Network]] = {4: IPv4Network("0.0.0.0/8"), 6: IPv6Network("100::/64")}
+#: The placeholder of the IPv4 pool where Docker would reject every IPv4 subnet, as it does before
+#: version 27 under a VPN's routes. Docker does not check the family of a pool.
+SPARE_PLACEHOLDER: Final = IPv6Network("100::4:0:0/96")
 _TOKENS: Final = (1 << 24) - 1
 
 
-def new_token(version: int) -> Address:
+def new_token(placeholder: Network) -> Address:
     """Return a gateway for a placeholder."""
-    return PLACEHOLDERS[version][1 + secrets.randbelow(_TOKENS)]
+    return placeholder[1 + secrets.randbelow(_TOKENS)]
 
 
 def is_placeholder(subnet: Network) -> bool:
-    """Return whether a pool stands for the subnet that the nodes choose."""
-    return subnet == PLACEHOLDERS[subnet.version]
+    """Return whether a pool stands for the subnet that the nodes choose.
+
+    That includes the 0.0.0.0/0 of earlier releases, and Docker's 0.0.0.0/24 for "any /24".
+    """
+    return subnet[0].is_unspecified or subnet in (PLACEHOLDERS[6], SPARE_PLACEHOLDER)
+
+
+def contains_clients(subnet: Network) -> bool:
+    """Return whether a subnet is a placeholder that is wide enough to contain real addresses."""
+    return is_placeholder(subnet) and subnet.prefixlen < PLACEHOLDERS[4].prefixlen
 
 
 def is_served(subnet: Network, addresses: IpamService) -> bool:

@@ -39,7 +39,7 @@ from weftnet.docker.endpoints import Endpoints, is_endpoint
 from weftnet.docker.engine import WAITING_MAX, Engine, NetworkInfo
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.pools import Pools
-from weftnet.docker.specs import default_spec, defect
+from weftnet.docker.specs import default_spec, defect, wide_placeholder
 from weftnet.nameserver.local import EndpointNames
 from weftnet.nameserver.service import NameService
 
@@ -175,7 +175,7 @@ class EngineSync:
         await _logged(partial(self._networks.compare, settled, networks))
         self._acquire_networks()
         await _logged(partial(self._compare_endpoints, networks))
-        warnings = []
+        warnings = [*filter(None, map(wide_placeholder, networks))]
         for each in networks:
             if self._networks.get(each.id).awaits_replacement:
                 await _logged(self._give_our_ipam, each.id)
@@ -325,8 +325,7 @@ class EngineSync:
     async def _replace_early(self, network: str) -> None:
         """Replace a network as soon as Docker lists it.
 
-        Docker then still applies its iptables rules, before it reports the creation to us and to
-        Compose. After that, the replacement would race with Compose's next requests.
+        The replacement races with the client's next requests, so it does not wait for the event.
         """
         with anyio.move_on_after(_LISTED_S):
             while await self._engine.network(network) is None:  # noqa: ASYNC110

@@ -11,6 +11,7 @@ import logging
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +35,9 @@ _PROXY: Final = "Docker proxy"
 #: The first release that writes a remote IPAM driver's address as IPv4-mapped, and the first that
 #: no longer does. Ref: moby, libnetwork/endpoint.go, getEtcHostsAddrs.
 _MAPS_FROM, _MAPS_UNTIL = (28, 0), (29, 1)
+#: The first release whose live-restore forgets a remote driver's endpoints. Ref: moby,
+#: libnetwork/drivers/remote/driver.go, nwEndpoints.
+_FORGETS_FROM: Final = (29, 0)
 
 
 class _Container(msgspec.Struct, rename="pascal"):
@@ -68,20 +72,32 @@ class _Version(msgspec.Struct, rename="pascal"):
     version: str = ""
 
 
+class _Info(msgspec.Struct, rename="pascal"):
+    live_restore_enabled: bool = False
+
+
 def examine_docker_version(files: HostFiles) -> list[Check]:
-    """Warn of a Docker that puts ``::ffff:`` before containers' own addresses. Blocking."""
-    try:
-        version = (_docker(files, may_start=True).get("/version", _Version) or _Version()).version
-    except (NoResponseError, EngineError):  # see examine_docker
-        return []
-    found = re.match(r"(\d{1,4})\.(\d{1,4})(\.\d+)?", version)
-    if found is None or not _MAPS_FROM <= (int(found[1]), int(found[2])) < _MAPS_UNTIL:
-        return []
-    detail = (
-        f"Docker {found[0]} writes a container's own address as ::ffff:A.B.C.D into its /etc/hosts "
-        "on Weftnet's networks, which breaks programs that use 'hostname -i'"
-    )
-    return [Check("Docker version", WARN, detail, "upgrade to Docker 29.1 or later")]
+    """Name the known faults that this version of Docker has with network drivers. Blocking."""
+    docker, checks = _docker(files, may_start=True), []
+    with suppress(NoResponseError, EngineError):  # see examine_docker
+        text = (docker.get("/version", _Version) or _Version()).version
+        if (found := re.match(r"(\d{1,4})\.(\d{1,4})(\.\d+)?", text)) is None:
+            return []
+        version = int(found[1]), int(found[2])
+        if _MAPS_FROM <= version < _MAPS_UNTIL:
+            detail = (
+                f"Docker {found[0]} writes a container's own address as ::ffff:A.B.C.D into its "
+                "/etc/hosts on Weftnet's networks, which breaks programs that use 'hostname -i'"
+            )
+            checks.append(Check("Docker version", WARN, detail, "upgrade to Docker 29.1 or later"))
+        info = docker.get("/info", _Info) if version >= _FORGETS_FROM else None
+        if info is not None and info.live_restore_enabled:
+            detail = (
+                f"with live-restore, Docker {found[0]} may refuse 'docker network connect' for a "
+                "container that has outlasted a restart of dockerd; restart that container first"
+            )
+            checks.append(Check("Docker version", OK, detail))
+    return checks
 
 
 def examine_docker(files: HostFiles, *, may_start: bool = True) -> list[Check]:

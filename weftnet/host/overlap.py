@@ -217,11 +217,16 @@ def is_allowed(network: Network, allowed: Iterable[Network]) -> bool:
     return any(network.overlaps(each) and network.prefixlen >= each.prefixlen for each in allowed)
 
 
+def is_part_of_default_route(destination: Network) -> bool:
+    """Return whether a route is a default route, or a piece of one."""
+    return destination.prefixlen < _PREFIX_LEN_MIN
+
+
 def _counts(route: KernelRoute) -> bool:
     to = route.destination
     if route.table == _TABLE_LOCAL or route.kind not in _ROUTE_TYPES:
         return False
-    if to.prefixlen < _PREFIX_LEN_MIN:
+    if is_part_of_default_route(to):
         return False
     return Family.of(to) is Family.IPV4 or not to.is_link_local
 

@@ -6,6 +6,7 @@ Source of truth: docs/protocol/networks.md#requests.
 from __future__ import annotations
 
 from collections.abc import Collection
+from ipaddress import IPv4Address, IPv4Network
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -84,6 +85,11 @@ def admit(
     return network
 
 
+def default_gateway(custom: IPv4Network) -> IPv4Address | None:
+    """Return the gateway of a custom subnet without a given one; files rely on a bridge's."""
+    return custom[1] if custom.prefixlen < _PREFIX_LEN_MAX else None
+
+
 def remedy(catalogue: Catalogue, loser: Settings) -> str:
     """Say how to end a conflict."""
     hosts, winner = catalogue.hosts(loser), catalogue.lost_to[loser]
@@ -152,8 +158,8 @@ def _new(request: NetworkRequest, catalogue: Catalogue, choose: Choose) -> Setti
         raise ConfigError(f"{catalogue.overlap(network, first)}; give another subnet, or none")
     if is_inside:
         return network
-    if not network.gateway and network.subnet.prefix_len < _PREFIX_LEN_MAX:
-        network = replace(network, gateway=network.subnet.addr + 1)  # files rely on a bridge's
+    if not network.gateway and (gateway := default_gateway(IPv4Network(network.subnet))):
+        network = replace(network, gateway=int(gateway))
     start = cidr_of(request.ip_range).addr if request.ip_range else network.subnet.addr
     for length in space.slot_lens(network.subnet):
         if (slot := choose(str(network.subnet), length, taken, is_slot=True)) is not None:

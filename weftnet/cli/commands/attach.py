@@ -147,7 +147,10 @@ def attach(
     mtu: Annotated[
         int | None,
         typer.Option(
-            "--mtu", metavar="BYTES", show_default="the bridge's", help="MTU of the interface."
+            "--mtu",
+            metavar="BYTES",
+            show_default="the bridge's",
+            help="Largest MTU of the interface.",
         ),
     ] = None,
     no_hairpin: Annotated[
