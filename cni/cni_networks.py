@@ -51,6 +51,7 @@ from weftnet.containers.inventory import Overlap
 from weftnet.containers.local_networks import ATTACH, CNI, NetworkReferences
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
+from weftnet.ipam.mapping import numbers_of
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -160,12 +161,12 @@ class CniNetworks:
             network = await self._acquire(call, given)
             if network is not None and ipam.subnet is None:
                 ipam = replace(ipam, subnet=network.subnet)
-            fixed = self.references.subnets_of(parse_static(ipam, self._mapping))
-            check_outside(name, fixed or [subnet_of(ipam, self._mapping)], self._service.enforced())
+            static = parse_static(ipam, self._mapping)
+            subnets = self.references.subnets_of(static) or [subnet_of(ipam, self._mapping)]
+            check_outside(name, subnets, self._service.enforced())
             if network is not None and network.isolated:
-                own = await self.references.join(
-                    network, timeout_s=allocation_timeout(ipam.timeout_s)
-                )
+                timeout_s = allocation_timeout(ipam.timeout_s)
+                own = await self.references.join(network, None, timeout_s, numbers_of(static))
                 ipam = with_gateway(ipam, network, own)
             yield ipam
 

@@ -188,23 +188,33 @@ def create(
 
 
 def as_named(
-    created: dict[str, Any], named: NamedNetwork, mapping: AddressMapping
+    created: dict[str, Any],
+    named: NamedNetwork,
+    mapping: AddressMapping,
+    gateway: IPv4Address | None,
 ) -> dict[str, Any]:
-    """Complete the result of :func:`create` with the settings that the network has on all hosts."""
+    """Complete the result of :func:`create` with the settings that the network has on all hosts.
+
+    ``gateway`` is that of this host's containers, if it is known.
+    """
     plan, marks = mapping.plan, dict(created["ipam_options"])
     subnets = [dict(one) for one in created.get("subnets") or ()]
+    is_given = parse_network(created, mapping).subnet is not None
     if named.isolated:
-        marks |= {"isolated": "true"} if subnets else {"isolated": "true", "subnet": "automatic"}
-    if not subnets and named.subnet != mapping.default_subnet:
-        shown = plan.networks(named.subnet)[: None if created.get("ipv6_enabled") else 1]
-        subnets = [{"subnet": str(one)} for one in shown]
+        marks |= {"isolated": "true"} if is_given else {"isolated": "true", "subnet": "automatic"}
+    elif not is_given and named.subnet == mapping.default_subnet:
+        marks["subnet"] = "default"  # it is only shown, and follows the node's options
+    families = {Family.of(one["subnet"]) for one in subnets}
+    shown = plan.networks(named.subnet)[: None if created.get("ipv6_enabled") else 1]
+    subnets += ({"subnet": str(one)} for one in shown if Family.of(one) not in families)
     if named.gateway is not None:
         marks.setdefault("gateway", str(named.gateway))
-    # podman's Docker API shows a missing gateway as "<nil>", which breaks every client's listing
-    number = named.gateway or named.subnet[1]
+    # podman's Docker API shows a missing gateway as "<nil>", which breaks every client's listing.
+    # The subnet's own address is no client's.
+    number = gateway or named.subnet[0]
     for one in subnets:
-        gateway = plan.mapped(number) if ":" in one["subnet"] else number
-        one["gateway"] = one.get("gateway") or str(gateway)
+        shown_gateway = plan.mapped(number) if ":" in one["subnet"] else number
+        one["gateway"] = one.get("gateway") or str(shown_gateway)
     return created | {"ipam_options": marks, "subnets": subnets}
 
 
@@ -286,14 +296,14 @@ def _convert(given: Mapping[str, Any], kind: type[_T]) -> _T:
 
 
 def _network(shape: _Network, mapping: AddressMapping) -> Network:
-    subnets, options = shape.subnets or [], shape.options or {}
+    marks, options = shape.ipam_options or {}, shape.options or {}
+    subnets = [] if marks.get("subnet") == "default" else shape.subnets or []
     wants_ipv6 = shape.ipv6_enabled or any(":" in one.subnet for one in subnets)
     if wants_ipv6 and Family.IPV6 not in mapping.plan.families:
         raise invalid(
             _NO_IPV6, "leave out --ipv6 and IPv6 subnets, or add --ipalloc-range6 to its options"
         )
     _check_options(options)
-    marks = shape.ipam_options or {}
     subnet, pool = _subnet_and_pool(subnets, mapping)
     subnet6 = next(filter(None, (_custom6(one, mapping) for one in subnets)), None)
     gateway = None

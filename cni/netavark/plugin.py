@@ -106,7 +106,8 @@ class NetavarkFront:
         if self._networks is not None:
             named, warning = await self._networks.create(network, request.variables)
             stderr = f"warning: {warning}\n".encode() if warning else b""
-            return _response(0, as_named(created, named, mapping), stderr)
+            gateway = await self._networks.gateway_of(named, network.pool)
+            return _response(0, as_named(created, named, mapping, gateway), stderr)
         subnet = network.subnet
         if network.subnet6 or (subnet is not None and not subnet.overlaps(mapping.universe)):
             raise invalid(
@@ -214,7 +215,9 @@ class PodmanNet(WeaveNet):
     ) -> RoutePlan:
         """Give the host its address in an isolated network; return the container's routes."""
         network, plan = setup.network, self._allocations.mapping.plan
-        own = await self._gateways.join(named, network.pool, allocation_timeout(network.timeout_s))
+        fixed = [*setup.addresses, *filter(None, map(plan.number, setup.addresses6))]
+        timeout_s = allocation_timeout(network.timeout_s)
+        own = await self._gateways.join(named, network.pool, timeout_s, fixed)
         hop = own if named.gateway is None or named.gateway in setup.addresses else named.gateway
         gateways: dict[int, Address | None] = {}
         routes = list(network.routes)

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import logging
 import tomllib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import closing, suppress
+from ipaddress import IPv4Address, IPv4Network, ip_network
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ import msgspec
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
+from weftnet.base import ip
 from weftnet.base.errors import CniError, ConfigError, WeftError
 from weftnet.base.log import kv
 from weftnet.base.reconciler import keep_running
@@ -33,6 +35,7 @@ from weftnet.containers.local_networks import PODMAN, NetworkReferences
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
 from weftnet.host.files import HostFiles
+from weftnet.host.overlap import is_allowed
 from weftnet.state.store import StateStore
 from weftnet.state.table import Table
 
@@ -46,19 +49,36 @@ _CONFIGURATIONS: Final = (
 _VARIABLES: Final = ("CONTAINERS_CONF", "CONTAINERS_CONF_OVERRIDE")
 #: The setting with this prefix and a network's name is the directory in which its file was seen.
 _SEEN: Final = "podman-network:"
+#: The name of the bridge network that has no file, and its subnet unless another is configured.
+_BUILT_IN, _BUILT_IN_SUBNET = "podman", "10.88.0.0/16"
+_JOIN_S: Final = 2.0
 
 
 class _Listing(msgspec.Struct):
-    """The networks of this node in a directory, and the names whose files cannot be read."""
+    """The networks of this node in a directory, and the names whose files cannot be read.
+
+    ``bridges`` has the subnets of podman's own bridges, by the names of their networks.
+    """
 
     ours: dict[str, dict[str, Any]] = {}
     in_doubt: set[str] = set()
+    bridges: dict[str, list[str]] = {}
 
 
 class PodmanNetworks:
-    """The networks that podman has. Call all methods in the event loop's thread."""
+    """The networks that podman has. Call all methods in the event loop's thread.
 
-    def __init__(self, references: NetworkReferences, state: StateStore, files: HostFiles) -> None:
+    ``allowed`` are the subnets of ``--allow-overlap``.
+    """
+
+    def __init__(
+        self,
+        references: NetworkReferences,
+        state: StateStore,
+        files: HostFiles,
+        allowed: Sequence[ip.Network] = (),
+    ) -> None:
+        self._allowed = allowed
         self.references = references
         self._files = files
         self._stored = Table(state, _SEEN, str, str)
@@ -84,6 +104,7 @@ class PodmanNetworks:
             CniError, ConfigError: it contradicts a network of any host.
         """
         await self._find_directories(variables)
+        await run_in_thread(self._check_bridges, network, variables)
         async with self._lock:
             await self._reconcile()  # a network may have been removed a moment ago
             # podman refuses a name that it has, so an earlier network of this name is gone
@@ -105,6 +126,36 @@ class PodmanNetworks:
                 f"join theirs, create it with --subnet {self.references.mapping.default_subnet}"
             )
         return named, ""
+
+    async def gateway_of(self, named: NamedNetwork, pool: IPv4Network | None) -> IPv4Address | None:
+        """Return the gateway that this host's containers will get; None if it is not known yet."""
+        if named.isolated and named.gateway is None:
+            with suppress(WeftError):  # the first container tries again, and reports it
+                return await self.references.join(named, pool, _JOIN_S)
+        return named.gateway
+
+    def _check_bridges(self, network: Network, variables: Mapping[str, str]) -> None:
+        """Refuse the subnet of a bridge of podman, which has no route while it is empty. Blocks."""
+        configured = _configured(self._files, variables, "default_subnet")
+        bridges = {_BUILT_IN: configured[-1:] or [_BUILT_IN_SUBNET]}
+        for listing in self._list(sorted(self._directories)).values():
+            bridges |= listing.bridges
+        universe = self.references.mapping.universe
+        custom = [
+            one for one in (network.subnet, network.subnet6) if one and not one.overlaps(universe)
+        ]
+        for name, text in ((name, text) for name, texts in bridges.items() for text in texts):
+            try:
+                taken = ip_network(text, strict=False)
+            except ValueError:
+                continue
+            for subnet in (
+                () if is_allowed(taken, self._allowed) else filter(taken.overlaps, custom)
+            ):
+                raise invalid(
+                    f'--subnet: {subnet} overlaps {taken} of podman\'s network "{name}"',
+                    f"give another subnet, or launch the node with --allow-overlap {taken}",
+                )
 
     async def enter(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork | None:
         """Acquire a stored network for a container; with None, its own settings apply.
@@ -232,6 +283,9 @@ class PodmanNetworks:
                 keys = (shape.get(key) for key in ("name", "driver", "network_interface"))
                 if tuple(keys) == (path.stem, DRIVER, self.references.bridge):
                     listing.ours[path.stem] = shape
+                elif shape.get("driver") == "bridge" and isinstance(shape.get("subnets"), list):
+                    subnets = (each for each in shape["subnets"] if isinstance(each, dict))
+                    listing.bridges[path.stem] = [str(each.get("subnet")) for each in subnets]
         return found
 
 
@@ -253,16 +307,22 @@ def _request(network: Network) -> NetworkRequest:
 
 def configured_directories(files: HostFiles, variables: Mapping[str, str]) -> set[str]:
     """Return each ``network_config_dir`` in podman's configuration, overridden or not. Blocks."""
-    paths = [*_CONFIGURATIONS, *(variables[key] for key in _VARIABLES if key in variables)]
+    return {
+        one for one in _configured(files, variables, "network_config_dir") if one.startswith("/")
+    }
+
+
+def _configured(files: HostFiles, variables: Mapping[str, str], key: str) -> list[str]:
+    """List the values of a key of the table ``network``; the last one takes precedence. Blocks."""
+    paths, found = [], []
     for main in _CONFIGURATIONS:
+        paths.append(main)
         with suppress(OSError, ConfigError):
-            paths += (
-                f"{main}.d/{one.name}" for one in Path(files.path(f"{main}.d")).glob("*.conf")
-            )
-    found = set()
-    for path in paths:
+            names = sorted(one.name for one in Path(files.path(f"{main}.d")).glob("*.conf"))
+            paths += (f"{main}.d/{name}" for name in names)
+    for path in (*paths, *(variables[name] for name in _VARIABLES if name in variables)):
         with suppress(OSError, ValueError, ConfigError):
             match tomllib.loads((files.read(path, CONFIG_LEN_MAX) or b"").decode()):
-                case {"network": {"network_config_dir": str(named)}} if named.startswith("/"):
-                    found.add(named)
+                case {"network": dict(table)} if isinstance(table.get(key), str):
+                    found.append(table[key])
     return found

@@ -75,13 +75,20 @@ def test_a_new_network_is_stored_with_the_settings_of_all_hosts() -> None:
     bare = created(NETWORK | {"subnets": None, "ipv6_enabled": True}, DUAL)
     assert not parse_network(bare, DUAL).isolated  # as an earlier release has stored it
     named = NamedNetwork("app", IPv4Network("10.40.0.0/16"), IPv4Address("10.40.0.7"))
-    stored = as_named(bare, named, DUAL)
+    stored = as_named(bare, named, DUAL, named.gateway)
     assert stored["subnets"] == [
         SUBNET | {"gateway": "10.40.0.7"},
         MAPPED | {"gateway": "fd00:32::a28:7"},
     ]
     network = parse_network(stored, DUAL)
     assert (network.isolated, network.automatic, network.gateway) == (True, True, named.gateway)
+
+
+def test_the_default_subnet_is_shown_but_not_fixed() -> None:
+    bare = created(NETWORK | {"subnets": None}, DUAL)
+    stored = as_named(bare, NamedNetwork("weave", DUAL.default_subnet, isolated=False), DUAL, None)
+    assert stored["subnets"] == [{"subnet": "10.32.0.0/12", "gateway": "10.32.0.0"}]
+    assert parse_network(stored, DUAL) == parse_network(bare, DUAL)
 
 
 def test_setup() -> None:

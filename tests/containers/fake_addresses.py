@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 
+import anyio
+
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.errors import ClaimConflictError, NotHeldError
 
@@ -62,6 +64,9 @@ class FakeAddresses:
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
         where = subnet or self.default_subnet
         return [each for each in self.held.get(ident, []) if each.ip in where]
+
+    async def next_contested(self) -> None:
+        await anyio.sleep_forever()
 
     def refused(self, ident: str) -> list[IPv4Interface]:
         return []

@@ -290,9 +290,16 @@ def test_no_bridge() -> None:
 
 
 @in_new_netns
-@pytest.mark.parametrize("mtu", [0, 67, BRIDGE_MTU + 1, 70000])
-def test_an_mtu_above_the_bridges(mtu: int) -> None:
-    with Wire.up() as wire, pytest.raises(ConfigError, match=f"MTU of bridge weave, {BRIDGE_MTU}"):
+@pytest.mark.parametrize("mtu", [BRIDGE_MTU + 1, 70000])
+def test_an_mtu_above_the_bridges_gives_the_bridges(mtu: int) -> None:
+    with Wire.up() as wire:
+        assert wire.attacher.attach(wire.netns(), DesiredInterface("c1", mtu=mtu)).mtu == BRIDGE_MTU
+
+
+@in_new_netns
+@pytest.mark.parametrize("mtu", [0, 67])
+def test_an_mtu_too_small_for_ip(mtu: int) -> None:
+    with Wire.up() as wire, pytest.raises(ConfigError, match="at least 68"):
         wire.attacher.attach(wire.netns(), DesiredInterface("c1", mtu=mtu))
 
 

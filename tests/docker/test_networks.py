@@ -156,3 +156,20 @@ async def test_an_auxiliary_address_does_not_hide_the_other_errors(driver):
 async def test_the_name_of_a_bridge_is_ignored(driver):
     pool = await driver.request_pool()
     assert await driver.create("a", pool, options={f"{BRIDGE}name": "br-mailcow"}) == ""
+
+
+@pytest.mark.parametrize("given", ["", "0.0.0.0/0", "0.0.0.0/24"])
+async def test_the_placeholder_contains_no_client(driver, given):
+    assert (await driver.request_pool(given))["Pool"] == "0.0.0.0/8"
+
+
+async def test_the_gateway_that_docker_shows_is_not_taken_for_the_users(driver):
+    custom = IPv4Network("172.20.0.0/24")
+    pool = await driver.request_pool(str(custom))
+    assert [*pool["Data"].values()] == ["172.20.0.1/32"]
+    await driver.service.acquire(
+        NetworkRequest("a", custom, gateway=custom[9], allows_custom=True), "podman"
+    )
+    assert [*(await driver.request_pool(str(custom)))["Data"].values()] == ["172.20.0.9/32"]
+    assert await driver.create("a", pool) == ""
+    assert (await driver.networks.acquire("a" * 9)).gateway == custom[9]

@@ -13,7 +13,7 @@ from weftnet.containers.runtimes.description import HostPort, read_description
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
 from weftnet.docker.layouts import described_setups
 from weftnet.docker.messages import EndpointRequest, PortBinding, options_of
-from weftnet.docker.ports import Forward, container_ports, ipv6_forwards
+from weftnet.docker.ports import Forward, container_ports, fixed_ports, ipv4_forwards, ipv6_forwards
 from weftnet.host.firewall.ports import Published
 from weftnet.state.store import StateStore
 
@@ -56,9 +56,26 @@ def test_ranges_hold_the_same_ports(targets):
     assert ports == sorted(set(targets.values()))
 
 
+def test_ipv4_gets_the_addresses_and_ports_that_docker_lists():
+    reserved = {
+        "80/tcp": [HostPort(ANY4, "8080"), HostPort("::", "8080")],
+        "81/tcp": [HostPort(ANY4, "8081")],
+        "82/tcp": [HostPort(ANY4, "")],  # a bridge without NAT
+        "53/udp": [HostPort("192.0.2.1", "53")],
+    }
+    expected = (Forward("tcp", ANY4, 8080, 80, 2), Forward("udp", "192.0.2.1", 53, 53))
+    assert ipv4_forwards(reserved) == expected
+
+
+def test_a_port_is_not_opened_early_unless_its_address_is_known():
+    bindings = [PortBinding(6, 80, "", 8080), PortBinding(6, 81, "192.0.2.1", 81)]
+    found = ipv4_forwards(fixed_ports(bindings, binds_everywhere=False))
+    assert found == (Forward("tcp", "192.0.2.1", 81, 81),)
+
+
 def test_a_range_is_one_rule():
     bindings = [PortBinding(17, port, "::", port, port) for port in range(10000, 20000)]
-    assert ipv6_forwards(bindings, {}) == (Forward("udp", ANY6, 10000, 10000, 10000),)
+    assert ipv6_forwards(bindings, {}) == (Forward("udp", "::", 10000, 10000, 10000),)
     assert container_ports(bindings) == ((17, 10000, 19999),)
 
 
@@ -74,7 +91,7 @@ def test_an_invalid_option_is_named(key, value):
 async def test_a_restart_keeps_the_ports_of_existing_links(state):
     table = EndpointTable(state, list)
     for port, address in (("lo", "fd00::1"), ("vethweplgone", "fd00::2")):
-        forwards = (Forward("tcp", ANY6, 8080, 80),)
+        forwards = (Forward("tcp", "::", 8080, 80),)
         table.configure(
             table.add(port),
             Setup(host=HOST, ipv6=IPv6Address(address), forwards=forwards, is_forwarded=True),

@@ -58,6 +58,17 @@ def test_versions_that_map_a_containers_own_address(
     assert [(each.state, "29.1" in each.remedy) for each in checks] == [("warn", True)] * warned
 
 
+@pytest.mark.parametrize(
+    ("version", "enabled", "noted"),
+    [("29.8.0", True, 1), ("29.8.0", False, 0), ("27.5.1", True, 0)],
+)
+def test_live_restore_is_noted_from_docker_29(monkeypatch, version, enabled, noted) -> None:
+    body = json.dumps({"Version": version, "LiveRestoreEnabled": enabled}).encode()
+    monkeypatch.setattr(http_request, "request", lambda *_, **__: Response(200, body, "/"))
+    checks = weave_docker.examine_docker_version(NOWHERE)
+    assert ["live-restore" in each.detail for each in checks] == [True] * noted
+
+
 def found_in(responses: dict[str, bytes]) -> list[str]:
     def request(_socket: Path, _method: str, target: str, **_: object) -> Response:
         return Response(200, responses.get(target, b"[]"), target)

@@ -50,6 +50,7 @@ def test_flows_of_the_data_path_are_forgotten_and_no_others() -> None:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as second:
             second.sendto(b"x", ("127.0.0.1", PORT))
     assert _ports() == [PORT, PORT, PORT + 7]
+    assert delete_flows(PORT, is_destination="192.0.2.1".__eq__) == 0
     assert delete_flows(PORT) == 2
     assert _ports() == [PORT + 7]
     assert delete_flows(PORT) == 0

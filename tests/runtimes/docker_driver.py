@@ -7,9 +7,12 @@ import json
 from tests.runtimes.docker import IMAGE, Docker
 from tests.waiting import until
 from weftnet.ipam.idents import NETWORK_IDENT
+from weftnet.lab.host import Host
 
 #: A container that serves its short id as /hostname.
 SERVER = ("--stop-timeout=0", IMAGE, "httpd", "-f", "-h", "/etc")
+#: Creates a network of the driver.
+OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
 
 
 def fetch(server: str) -> tuple[str, ...]:
@@ -30,6 +33,17 @@ async def until_network(docker: Docker) -> None:
         return "weave" in (await docker("network", "ls", "--format={{.Name}}")).split()
 
     await until(exists, "Docker has the network weave")
+
+
+async def until_warning(host: Host, code: str, *texts: str) -> None:
+    """Wait for a warning that has all ``texts``; without them, until the code has no warning."""
+
+    async def holds() -> bool:
+        warnings = (await host.report())["WarningDetails"] or ()
+        found = [each["Text"] for each in warnings if each["Code"] == code]
+        return any(all(text in one for text in texts) for one in found) == bool(texts)
+
+    await until(holds, f"{host.name} has {code} with {texts}" if texts else f"{code} ends")
 
 
 async def until_named(docker: Docker, name: str, address: str) -> None:

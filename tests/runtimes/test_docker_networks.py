@@ -11,6 +11,7 @@ from collections.abc import Awaitable
 from contextlib import ExitStack
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
+from itertools import product
 from pathlib import Path
 
 import anyio
@@ -19,7 +20,16 @@ import pytest
 from tests.netns.support import http_get
 from tests.releases import RELEASES, WITHOUT_RENEWAL, built
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, TIMEOUT_S, Docker, start_dockers
-from tests.runtimes.docker_driver import SERVER, address_of, fetch, until_network
+from tests.runtimes.docker_driver import (
+    OURS,
+    SERVER,
+    address_of,
+    fetch,
+    until_network,
+    until_warning,
+)
+from tests.runtimes.sockets import TCP, UDP, box, reaches
+from tests.runtimes.sockets import run as run_box
 from tests.systemd.docker import COMPOSE
 from tests.waiting import TIMEOUT_S as WAIT_S
 from tests.waiting import until
@@ -36,7 +46,6 @@ pytestmark = [
 
 #: The IPAM configuration and the published port of each project.
 PROJECTS = {"blog": ([], 8001), "shop": ([{"subnet": "10.40.1.0/24"}], 8002)}
-OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
 
 
 async def together(*steps: Awaitable[object]) -> None:
@@ -102,17 +111,6 @@ async def until_status(docker: Docker, *texts: str) -> None:
         return any(all(text in line for text in texts) for line in lines)
 
     await until(has_line, f"a line of the status has {texts}")
-
-
-async def until_warning(host: Host, code: str, *texts: str) -> None:
-    """Wait for a warning that has all ``texts``; without them, until the code has no warning."""
-
-    async def holds() -> bool:
-        warnings = (await host.report())["WarningDetails"] or ()
-        found = [each["Text"] for each in warnings if each["Code"] == code]
-        return any(all(text in one for text in texts) for one in found) == bool(texts)
-
-    await until(holds, f"{host.name} has {code} with {texts}" if texts else f"{code} ends")
 
 
 async def until_share(docker: Docker, name: str) -> None:
@@ -197,7 +195,7 @@ async def _other_networks(first: Docker, second: Docker) -> None:
     await first("network", "create", "-d", "weave", "plain")
 
     async def is_replaced() -> bool:
-        return "0.0.0.0/0" in await first("network", "inspect", "plain", check=False)
+        return "0.0.0.0/8" in await first("network", "inspect", "plain", check=False)
 
     await until(is_replaced, "the network has the node's IPAM")
     assert "/22" in await new_address(first, "plain")
@@ -285,6 +283,66 @@ async def test_rolling_upgrade_under_running_projects() -> None:
         await until_warning(first.host, "subnet-old-nodes")
         await _restart_on_old_networks(first, second, outside)
         await _one_name_on_both_hosts(first, second)
+
+
+async def test_published_ports_through_an_upgrade_from_0_5_and_back() -> None:
+    old = await built(RELEASES["0.5.0"])
+    async with Lab(3, containers=0) as lab:
+        first, second = await start_dockers(*lab.hosts[:2])
+        host, outside = first.host, lab.hosts[2]
+        await together(launch(first, second, old), launch(second, first, old))
+        await together(compose(first, "up", "-d", "web"), compose(second, "up", "-d", "db"))
+        await first(*OURS, "--internal", "--label=team=a b", "by-hand")
+        game = await run_box(first, "game", "--net=shop_default", "-p=90:90", "-p=90:90/udp")
+
+        async def all_works() -> None:
+            await until_projects_work(first, second)
+            server = await box(first, "game")
+            for kind, bound in product((TCP, UDP), ("", server.on("shop_default"))):
+                how = {"kind": kind, "bound": (bound, 90), "source": outside.address}
+                await reaches(outside, server, host.address, **how)
+
+        await all_works()
+        with ExitStack() as held:
+            connections = await _connect(held, first, second, outside)
+            for bound in ("", game.on("shop_default")):
+                with game.call(partial(socket.create_server, (bound, 90))) as server:
+                    near = outside.call(
+                        partial(socket.create_connection, (host.address, 90), WAIT_S)
+                    )
+                    connections.append(
+                        (held.enter_context(near), held.enter_context(server.accept()[0]))
+                    )
+            for docker, other in ((first, second), (second, first)):
+                await docker.host.stop_weft()
+                await launch(docker, other)
+                await all_works()
+                for ends in connections:
+                    _exchange(*ends)
+        await _recreate_wide_placeholders(first)
+        await first("restart", "game")
+        await all_works()
+        await host.stop_weft()
+        await launch(first, second, old)
+        await all_works()
+        await compose(first, "restart")
+        await all_works()
+
+
+async def _recreate_wide_placeholders(docker: Docker) -> None:
+    host = docker.host
+    await until_warning(host, "docker-network", '"blog_default" as 0.0.0.0/0')
+    assert "/22" in await new_address(docker, "blog_default")
+    warnings = (await host.report())["WarningDetails"]
+    remedies = [each["Remedy"] for each in warnings if each["Code"] == "docker-network"]
+    of_project, by_hand = sorted(each.partition("run: ")[2] for each in remedies)
+    assert of_project == "docker compose -p blog down && docker compose -p blog up -d"
+    await host.run("sh", "-c", by_hand, env=docker.environment)
+    (shown,) = json.loads(await docker("network", "inspect", "by-hand"))
+    assert (shown["Internal"], shown["Labels"]) == (True, {"team": "a b"})
+    await compose(docker, "down", "web")
+    await compose(docker, "up", "-d", "web")
+    await until_warning(host, "docker-network")
 
 
 async def _connect(

@@ -9,21 +9,20 @@ Ref: docs/protocol/docker.md#routes, #published-ports.
 from __future__ import annotations
 
 import contextlib
-import json
 import socket
 from ipaddress import IPv4Address
 
 import pytest
 
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, start_dockers
-from tests.runtimes.docker_driver import SERVER, fetch, until_clean, until_network
+from tests.runtimes.docker_driver import OURS, fetch, until_clean, until_network
+from tests.runtimes.sockets import TCP, UDP, Box, box, exchange, reaches, run
 from tests.waiting import until
 from weftnet.base.address_plan import parse_plan
 from weftnet.base.ip import Family
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.links import all_links
-from weftnet.linux.netns import Netns
 from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -31,73 +30,15 @@ pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
 PREFIX = "fd00:32::/56"
 HOST6, LAN6 = "fd00:1::1", "fd00:1::2"
-OURS = ("network", "create", "-d", "weave", "--ipam-driver=weave")
 #: The remedy of docs/reference/runtimes.md for a Docker without its userland proxy.
 HAIRPIN = (
     "iptables -I DOCKER-USER -i docker_gwbridge -o docker_gwbridge "
     "-m conntrack --ctstate DNAT -j ACCEPT"
 )
-TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
-
-
-class Box:
-    """A running container."""
-
-    def __init__(self, docker: Docker, shown: dict) -> None:
-        self.settings = shown["NetworkSettings"]
-        self._path = docker.netns_path(shown)
-
-    def call(self, function):
-        with Netns.open(self._path) as netns:
-            return netns.run(function)
-
-    def on(self, network: str) -> str:
-        return self.settings["Networks"][network]["IPAddress"]
-
-
-async def box(docker: Docker, name: str) -> Box:
-    return Box(docker, json.loads(await docker("inspect", "--type=container", name))[0])
-
-
-async def run(docker: Docker, name: str, *options: str) -> Box:
-    await docker("run", "-d", f"--name={name}", *options, *SERVER)
-    return await box(docker, name)
 
 
 def mapped(address: str) -> str:
     return str(parse_plan(PREFIX).mapped(IPv4Address(address)))
-
-
-def exchange(client, server, target: tuple[str, int], bound=("", 90), kind=TCP) -> str:
-    """Return the client's address as the server sees it; "" unless the reply arrives."""
-    family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
-    ends = [each.call(lambda: socket.socket(family, kind)) for each in (client, server)]
-    with ends[0] as near, ends[1] as far, contextlib.suppress(OSError):
-        near.settimeout(0.5)
-        far.settimeout(0.5)
-        far.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        far.bind(bound)
-        if kind == TCP:
-            far.listen()
-        near.connect(target)
-        if kind == TCP:
-            accepted, source = far.accept()
-            accepted.close()
-        else:
-            near.send(b"?")
-            _, source = far.recvfrom(1)
-            far.sendto(b"!", source)
-            near.recv(1)
-        return source[0]
-    return ""
-
-
-async def reaches(client, server, address: str, port: int = 90, *, source="", **how) -> None:
-    def works() -> bool:
-        seen = exchange(client, server, (address, port), **how)
-        return seen == source if source else bool(seen)
-
-    await until(works, f"{address} port {port} responds to {source or 'the client'}", timeout_s=20)
 
 
 async def _has_routes(docker: Docker, name: str, ipv4: str, ipv6: str | None = None) -> None:
@@ -143,7 +84,7 @@ async def test_routes_and_ports() -> None:
         await until_clean(docker)
 
         async def has_no_ports() -> bool:
-            return "dport 8090" not in (await host.run("nft", "list", "ruleset", "ip6")).stdout
+            return "dport 8090" not in (await host.run("nft", "list", "ruleset")).stdout
 
         await until(has_no_ports)
         assert "cannot configure" not in host.weft.stderr()
@@ -365,6 +306,10 @@ async def _dockers_route_returns(docker: Docker, lan: Host) -> None:
 
 async def _isolation_outlasts_the_state_file(docker: Docker, plain: Box) -> None:
     host = docker.host
+
+    async def has_ring() -> bool:
+        return bool((await host.report())["IPAM"]["Entries"])
+
     await docker(*OURS, "--subnet=10.40.4.0/24", "idle")
     db, peer = [
         await run(docker, name, "--net=back", "--cap-add=NET_ADMIN") for name in ("db", "peer")
@@ -378,6 +323,7 @@ async def _isolation_outlasts_the_state_file(docker: Docker, plain: Box) -> None
         assert not (await host.run("ip", "-6", "route", "show", mapped("10.40.1.9"))).stdout
         await reaches(peer, db, db.on("back"))
         assert not exchange(plain, db, (db.on("back"), 90))
+    await until(has_ring, "the node no longer waits for peers that may have its ring")
     await docker("run", "--rm", "--net=idle", IMAGE, "true")
     shown = await host.weft_command("network", "ls", "--http-addr", host.http_socket)
     assert any("idle" in line and "isolated" in line for line in shown.splitlines())

@@ -409,3 +409,11 @@ async def test_names_next_to_those_of_a_bridge(pair: Pair) -> None:
     podman("network disconnect blog web")
     await every_resolver_has("db")
     await every_resolver_has("www.example.org", FOREIGN)
+
+
+async def test_the_subnet_of_an_empty_bridge_is_refused(pair: Pair) -> None:
+    first, _ = pair
+    first("network create --subnet 172.21.0.0/16 empty")
+    for subnet, name in (("172.21.3.0/24", "empty"), ("10.88.0.0/24", "podman")):
+        refusal = first.refusal(f"network create -d weave --subnet {subnet} shop")
+        assert f'podman\'s network "{name}"' in refusal

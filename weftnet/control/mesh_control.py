@@ -34,6 +34,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.codes import Code
 from weftnet.cni.dispatch import Admission, Precondition
+from weftnet.cni.host_moves import HostMoves
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.network_lists import NETWORKS
 from weftnet.cni.orphans import CniAddresses
@@ -67,6 +68,7 @@ from weftnet.networks.closed import ClosedAddresses
 from weftnet.networks.custom import fill_plan
 from weftnet.networks.service import NetworkService, Node
 from weftnet.networks.store import NetworkStore
+from weftnet.networks.wire import Settings
 from weftnet.options import shared
 from weftnet.options.node import ControlOptions
 from weftnet.state.password_record import PasswordRecord
@@ -117,7 +119,7 @@ class MeshControl(Control):
         self.ipam = self._add_ipam(allocation, found, stored, keeper)
         networks = self._add_networks(stored, keeper)
         self.host = self._add_host()
-        self._add_range_watch(allocation)
+        self._add_range_watch(allocation, networks)
         files = HostFiles.of(options.host_root, options.proc_path)
         self._cni = CniAddresses(store.path.parent, store, files)
         self.containers = self._add_containers(found, networks)
@@ -197,12 +199,15 @@ class MeshControl(Control):
         keeper: PathKeeper,
     ) -> IpamService | None:
         options, plan, mesh = self.options, self.plan, self.mesh
+        own: list[Settings] = []
         if allocation is not None and not options.kubernetes:
             # the allocator needs the slots for the addresses in use
             used = (plan.number(one.network) for each in found.alive for one in each.addresses)
             stored.recover({cidr_of(each) for each in used if each})
-            fill_plan(plan, (each.claim.settings for each in stored.own_claims()))
-        on_bridge = partial(numbers_on_bridge, options.bridge, plan)
+            own = [each.claim.settings for each in stored.own_claims()]
+            fill_plan(plan, own)
+        gateways = {each.gateway for each in own}
+        on_bridge = partial(numbers_on_bridge, options.bridge, plan, gateways=gateways)
         ipam = make_ipam(
             allocation,
             plan,
@@ -265,12 +270,16 @@ class MeshControl(Control):
         self._subsystems.show(view)
         return host
 
-    def _add_range_watch(self, allocation: IpamSettings | None) -> None:
+    def _add_range_watch(
+        self, allocation: IpamSettings | None, networks: NetworkService | None
+    ) -> None:
         options = self.options
-        if allocation is None or options.kubernetes:  # a pod's remedies are those of a cluster
+        if allocation is None or networks is None:  # a pod's remedies are those of a cluster
             return
         ranges = self.plan.ranges(IPv4Network(str(allocation.universe)))
         watch = RangeWatch(ranges, options.bridge, parse_allowed(options.allow_overlap or ()))
+        watch.set_networks(networks.own())
+        networks.changed.connect(lambda: watch.set_networks(networks.own()))
         self._subsystems.run(Stage.WATCHERS, Part(watch.run))
         self._subsystems.host_warnings.append(watch.warnings)
 
@@ -410,6 +419,8 @@ class MeshControl(Control):
         networks.changed.connect(list_networks)
         closed.changed.connect(list_networks)
         list_networks()
+        moves = HostMoves(self.containers.attachments, host.addresses)
+        self._subsystems.run(Stage.RUNTIMES, Part(moves.run))
         self._subsystems.serve(lambda: {"networks": self._network_host(networks, docker)})
 
     def _network_host(
@@ -537,9 +548,10 @@ class MeshControl(Control):
         options = self.options
         named, state, containers = None, self._store, self.containers
         if (local := containers.networks) is not None:
+            allowed = parse_allowed(options.allow_overlap or ())
             named = NamedNetworks(
                 CniNetworks(local, state, networks, is_upgrade=options.adopt or not state.is_new),
-                PodmanNetworks(local, state, containers.attachments.host.files),
+                PodmanNetworks(local, state, containers.attachments.host.files, allowed),
                 containers.stored,
             )
         return CniService(

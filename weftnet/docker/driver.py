@@ -84,6 +84,7 @@ class DockerDriver:
             self._engine,
             adopts=adopts,
             reserved=partial(reserved_subnets, files),
+            take_subnets=host.addresses.take_subnets,
         )
         self._pools = Pools(ipam, ipam.owned, self._networks, self._table)
         self._plugins = Path(files.path(PLUGINS))
@@ -208,11 +209,11 @@ class DockerDriver:
         registry = attachments.registry
         dns = None if names is None else names.namespaces
         plan, networks = pools.addresses.plan, self._networks.service
-        table, join_host = self._table, self._host.addresses.join
+        table, on_bridge = self._table, self._host.addresses
         sandboxes = Sandboxes(
             attachments.host, plan, networks, table, self._routes, self._engine, dns, tasks
         )
-        endpoints = Endpoints(containers, pools, self._networks, table, sandboxes, join_host, tasks)
+        endpoints = Endpoints(containers, pools, self._networks, table, sandboxes, on_bridge, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
         for record in filter(is_endpoint, containers.stored):  # also those that a boot has ended
@@ -222,6 +223,7 @@ class DockerDriver:
         with logged("cannot restore the routes to Docker's containers"):
             await self._routes.reconcile()
         registry.watch(endpoints.keep_only)
+        on_bridge.networks.followers.append(sync.host_moved)
         networks.changed.connect(sandboxes.networks_changed)
         liveness.events.subscribe(self._engine.socket, sandboxes.notify)
         liveness.events.subscribe(self._engine.socket, sync.notify)

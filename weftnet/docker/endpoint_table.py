@@ -8,18 +8,21 @@ Source of truth: docs/protocol/docker.md#endpoints, #routes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from ipaddress import IPv4Address, IPv6Address, IPv6Interface
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from ipaddress import IPv4Address, IPv6Address, IPv6Interface, ip_address
 from typing import Final
 
 import anyio
 import msgspec
+from msgspec.structs import replace
 
+from weftnet.base.ip import Address
 from weftnet.base.threads import run_in_thread
 from weftnet.containers.records import Attachment
+from weftnet.containers.runtimes.description import HostPort
 from weftnet.docker.messages import EndpointOptions, PortBinding
-from weftnet.docker.ports import Forward
-from weftnet.host.firewall.ports import Published
+from weftnet.docker.ports import Forward, ipv4_forwards, ipv6_forwards, proxy_forwards
+from weftnet.host.firewall.ports import Published, Reach
 from weftnet.linux.devices import is_missing
 from weftnet.linux.interface_names import host_ifname
 from weftnet.state.store import StateStore
@@ -44,6 +47,10 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``ipv6``: the endpoint's address on a network with ``--ipv6``.
     - ``leads``: whether Docker would choose this endpoint as gateway; None until it is asked.
     - ``forwards``: the ports that the host forwards to ``ipv6``, if ``is_forwarded``.
+    - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4, on an isolated network. A
+      container that an earlier release has started has none, and keeps Docker's translation.
+    - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
+    - ``former_host``: the gateway that Docker has stored, from which the host has moved away.
     """
 
     placed: bool = False
@@ -56,6 +63,11 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     leads: bool | None = None
     forwards: tuple[Forward, ...] = ()
     is_forwarded: bool = False
+    ipv4: IPv4Address | None = None
+    forwards4: tuple[Forward, ...] = ()
+    is_forwarded4: bool = False
+    proxied: IPv4Address | None = None
+    former_host: IPv4Address | None = None
 
     @property
     def hop(self) -> IPv4Address | None:
@@ -66,6 +78,35 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     def has_hop(self) -> bool:
         """True if the node sets a default route of any family."""
         return bool(self.hop or self.link_hop)
+
+    @property
+    def is_translated(self) -> bool:
+        """True if the host translates ports of any family."""
+        return self.is_forwarded or self.is_forwarded4
+
+    def with_ports(self, reserved: Mapping[str, list[HostPort]]) -> Setup:
+        """Return the setup with the host ports that Docker has reserved."""
+        return replace(
+            self,
+            forwards=ipv6_forwards(self.bindings, reserved) if self.ipv6 else (),
+            forwards4=ipv4_forwards(reserved) if self.ipv4 else (),
+        )
+
+    def published(self) -> Iterator[Published]:
+        """Yield the translations for the host's packet filter."""
+        if self.is_forwarded and self.ipv6 is not None:
+            yield from _published(self.forwards, self.ipv6, Reach.ALL)
+        if self.is_forwarded4 and self.ipv4 is not None:
+            yield from _published(self.forwards4, self.ipv4, Reach.EXCEPT_LOOPBACK)
+            if self.proxied is not None:
+                of_proxy = proxy_forwards(self.bindings, self.proxied)
+                yield from _published(of_proxy, self.ipv4, Reach.FROM_HOST)
+
+
+def _published(forwards: Iterable[Forward], to: Address, reach: Reach) -> Iterator[Published]:
+    for one in forwards:
+        host_ip = ip_address(one.host_ip)
+        yield Published(one.protocol, host_ip, one.host_port, to, one.port, one.count, reach=reach)
 
 
 class Endpoint(msgspec.Struct, eq=False):
@@ -162,7 +203,7 @@ class EndpointTable:
             self._by_port[endpoint.port] = self._by_port.pop(endpoint.port)
         endpoint.setup = setup
         self._unsaved.add(endpoint.port)
-        if before.is_forwarded or setup.is_forwarded:
+        if before.is_translated or setup.is_translated:
             self._publish_all()
 
     async def save(self) -> None:
@@ -185,9 +226,4 @@ class EndpointTable:
 
     def _publish_all(self) -> None:
         # the newest first: an older endpoint with the same port is one that Docker has lost
-        self._publish(
-            Published(one.protocol, one.host_ip, one.host_port, setup.ipv6, one.port, one.count)
-            for setup in (each.setup for each in reversed(self._by_port.values()))
-            if setup.is_forwarded and setup.ipv6 is not None
-            for one in setup.forwards
-        )
+        self._publish(one for each in reversed([*self]) for one in each.setup.published())

@@ -17,7 +17,7 @@ import logging
 import re
 import string
 import time
-from collections.abc import Awaitable, Callable, Container, Iterator
+from collections.abc import Container, Iterator
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Interface, ip_interface
 from typing import Final
 
@@ -36,7 +36,7 @@ from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description, Membership
 from weftnet.containers.service import ContainerService
-from weftnet.contract.networks import NamedNetwork, is_replica
+from weftnet.contract.networks import is_replica
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoint_table import Endpoint, EndpointTable, Setup, port_of
 from weftnet.docker.layouts import overlap
@@ -52,6 +52,9 @@ from weftnet.docker.network_ids import Networks
 from weftnet.docker.pools import Pools
 from weftnet.docker.sandboxes import Sandboxes
 from weftnet.docker.settings import Network, check_endpoint_options
+from weftnet.host.addresses.isolated import Move
+from weftnet.host.addresses.reconciler import BridgeAddresses
+from weftnet.host.firewall.docker_rules import translates_ports
 from weftnet.linux import link_requests as req
 from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.interface_names import DEFAULT_IFNAME
@@ -73,8 +76,6 @@ _UNREADABLE: Final = (
     "a dockerd with a mount namespace of its own needs its default --pidfile, and the node "
     "CAP_SYS_PTRACE"
 )
-#: Gives the host an address in a network, from a range if there is one.
-JoinHost = Callable[[NamedNetwork, IPv4Network | None], Awaitable[IPv4Address]]
 
 
 def is_endpoint(record: Attachment) -> bool:
@@ -95,7 +96,7 @@ class Endpoints:
         networks: Networks,
         table: EndpointTable,
         sandboxes: Sandboxes,
-        join_host: JoinHost,
+        on_bridge: BridgeAddresses,
         tasks: TaskGroup,
     ) -> None:
         attachments = self._attachments = containers.attachments
@@ -107,7 +108,7 @@ class Endpoints:
         self._table = table
         self._sandboxes = sandboxes
         self._routes = sandboxes.host_routes
-        self._join_host = join_host
+        self._on_bridge = on_bridge
         self._bridge = containers.bridge
         self._bridge_ready = containers.bridge_ready
         self._tasks = tasks
@@ -312,7 +313,7 @@ class Endpoints:
             if named.internal:
                 return Setup()
             ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
-            host = await self._join_host(named, ip_range)
+            host = await self._on_bridge.join(named, ip_range)
         else:  # each host may have its own gateway for such a network
             texts = (*settings.gateways, *settings.gateways6)
             given = (self._plan.number(ip_interface(each)) for each in texts)
@@ -320,7 +321,9 @@ class Endpoints:
             gateway = next((one.ip for one in given if one and one.network in subnets), None)
         if any(each.ip == gateway for each in own):
             gateway = None
-        setup = Setup(host=host, gateway=gateway, bindings=bindings)
+        setup, first = Setup(host=host, gateway=gateway, bindings=bindings), record.addresses[0]
+        if host and bindings and isinstance(first, IPv4Interface) and await translates_ports():
+            setup = replace(setup, ipv4=first.ip)
         if not isinstance(last := record.addresses[-1], IPv6Interface):
             return setup
         # until Docker's API has named a network, it may be internal
@@ -424,7 +427,37 @@ class Endpoints:
             if not endpoint.sandbox:
                 self._recall(known)
             await self._sandboxes.join(endpoint, sandbox, known)
+            stored = parsed(IPv4Address, member.gateway, "gateway") if member.gateway else None
+            self._follow_host(endpoint, known, stored)
         return True
+
+    async def host_moved(self, move: Move) -> None:
+        """Route the containers of a network through the host's new address."""
+        for record in filter(is_endpoint, self._registry.records):
+            endpoint = self._table.get(record.host_ifname)
+            network = self._networks.service.network_of(record.addresses[0])
+            if endpoint is None or network is None or network.subnet != move.subnet:
+                continue
+            uses_host = network.gateway in (None, self._plan.number(record.addresses[0].ip))
+            stored = move.old if uses_host and not network.internal else None
+            if endpoint.sandbox and self._follow_host(endpoint, record, stored):
+                await self._sandboxes.reroute(endpoint, move.hops(self._plan))
+
+    def _follow_host(
+        self, endpoint: Endpoint, record: Attachment, stored: IPv4Address | None
+    ) -> bool:
+        """Give a setup the host's present address; return whether that has changed it.
+
+        Docker cannot change the gateway that it has ``stored``, so the node takes over the route.
+        """
+        network, setup = self._networks.service.network_of(record.addresses[0]), endpoint.setup
+        if network is None or not (joined := self._on_bridge.networks.joined.get(network.subnet)):
+            return False
+        if setup.host is not None:
+            self._table.configure(endpoint, replace(setup, host=joined.number))
+        elif stored not in (None, joined.number, network.gateway):
+            self._table.configure(endpoint, replace(setup, host=joined.number, former_host=stored))
+        return endpoint.setup != setup
 
     async def remove_unclaimed(self) -> None:
         """Delete the pairs without a record that Docker has moved back to the host."""

@@ -28,13 +28,17 @@ from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description
 from weftnet.docker.endpoint_table import Endpoint, Setup, port_of
-from weftnet.docker.ports import PortRange, container_ports, ipv6_forwards
+from weftnet.docker.ports import PortRange, container_ports
 from weftnet.linux.link_requests import host_network
 from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, Entry, Rule, TableRoute
 from weftnet.networks.service import NetworkService
 
 #: The table for the subnets that Docker must not see yet.
 _EARLY: Final = 6783
+#: The table for the replies of published ports, if the network's gateway is not the host.
+_REPLIES: Final = 6784
+#: The tables with routes of the node. In any other, a VPN client may have copies of them.
+TABLES: Final = (MAIN, DEFAULT_TABLE, _EARLY, _REPLIES)
 #: The first of the rules before that of the main table, and the rule after it.
 _PRIORITY, _LAST = 32700, 32767
 #: Worse than Docker's, which fails to add a default route beside one of the same metric.
@@ -51,6 +55,9 @@ class Veth(msgspec.Struct, frozen=True):
     - ``hops``: the next hops of its default routes.
     - ``leads``: these replace Docker's; None if Docker has not ranked the networks yet.
     - ``fallback``: the host, as next hop for IPv6 where Docker has none.
+    - ``translated``: the IP versions in which published ports arrive here, if the interface leads.
+    - ``reply_hops``: the host, if ``hops`` lead to another holder of the gateway's address.
+    - ``stale_hops``: former addresses of the host, through which Docker may add default routes.
     """
 
     port: str
@@ -60,6 +67,13 @@ class Veth(msgspec.Struct, frozen=True):
     hops: tuple[Address, ...] = ()
     leads: bool | None = False
     fallback: Address | None = None
+    translated: frozenset[int] = frozenset()
+    reply_hops: tuple[Address, ...] = ()
+    stale_hops: tuple[Address, ...] = ()
+
+    def leads_over(self, dockers: Iterable[DockersRoute]) -> bool:
+        """Return whether its default routes replace these."""
+        return all(each.is_spare for each in dockers) if self.leads is None else self.leads
 
 
 class Layout(msgspec.Struct, frozen=True):
@@ -115,9 +129,8 @@ def described_setups(
 
     leader = next(filter(offers_gateway, members), "")
     for port in ours.keys() & members.keys():
-        setup, reserved = ours[port].setup, container.network_settings.ports
-        forwards = ipv6_forwards(setup.bindings, reserved) if setup.ipv6 else ()
-        yield ours[port], replace(setup, leads=port == leader, forwards=forwards)
+        setup = ours[port].setup.with_ports(container.network_settings.ports)
+        yield ours[port], replace(setup, leads=port == leader)
 
 
 def desired_layout(
@@ -131,8 +144,16 @@ def desired_layout(
     for endpoint, record in joined.items():
         network = networks.network_of(record.addresses[0])
         foreign = _both_families(plan, () if network is None else network.outsiders)
-        veth = Veth(record.host_ifname, record.addresses, endpoint.setup.placed, frozenset(foreign))
-        veths.append(_with_hops(veth, endpoint.setup, plan) if endpoint is routing else veth)
+        setup = endpoint.setup
+        stale = _both_families(plan, [setup.former_host] if setup.former_host else [])
+        veth = Veth(
+            endpoint.port, record.addresses, setup.placed, frozenset(foreign), stale_hops=stale
+        )
+        if endpoint is routing:
+            veth = _with_hops(veth, setup, plan)
+            if setup.host and setup.gateway and network is not None and network.gateway_held:
+                veth = replace(veth, reply_hops=_both_families(plan, [setup.host]))
+        veths.append(veth)
     publishing = sorted(joined, key=lambda one: not one.setup.bindings)
     return Layout(
         tuple(veths),
@@ -154,7 +175,9 @@ def _with_hops(veth: Veth, setup: Setup, plan: AddressPlan) -> Veth:
         return veth
     fallback = plan.mapped(setup.host or setup.hop) if Family.IPV6 in plan.families else None
     hops = _both_families(plan, [setup.hop])
-    return replace(veth, hops=hops, leads=setup.leads, fallback=fallback)
+    targets = (setup.ipv4, setup.ipv6) if setup.ipv4 else ()
+    translated = frozenset(each.version for each in targets if each is not None)
+    return replace(veth, hops=hops, leads=setup.leads, fallback=fallback, translated=translated)
 
 
 def _both_families(plan: AddressPlan, numbers: Collection[IPv4Address]) -> tuple[Address, ...]:
@@ -172,11 +195,10 @@ def entries(
     Docker's default routes are among them, in the table where they belong.
     """
     staying = {Family.of(each.route.destination): each for each in dockers}
-    is_unrivalled = all(each.is_spare for each in dockers)
     for veth in layout.veths:
         if (link := up.get(veth.port)) is None:
             continue
-        leads = is_unrivalled if veth.leads is None else veth.leads
+        leads = veth.leads_over(dockers)
         for address in (each for each in veth.addresses if each.version in link.versions):
             if layout.is_early(veth, up):
                 if address.version == 4:
@@ -187,8 +209,9 @@ def entries(
             hop = next((each for each in veth.hops if leads and Family.of(each) is family), None)
             fallback = veth.fallback if family is Family.IPV6 else None
             if hop is not None:
-                others = [_default(link.index, fallback)] if fallback and fallback != hop else []
-                yield from _displaced(layout, family, staying.pop(family, None), others)
+                displaced = staying.pop(family, None)
+                yield from _displaced(family, displaced)
+                yield from _replies(layout, veth, link.index, family, displaced)
             if hop := hop or fallback:
                 yield _default(link.index, hop)
     yield from (replace(each.route, table=MAIN) for each in staying.values())
@@ -220,22 +243,36 @@ def _on_link(
                 yield TableRoute(host_network(each), index, metric=_METRIC)
 
 
-def _displaced(
-    layout: Layout, family: Family, dockers: DockersRoute | None, others: list[TableRoute]
-) -> Iterator[Entry]:
-    """Yield the default routes that leave the main table, and the rules for what still takes them.
-
-    That is the replies of published ports, and connections of Docker's address.
-    """
-    if not (routes := others if dockers is None else [dockers.route, *others]):
+def _displaced(family: Family, dockers: DockersRoute | None) -> Iterator[Entry]:
+    """Yield Docker's default route outside the main table, for connections of Docker's address."""
+    if dockers is None:
         return
-    yield from (replace(each, table=DEFAULT_TABLE) for each in routes)
-    yield Rule(family, _PRIORITY + 1, MAIN, skips_default=True)
-    for protocol, first, last in layout.ports:
-        if 0 < first <= _PORT_MAX:
-            ports = (protocol, first, min(last, _PORT_MAX))
-            yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, ports=ports)
-    for source in () if dockers is None else dockers.sources:
+    yield replace(dockers.route, table=DEFAULT_TABLE)
+    if not dockers.is_spare:
+        yield _neighbours_first(family)
+    for source in dockers.sources:
         yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, source)
     if family is Family.IPV6:  # IPv4 has this rule anyway
         yield Rule(family, _LAST, DEFAULT_TABLE)
+
+
+def _replies(
+    layout: Layout, veth: Veth, index: int, family: Family, dockers: DockersRoute | None
+) -> Iterator[Entry]:
+    """Yield the path of published ports' replies, unless that is the default route."""
+    host = next((each for each in veth.reply_hops if Family.of(each) is family), None)
+    if dockers is not None and family.version not in veth.translated:
+        table = DEFAULT_TABLE
+    elif host is not None:
+        table = _REPLIES
+        yield replace(_default(index, host), table=table)
+    else:
+        return
+    yield _neighbours_first(family)
+    for protocol, first, last in layout.ports:
+        if 0 < first <= _PORT_MAX:
+            yield Rule(family, _PRIORITY + 3, table, ports=(protocol, first, min(last, _PORT_MAX)))
+
+
+def _neighbours_first(family: Family) -> Rule:
+    return Rule(family, _PRIORITY + 1, MAIN, skips_default=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from ipaddress import IPv4Address, IPv4Network, ip_network
 from typing import Final
 
@@ -57,7 +57,8 @@ class Networks:
 
     A network that is older than the state file may have been isolated, and so counts as new. The
     exceptions are those with Weave Net's driver on a node that ``adopts``. For ``reserved``, see
-    :class:`DefaultPools`.
+    :class:`DefaultPools`. ``take_subnets`` gets the custom subnets before Docker can choose one of
+    them for its next bridge, and so before their networks have names.
 
     Methods raise WeftError if a network is refused, or if the state file or Docker's API fails.
     """
@@ -71,6 +72,7 @@ class Networks:
         *,
         adopts: bool = False,
         reserved: Callable[[], Iterable[ip.Network]] = tuple,
+        take_subnets: Callable[[set[IPv4Network]], Awaitable[None]] | None = None,
     ) -> None:
         self.service = service
         #: Docker is creating the network with this ID, which the node has to replace.
@@ -79,6 +81,7 @@ class Networks:
         self._addresses = addresses
         self._engine = engine
         self._adopts = adopts
+        self._take_subnets = take_subnets
         self.default_pools = DefaultPools(engine, reserved)
         if state.is_new:
             state.set_or_defer(_UNLISTED, "1")
@@ -209,6 +212,7 @@ class Networks:
         async with self._writing:
             self._created_at[request.network] = anyio.current_time()
             await self._store(request.network, network)
+        await self._take_custom_subnets()
         if network.awaits_replacement:
             self.needs_replacement.emit(request.network)
         return {}
@@ -327,6 +331,12 @@ class Networks:
             for user in users:
                 if user.startswith(_USER + only) and user.removeprefix(_USER) not in self._known:
                     await self.service.drop(name, user)
+        await self._take_custom_subnets()
+
+    async def _take_custom_subnets(self) -> None:
+        if self._take_subnets is not None:
+            given = (IPv4Network(each.subnet) for each in self._known.values() if each.subnet)
+            await self._take_subnets({each for each in given if is_custom(each, self._addresses)})
 
     def _check_subnet(self, network: Network) -> None:
         request = network.request(self._addresses.plan)

@@ -11,15 +11,17 @@ import string
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
+from ipaddress import IPv4Address
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Address, Family
 from weftnet.containers.interfaces import has_ipv6
 from weftnet.containers.inventory import container_end, read_addresses
-from weftnet.docker.layouts import DockersRoute, Layout, UpLink, Veth, entries
+from weftnet.docker.layouts import TABLES, DockersRoute, Layout, UpLink, Veth, entries
 from weftnet.docker.messages import EndpointOptions
 from weftnet.linux import link_requests as req
 from weftnet.linux import policy_routing
@@ -29,26 +31,39 @@ from weftnet.linux.links import Link, find_link, find_link_of
 from weftnet.linux.netns import Netns
 from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, PROTOCOL, TableRoute
 from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.settings import sysctl
 from weftnet.linux.settings.interfaces import enable_ipv6, guard_container_end, set_all
 
 #: Docker numbers its interfaces without a look at the namespace, so these need another prefix.
 _NAMES: Final = "ethwex%d"
 #: The bridge that Docker adds to a container whose networks have no gateway.
 _SPARE_BRIDGE: Final = "docker_gwbridge"
+_SPARE_LOCALNET: Final = sysctl.NET / "ipv4" / "conf" / _SPARE_BRIDGE / "route_localnet"
 #: Docker gives no metric, so its routes have the kernel's default.
 _DOCKERS_METRIC: Final = {Family.IPV4: 0, Family.IPV6: 1024}
 #: The kernel has no alternative names, or the interface has left.
 _NO_ALTNAME: Final = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV)
 
 
-class Applied(msgspec.Struct, frozen=True):
-    """The host ends whose placement is complete, and whether IPv6 has only the node's route.
+class Inbound(msgspec.Struct, frozen=True):
+    """How the published ports reach a container.
 
-    ``routes_ipv6`` is None until the interface for that route is ready.
+    - ``port``, ``versions``: the host may translate these IP versions to this interface.
+    - ``proxied``: the address to which Docker's proxy connects, if the host can translate that too.
+    - ``uses_bridge``: some IPv4 clients still arrive by a bridge of Docker.
     """
 
+    port: str = ""
+    versions: frozenset[int] = frozenset()
+    proxied: IPv4Address | None = None
+    uses_bridge: bool = True
+
+
+class Applied(msgspec.Struct, frozen=True):
+    """The host ends whose placement is complete; ``inbound`` is None until routes are ready."""
+
     placed: tuple[str, ...]
-    routes_ipv6: bool | None
+    inbound: Inbound | None
 
 
 def apply_layout(
@@ -72,24 +87,40 @@ def apply_layout(
             if not is_early:
                 placed.append(veth.port)
         try:
-            has_other = _set_routes(host, inside, layout, up)
+            dockers, has_other = _set_routes(host, inside, layout, up)
         except NetlinkError:  # Docker may have removed its interface meanwhile
-            has_other = _set_routes(host, inside, layout, up)
-    if any(
-        one.fallback and (one.port not in up or layout.is_early(one, up)) for one in layout.veths
-    ):
+            dockers, has_other = _set_routes(host, inside, layout, up)
+    if (routing := next((each for each in layout.veths if each.hops), None)) is None:
+        return Applied(tuple(placed), Inbound())
+    if routing.port not in up or layout.is_early(routing, up):
         return Applied(tuple(placed), None)
-    has_ours = any(
-        one.fallback and 6 in up[one.port].versions for one in layout.veths if one.port in up
-    )
-    return Applied(tuple(placed), has_ours and not has_other)
+    versions = set(routing.translated if routing.leads_over(dockers) else ())
+    if routing.fallback and not has_other:
+        versions.add(6)
+    inbound = Inbound(routing.port, up[routing.port].versions & versions)
+    return Applied(tuple(placed), _with_proxy(inbound, dockers) if 4 in versions else inbound)
+
+
+def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
+    """Add the path of the clients that Docker serves itself, such as those of 127.0.0.1."""
+    for each in dockers:
+        for source in (one for one in each.sources if isinstance(one, IPv4Address)):
+            # Without its proxy, Docker sets route_localnet and translates them, which the kernel
+            # does only once. And the host may use another bridge's address for its own sake.
+            has_proxy = each.is_spare and sysctl.read(_SPARE_LOCALNET) == "0"
+            return replace(inbound, proxied=source, uses_bridge=False) if has_proxy else inbound
+    return replace(inbound, uses_bridge=False)
 
 
 def _set_routes(
     host: RouteSocket, inside: RouteSocket, layout: Layout, up: Mapping[str, UpLink]
-) -> bool:
-    """Reconcile routes and rules; return whether IPv6 has a default route beside the node's."""
-    ours, others = policy_routing.list_entries(inside)
+) -> tuple[list[DockersRoute], bool]:
+    """Reconcile routes and rules.
+
+    Return Docker's default routes, and whether IPv6 has any default route beside the node's.
+    """
+    marked, others = policy_routing.list_entries(inside)
+    ours = [each for each in marked if each.table in TABLES]
     defaults = [
         each
         for each in others
@@ -97,7 +128,9 @@ def _set_routes(
     ]
     read = (_read_dockers(host, inside, each) for each in defaults)
     dockers = [each for each in read if each is not None]
-    present = [*ours, *(each.route for each in dockers)]
+    stale_hops = {hop for each in layout.veths for hop in each.stale_hops}
+    stale = [each for each in defaults if each.table == MAIN and each.gateway in stale_hops]
+    present = [*ours, *stale, *(each.route for each in dockers)]
     # a route in the main table is newer than a displaced one, which never returns beside another
     newest = sorted(dockers, key=lambda each: each.route.table == MAIN)
     current = {each.route.destination: each for each in newest}
@@ -108,7 +141,7 @@ def _set_routes(
         if each in present or not (isinstance(each, TableRoute) and each.slot in taken)
     ]
     policy_routing.change(inside, present, desired)
-    return any(each.destination.version == 6 for each in defaults)
+    return [*current.values()], any(each.destination.version == 6 for each in defaults)
 
 
 def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> DockersRoute | None:

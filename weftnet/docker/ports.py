@@ -1,8 +1,8 @@
 """What the node adds to the ports that Docker publishes. Without I/O.
 
 Docker takes no port mappings from a remote driver. So it reserves, lists and forwards a container's
-ports on its own bridge ``docker_gwbridge``, which has neither IPv6 nor the address of the
-container's host name. The node makes up for both.
+ports on its own bridge ``docker_gwbridge``. Where the host routes for the container, the host
+translates them to the overlay address first. Elsewhere a table in the container does.
 
 Source of truth: docs/protocol/docker.md#published-ports.
 """
@@ -10,8 +10,9 @@ Source of truth: docs/protocol/docker.md#published-ports.
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Mapping, Sequence
-from ipaddress import IPv6Address
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 import msgspec
@@ -26,6 +27,7 @@ from weftnet.linux.packet_filter.nft import Command
 
 _TABLE: Final = "weave_ports"
 _NAMES: Final[dict[int, str]] = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
+_ANY4: Final = str(IPv4Address(0))
 #: After the container's own translations.
 _PRIORITY: Final = -90
 
@@ -34,13 +36,16 @@ PortRange = tuple[int, int, int]
 
 
 class Forward(msgspec.Struct, frozen=True, order=True):
-    """``count`` consecutive ports of the host's IPv6 addresses, and their first target."""
+    """``count`` consecutive ports of the host, and their first target."""
 
     protocol: str
-    host_ip: IPv6Address
+    host_ip: str
     host_port: int
     port: int
     count: int = 1
+
+    def __post_init__(self) -> None:
+        ip_address(self.host_ip)  # a stored record may be damaged
 
 
 def container_ports(bindings: Iterable[PortBinding]) -> tuple[PortRange, ...]:
@@ -50,6 +55,25 @@ def container_ports(bindings: Iterable[PortBinding]) -> tuple[PortRange, ...]:
         extends = ranges and (ranges[-1][0], ranges[-1][2]) == (protocol, port - 1)
         ranges.append((protocol, ranges.pop()[1] if extends else port, port))
     return tuple(ranges)
+
+
+def ipv4_forwards(reserved: Mapping[str, list[HostPort]]) -> tuple[Forward, ...]:
+    """Return the ports to forward by IPv4: those that Docker lists."""
+    found = set()
+    for key, listed in reserved.items():
+        port, _, protocol = key.partition("/")
+        for each in listed:
+            with suppress(ValueError):
+                host_ip = str(IPv4Address(each.host_ip))
+                found.add(Forward(protocol, host_ip, int(each.host_port), int(port)))
+    return _merged(found)
+
+
+def proxy_forwards(bindings: Iterable[PortBinding], target: IPv4Address) -> Iterator[Forward]:
+    """Yield the ports at ``target`` to which Docker's proxy connects."""
+    for protocol, first, last in container_ports(bindings):
+        if protocol in _NAMES:
+            yield Forward(_NAMES[protocol], str(target), first, first, last - first + 1)
 
 
 def ipv6_forwards(
@@ -69,11 +93,15 @@ def ipv6_forwards(
         listed = reserved.get(f"{binding.port}/{name}") or ()
         numbers = _reserved(binding, listed, str(host_ip))
         if not numbers and not binding.host_ip:
-            numbers = _reserved(binding, listed, "0.0.0.0")
+            numbers = _reserved(binding, listed, _ANY4)
             numbers = [each for each in numbers if (binding.proto, each) not in restricted]
         elif not numbers and binding.host_port and binding.host_port_end <= binding.host_port:
             numbers = [binding.host_port]
-        found |= {Forward(name, host_ip, each, binding.port) for each in numbers}
+        found |= {Forward(name, str(host_ip), each, binding.port) for each in numbers}
+    return _merged(found)
+
+
+def _merged(found: Iterable[Forward]) -> tuple[Forward, ...]:
     merged: list[Forward] = []
     for each in sorted(found):
         if merged and each == _next(merged[-1]):
@@ -83,19 +111,26 @@ def ipv6_forwards(
     return tuple(merged)
 
 
-def fixed_ports(bindings: Iterable[PortBinding]) -> dict[str, list[HostPort]]:
-    """Return what Docker will list for the given host ports, if it binds them on all addresses."""
+def fixed_ports(
+    bindings: Iterable[PortBinding], *, binds_everywhere: bool
+) -> dict[str, list[HostPort]]:
+    """Return what Docker will list for the given host ports.
+
+    Those without an address are known only if Docker ``binds_everywhere`` by default.
+    """
     found: dict[str, list[HostPort]] = {}
+    default = (_ANY4, "::") if binds_everywhere else ()
     for each in filter(is_fixed, bindings):
+        addresses = (each.host_ip,) if each.host_ip else default
         listed = found.setdefault(f"{each.port}/{_NAMES[each.proto]}", [])
-        listed.append(HostPort("::", str(each.host_port)))
+        listed += (HostPort(one, str(each.host_port)) for one in addresses)
     return found
 
 
 def is_fixed(binding: PortBinding) -> bool:
-    """Return whether a binding names one port of TCP or UDP, and no address."""
+    """Return whether a binding names one host port of TCP or UDP."""
     is_one = binding.host_port > 0 and binding.host_port_end <= binding.host_port
-    return is_one and not binding.host_ip and binding.proto in _NAMES
+    return is_one and binding.proto in _NAMES
 
 
 def _reserved(binding: PortBinding, listed: Iterable[HostPort], host_ip: str) -> list[int]:

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import NftError
-from weftnet.base.ip import Family
+from weftnet.base.ip import Address, Family
 from weftnet.base.log import kv
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import logged
@@ -36,11 +36,12 @@ from weftnet.docker.engine import Engine
 from weftnet.docker.host_routes import HostRoutes
 from weftnet.docker.layouts import Layout, described_setups, desired_layout
 from weftnet.docker.messages import EndpointRequest, PortBinding
-from weftnet.docker.placement import apply_layout, has_gateway, is_up, retire, set_altnames
-from weftnet.docker.ports import fixed_ports, ipv6_forwards, is_fixed, redirect_table
+from weftnet.docker.placement import Inbound, apply_layout, has_gateway, is_up, retire, set_altnames
+from weftnet.docker.ports import fixed_ports, is_fixed, redirect_table
 from weftnet.linux.errors import NetnsError, NetnsGoneError, lacks_resources
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.policy_routing import replace_next_hops
 from weftnet.linux.settings import forwarding, sysctl
 from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.networks.service import NetworkService
@@ -61,6 +62,7 @@ class _Sandbox(msgspec.Struct):
     joined: dict[Endpoint, Attachment] = {}
     routed: Layout = Layout()
     redirected: Layout = Layout()
+    inbound: Inbound | None = None
     routing: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
     redirecting: anyio.Lock = msgspec.field(default_factory=anyio.Lock)
 
@@ -150,7 +152,7 @@ class Sandboxes:
                     await self._rank_early(endpoint, request)
             await self._route(sandbox)
             await self._redirect(sandbox)
-            if endpoint.setup.is_forwarded:
+            if any(each.setup.is_translated for each in sandbox.joined):
                 await self.host_routes.apply_rules()
 
     async def retire(self, endpoint: Endpoint) -> None:
@@ -179,6 +181,16 @@ class Sandboxes:
             self._dns.leave(endpoint.port)
         if had_setup or sandbox.routed.veths:
             self._soon(self._reconcile, sandbox)
+
+    async def reroute(self, endpoint: Endpoint, hops: Mapping[Address | None, Address]) -> None:
+        """Apply an endpoint's setup, and change ``hops`` in other routes. Raises WeftError."""
+        if (sandbox := self._by_path.get(endpoint.sandbox)) is not None:
+            await self._reconcile(sandbox)
+            # while the container starts, Docker may add its own route at any moment
+            record = sandbox.joined.get(endpoint)
+            if record is not None and record.netns and (netns := self._open(sandbox.path)):
+                with netns:
+                    await self._host.run(replace_next_hops, netns, hops)
 
     def describe(self, container: Description) -> None:
         """Follow Docker's description: a network of any driver may take over gateway and ports."""
@@ -259,6 +271,7 @@ class Sandboxes:
                     return
                 await self._pause(sandbox)
         await self._route(sandbox)
+        await self._redirect(sandbox)
 
     async def _pause(self, sandbox: _Sandbox) -> None:
         is_urgent = any(each.has_setup or each.needs_altname for each in sandbox.joined)
@@ -294,34 +307,49 @@ class Sandboxes:
                     done = await host.run(apply_layout, host.netlink, netns, layout, unplaced)
                 for each in (one for one in joined if one.port in done.placed):
                     each.awaits_placement = False
-                if done.routes_ipv6 is not None:
-                    self._forward(joined, layout, routes_ipv6=done.routes_ipv6)
+                if done.inbound is not None:
+                    sandbox.inbound = done.inbound
+                    self._forward(joined, done.inbound)
                 sandbox.routed = layout
 
     def _forward_early(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
         """Forward the ports that the user has chosen. Call it once Docker has reserved them."""
         setup = endpoint.setup
-        if setup.ipv6 is not None and setup.bindings and setup.leads is None:
-            # Docker may be set to bind to one address by default, which is the same for all ports
-            sample = next(filter(is_fixed, setup.bindings), None)
-            listed = fixed_ports(setup.bindings) if sample and _is_bound_everywhere(sample) else {}
-            forwards = ipv6_forwards(setup.bindings, listed)
-            self._table.configure(endpoint, replace(setup, forwards=forwards))
-            self._forward(sandbox.joined, self._desired(sandbox.joined), routes_ipv6=True)
+        if not (setup.ipv4 or setup.ipv6) or not setup.bindings or setup.leads is not None:
+            return
+        # Docker may be set to bind to one address by default, which is the same for all ports
+        sample = next((one for one in setup.bindings if is_fixed(one) and not one.host_ip), None)
+        binds_everywhere = sample is not None and _is_bound_everywhere(sample)
+        listed = fixed_ports(setup.bindings, binds_everywhere=binds_everywhere)
+        self._table.configure(endpoint, setup.with_ports(listed))
+        for veth in self._desired(sandbox.joined).veths if sandbox.inbound is None else ():
+            if veth.hops:  # it is presumed to lead until the namespace shows Docker's routes
+                self._forward(sandbox.joined, Inbound(veth.port, frozenset({4, 6})))
 
-    def _forward(self, endpoints: Iterable[Endpoint], layout: Layout, *, routes_ipv6: bool) -> None:
-        # otherwise the ports stay with Docker's proxy, or with a bridge of Docker that has IPv6
-        forwards = sysctl.read(forwarding.path_of(forwarding.FORWARDING[Family.IPV6])) == "1"
-        routers = {each.port for each in layout.veths if each.fallback and forwards and routes_ipv6}
+    def _forward(self, endpoints: Iterable[Endpoint], inbound: Inbound) -> None:
+        """Let the host translate ports to one endpoint; all others stay with Docker."""
+        routes_ipv6 = sysctl.read(forwarding.path_of(forwarding.FORWARDING[Family.IPV6])) == "1"
         for each in endpoints:
-            is_forwarded = each.port in routers and bool(each.setup.forwards)
-            self._table.configure(each, replace(each.setup, is_forwarded=is_forwarded))
+            setup, versions = each.setup, inbound.versions if each.port == inbound.port else ()
+            setup = replace(
+                setup,
+                is_forwarded=6 in versions and routes_ipv6 and bool(setup.forwards),
+                is_forwarded4=4 in versions and setup.ipv4 is not None,
+                proxied=inbound.proxied if 4 in versions else None,
+            )
+            self._table.configure(each, setup)
 
     async def _redirect(self, sandbox: _Sandbox) -> None:
-        """Lead published ports to servers that listen only on the container's overlay address."""
+        """Lead what arrives by Docker's bridge to servers that listen on the overlay address."""
         async with sandbox.redirecting:
             whole = self._desired(self.joined(sandbox.path))
-            layout = Layout((), whole.ports, whole.targets if whole.ports else ())
+            if sandbox.inbound is None:
+                uses_bridge = not any(each.translated for each in whole.veths)
+            else:
+                uses_bridge = sandbox.inbound.uses_bridge
+            layout = (
+                Layout((), whole.ports, whole.targets) if whole.ports and uses_bridge else Layout()
+            )
             if layout != sandbox.redirected and (netns := self._open(sandbox.path)):
                 with netns:
                     netns.refuse_own()

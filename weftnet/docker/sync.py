@@ -40,6 +40,7 @@ from weftnet.docker.engine import WAITING_MAX, Engine, NetworkInfo
 from weftnet.docker.messages import DRIVERS
 from weftnet.docker.pools import Pools
 from weftnet.docker.specs import default_spec, defect, wide_placeholder
+from weftnet.host.addresses.isolated import Move
 from weftnet.nameserver.local import EndpointNames
 from weftnet.nameserver.service import NameService
 
@@ -137,6 +138,13 @@ class EngineSync:
             await _logged(self._end_leases)
             if self._is_connected:
                 await _logged(self._compare)
+
+    async def host_moved(self, move: Move) -> None:
+        """Reroute the containers of a network at once, and rank their networks afterwards."""
+        await self._endpoints.host_moved(move)
+        for record in filter(is_endpoint, self._registry.records):
+            if record.netns and self._endpoints.has_next_hop(record.container):
+                self._tasks.start_soon(_logged, self._identify, record.container)
 
     async def remove_networks(self) -> None:
         """Remove the driver's networks, for which dockerd would wait at each start without a node.

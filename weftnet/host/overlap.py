@@ -29,6 +29,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore, state_path
 
 _TABLE_LOCAL: Final = 255
+_PROTOCOL_KERNEL: Final = 2
 #: unicast, blackhole, unreachable, prohibit, throw, nat
 _ROUTE_TYPES: Final = (1, 6, 7, 8, 9, 10)
 #: A shorter route is a piece of a default route, as OpenVPN's 0.0.0.0/1 is.
@@ -62,12 +63,18 @@ class OverlapError(ConfigError):
 class HostRoute(msgspec.Struct, frozen=True):
     """A route of the host to ``network``; ``device`` is "" if the route has none.
 
-    ``source`` is the host's own address for that route, if it has one.
+    ``source`` is the host's own address for that route, if it has one. ``is_connected`` is true
+    for the route that the kernel adds for an address of the host.
     """
 
     network: Network
     device: str
     source: Address | None = None
+    is_connected: bool = False
+
+    def conflicts_with_subnet(self, subnet: Network) -> bool:
+        """Return whether the route conflicts with a custom subnet, or is of a link around it."""
+        return self.network.overlaps(subnet) if self.is_connected else self.conflicts_with(subnet)
 
     def conflicts_with(self, range_: Network) -> bool:
         """Return whether the route takes addresses of a range, or its source is in that range."""
@@ -87,7 +94,10 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
         names = {link.index: link.name for link in all_links(host)}
         found = [
             HostRoute(
-                route.destination, names.get((*route.multipath, route.index)[0], ""), route.source
+                route.destination,
+                names.get((*route.multipath, route.index)[0], ""),
+                route.source,
+                route.protocol == _PROTOCOL_KERNEL,
             )
             for family in Family
             for route in list_routes(host, family, table=0)
@@ -151,9 +161,7 @@ async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network])
         NetlinkError: netlink failed.
     """
     for route in await run_in_thread(third_party_routes, bridge):
-        is_on_link = route.source is not None and route.source in route.network
-        conflicts = route.network.overlaps(subnet) if is_on_link else route.conflicts_with(subnet)
-        if not conflicts or is_allowed(route.network, allowed):
+        if not route.conflicts_with_subnet(subnet) or is_allowed(route.network, allowed):
             continue
         by = f" by {route.device}" if route.device else ""
         raise OverlapError(

@@ -1,14 +1,15 @@
-"""The warnings of a running node about the host's routes into its address ranges.
+"""The warnings of a running node about the host's routes into its ranges and custom subnets.
 
 Source of truth: docs/reference/host.md#overlap-check.
 """
 
 from __future__ import annotations
 
+import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, product
 from typing import Final
 
 import anyio
@@ -16,6 +17,7 @@ import anyio
 from weftnet.base.ip import Network
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
+from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute, host_routes, is_allowed, without_gateways
 from weftnet.linux.event_socket import watch_route_events
@@ -28,6 +30,8 @@ _INTERVAL_S: Final = 60.0
 #: The pause after a check, in multiples of its CPU time: a BGP router has a million routes.
 _PAUSE_FACTOR: Final = 100
 _WARNINGS_MAX: Final = 3
+#: Docker names a bridge after the ID of its network.
+_DOCKER_BRIDGE: Final = re.compile("br-([0-9a-f]{12})")
 
 
 class RangeWatch:
@@ -38,6 +42,21 @@ class RangeWatch:
         self._bridge = bridge
         self._allowed = allowed
         self._warnings: list[NodeWarning] = []
+        #: The custom subnets of the host's networks, with the names of these.
+        self._custom: dict[Network, str] = {}
+        self._checks = Reconciler("check the host's routes", self._check)
+
+    def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
+        """Set the networks that the host has."""
+        custom: dict[Network, str] = {
+            subnet: each.name
+            for each in networks
+            for subnet in (each.subnet if each.slot else None, each.subnet6)
+            if subnet is not None
+        }
+        if custom != self._custom:
+            self._custom = custom
+            self._checks.request()
 
     def warnings(self) -> list[NodeWarning]:
         """Return the warnings of the last check."""
@@ -45,7 +64,7 @@ class RangeWatch:
 
     async def run(self) -> None:
         """Check the routes after each change, until cancelled."""
-        checks = Reconciler("check the host's routes", self._check)
+        checks = self._checks
         watch = partial(watch_route_events, ROUTE_AND_RULE_GROUPS, checks.request, _INTERVAL_S)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_running, "watch the host's routes", watch)
@@ -59,7 +78,8 @@ class RangeWatch:
         begun_s = time.thread_time()
         routes = host_routes()
         others = without_gateways(route for route in routes if route.device != self._bridge)
-        found = sorted(self._overlaps(others), key=lambda warning: warning.code.severity)
+        overlaps = (*self._subnet_overlaps(others), *self._overlaps(others))
+        found = sorted(overlaps, key=lambda warning: warning.code.severity)
         if not any(warning.code is WarningCode.RANGE_OVERLAP for warning in found):
             own = (route.network for route in routes if route.device == self._bridge)
             found[:0] = islice(filter(None, map(self._diversion, own)), 1)
@@ -82,9 +102,24 @@ class RangeWatch:
                     remedy = f"if no machine there has an address of the range, {accept}"
                 yield NodeWarning(code, text, remedy, str(network))
 
+    def _subnet_overlaps(self, routes: Sequence[HostRoute]) -> Iterator[NodeWarning]:
+        for (subnet, name), route in product(self._custom.items(), dict.fromkeys(routes)):
+            if not route.conflicts_with_subnet(subnet) or is_allowed(route.network, self._allowed):
+                continue
+            text = f'the subnet {subnet} of the network "{name}" overlaps the host\'s route to '
+            text += f"{route.network} on {route.device}" if route.device else str(route.network)
+            if found := _DOCKER_BRIDGE.fullmatch(route.device):
+                text += f", the bridge of Docker's network {found[1]}"
+            remedy = (
+                "give one of the two another subnet, or accept the overlap with "
+                f"'--allow-overlap {route.network}'"
+            )
+            yield NodeWarning(WarningCode.RANGE_OVERLAP, text, remedy, f"{name} {route.network}")
+
     def _diversion(self, subnet: Network) -> NodeWarning | None:
         """Ask the kernel whether the host reaches a subnet of the bridge by that bridge."""
-        if not any(map(subnet.overlaps, self._ranges)) or is_allowed(subnet, self._allowed):
+        is_ours = subnet in self._custom or any(map(subnet.overlaps, self._ranges))
+        if not is_ours or is_allowed(subnet, self._allowed):
             return None
         paths = (find_route(str(address)) for address in islice(subnet.hosts(), 2))
         if (path := next((each for each in paths if each and not each.local), None)) is None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Collection, Iterable, Set
+from collections.abc import AsyncIterator, Collection, Container, Iterable, Set
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -620,8 +620,13 @@ def make_host(
     return host
 
 
-def numbers_on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
-    """Read the numbers that the node's bridge has, which the allocator needs at its start."""
+def numbers_on_bridge(
+    bridge: str, plan: AddressPlan, universe: Range, gateways: Container[int] = ()
+) -> list[Allocation]:
+    """Read the numbers that the node's bridge has, which the allocator needs at its start.
+
+    The ``gateways`` of isolated networks are every host's, unless this one is exposed at them.
+    """
     state = bridges.read(bridge)
     found = dict.fromkeys(
         number
@@ -632,4 +637,4 @@ def numbers_on_bridge(bridge: str, plan: AddressPlan, universe: Range) -> list[A
         Allocation(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
         for each in found
         if each.network.prefixlen
-    ] + numbers_in_networks(bridge, plan, universe)
+    ] + [each for each in numbers_in_networks(bridge, plan, universe) if each.addr not in gateways]

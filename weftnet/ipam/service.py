@@ -281,6 +281,30 @@ class IpamService:
         """Free all addresses of ``ident``. Raises NotHeldError if it has none."""
         await self._submit(self.allocator.delete, ident)
 
+    async def next_contested(self) -> IPv4Address:
+        """Wait until a container needs the host's own address in an isolated network."""
+        while not self.allocator.contested:
+            await self._worked.wait()
+        return self._address(Cidr(min(self.allocator.contested), 32)).ip
+
+    @contextmanager
+    def giving_up(self, address: IPv4Address) -> Iterator[None]:
+        """Let the block allocate another address for the host, and free this one.
+
+        Otherwise the claims that wait for it fail, with the block's error as their reason.
+        """
+        number, reason = self._number(address), "its move was interrupted"
+        self.allocator.contest(number)
+        try:
+            yield
+        except WeftError as err:
+            reason = str(err)
+            raise
+        finally:
+            if number in self.allocator.contested:
+                self.allocator.keep(number, reason, time.monotonic())
+                self._work.set()
+
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
         """Check the subnet of an interface, since :meth:`allocate` takes it for an ``ip_range``.
 

@@ -12,16 +12,18 @@ from __future__ import annotations
 import errno
 import struct
 import sys
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from ipaddress import ip_address
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from weftnet.base.ip import Address, Family, Network
 from weftnet.linux import routes
 from weftnet.linux import rtnetlink as rt
 from weftnet.linux.netlink import HEADER, attribute, read_attributes
+from weftnet.linux.netns import Netns
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import Request, RouteSocket
 
@@ -148,6 +150,14 @@ def change(netlink: RouteSocket, present: Collection[Entry], desired: Iterable[E
     for entries, add in ((early, False), (missing, True), (late, False)):
         for entry in entries:
             netlink.one(entry.request(add=add), errno.EEXIST, errno.ESRCH, errno.ENOENT)
+
+
+def replace_next_hops(netns: Netns, hops: Mapping[Address | None, Address]) -> None:
+    """Change next hops in all tables of a namespace, also in those of a VPN client."""
+    with netns.run(RouteSocket) as inside:
+        found = (each for family in Family for each in table_routes(inside, family, table=0))
+        stale = [each for each in found if each.gateway in hops]
+        change(inside, stale, (replace(each, gateway=hops[each.gateway]) for each in stale))
 
 
 def own_routes(netlink: RouteSocket, family: Family, index: int) -> set[TableRoute]:

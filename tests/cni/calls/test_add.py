@@ -90,15 +90,16 @@ def test_mtu(node: Node, pod: Pod) -> None:
     node.call("DEL", None, pod).nothing()
 
 
-def test_mtu_is_the_bridges_by_default(node: Node, pod: Pod) -> None:
-    node.call("ADD", node.config(mtu=0), pod).result  # noqa: B018
+@pytest.mark.parametrize("mtu", [0, 1500])
+def test_mtu_is_the_bridges_by_default_and_at_most(node: Node, pod: Pod, mtu: int) -> None:
+    node.call("ADD", node.config(mtu=mtu), pod).result  # noqa: B018
     (shown,) = json.loads(pod.run("ip", "-j", "link", "show", "eth0"))
     assert shown["mtu"] == 1376
     node.call("DEL", None, pod).nothing()
 
 
-def test_mtu_above_the_bridges_is_refused(node: Node, pod: Pod) -> None:
-    assert node.call("ADD", node.config(mtu=1500), pod).code == 7
+def test_an_mtu_too_small_for_ip_is_refused(node: Node, pod: Pod) -> None:
+    assert node.call("ADD", node.config(mtu=67), pod).code == 7
     assert pod.links() == {"lo"}
 
 
@@ -511,7 +512,7 @@ def test_container_id(node: Node, pod: Pod, container: str) -> None:
 
 
 def test_errors_have_the_version_of_the_configuration(node: Node, pod: Pod) -> None:
-    error = node.call("ADD", node.config(cniVersion="0.4.0", mtu=9999), pod).error
+    error = node.call("ADD", node.config(cniVersion="0.4.0", mtu=67), pod).error
     assert error["cniVersion"] == "0.4.0"
 
 

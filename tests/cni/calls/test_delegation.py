@@ -122,7 +122,7 @@ def test_its_errors_of_del_are_passed_up(
 def test_failing_attachment_calls_its_del(
     node: Node, pod: Pod, recorder: Recorder, config: dict[str, Any]
 ) -> None:
-    error = node.call("ADD", {**config, "mtu": 9000}, pod, path=str(recorder.directory)).error
+    error = node.call("ADD", {**config, "mtu": 67}, pod, path=str(recorder.directory)).error
     assert error["code"] == 7
     assert [line.split()[0] for line in recorder.calls()] == ["ADD", "DEL"]
 

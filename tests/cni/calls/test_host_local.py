@@ -445,7 +445,7 @@ def test_an_address_in_the_nodes_range_is_claimed(
 
 
 def test_a_failed_attachment_leaves_no_claim(node: Node, pod: Pod, config: Config) -> None:
-    given = config({"mtu": 9000}, subnet="10.32.250.0/24", routes=[])
+    given = config({"mtu": 67}, subnet="10.32.250.0/24", routes=[])
     assert node.call("ADD", given, pod).code == 7
     assert pod.container not in node.allocations()
 

@@ -12,8 +12,10 @@ from weftnet.host.firewall.chain_analysis import Chain, Scope, judge
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import plan
 from weftnet.host.firewall.chain_rules import Table, listed_table, nft_table
+from weftnet.host.firewall.docker_rules import translates_ports
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.firewall.third_party import find_blockers
 from weftnet.linux.packet_filter import nft
 
 FORWARD = Chain("ip", "filter", "FORWARD")
@@ -172,3 +174,35 @@ def test_a_long_ban_list(tmp_path) -> None:
         assert "(and 9997 more)" in firewall.denies[-1].detail
 
     run()
+
+
+@pytest.mark.slow
+@pytest.mark.netns
+@pytest.mark.parametrize("tool", ["iptables-nft", "iptables-legacy"])
+def test_a_default_in_dockers_user_chain_stays_for_published_ports(tool: str) -> None:
+    in_netns(_open_dockers_user_chain)(tool)
+
+
+async def _open_dockers_user_chain(tool: str) -> None:
+    assert not await translates_ports()
+    rules = (
+        "-t nat -N DOCKER",
+        "-N DOCKER-USER",
+        "-A FORWARD -j DOCKER-USER",
+        "-A DOCKER-USER -j DROP",
+    )
+    sh(";".join(f"{tool} {each}" for each in rules))
+    assert await translates_ports()
+    for has_docker in (False, True):  # the first rules are those of earlier releases
+        firewall = Firewall(HostRules(docker_driver=has_docker))
+        await firewall.reconcile()
+        assert not firewall.problem
+        (inbound,) = (each for each in sh(f"{tool} -S").splitlines() if "-o weave" in each)
+        assert ("! --ctstate DNAT" in inbound) is has_docker
+
+
+@in_netns
+async def test_dockers_protection_of_an_overlapping_bridge_is_not_to_be_deleted() -> None:
+    sh("iptables-nft -t raw -A PREROUTING -d 10.32.0.2 ! -i br-1 -j DROP")
+    (found,) = await find_blockers(OVERLAY)
+    assert found.remedy.startswith("keep the rule, which protects br-1")

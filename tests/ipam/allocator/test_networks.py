@@ -450,3 +450,53 @@ def test_hosts_leave_the_low_addresses_of_a_small_subnet(bits: int, count: int, 
     assert all(host.allocate(NETWORK_IDENT, subnet) for host in hosts)
     for octet in range(2, low + 1):
         assert hosts[octet % count].claim(f"c{octet}", f"10.33.1.{octet}/{bits}") == "ok"
+
+
+@pytest.mark.parametrize("claimant", [0, 1])
+@pytest.mark.parametrize("moves", [True, False])
+def test_a_claim_waits_for_the_host_that_has_its_address(claimant: int, moves: bool) -> None:
+    cluster = primed(2)
+    create(cluster.hosts)
+    holder, host = cluster.hosts[0], cluster.hosts[claimant]
+    own = holder.allocate(NETWORK_IDENT, SHOP)
+    assert host.claim("fixed", own) == ""
+    claim = host.last()
+    cluster.pass_time(2 * SILENT_S)
+    assert claim not in host.results
+    (addr,) = holder.core.contested
+    if moves:
+        assert holder.allocate(NETWORK_IDENT, SHOP) not in ("", own)
+        holder.ask("free", NETWORK_IDENT, addr)
+    else:
+        holder.core.keep(addr, "the subnet is full", cluster.now)
+        cluster.settle()
+    assert text_of(host.results[claim]).startswith("ok" if moves else "ClaimConflictError")
+    assert not holder.core.contested
+
+
+def test_a_host_gives_up_a_borrowed_address_too() -> None:
+    cluster = primed(3)
+    _, holder, host = cluster.hosts
+    cluster.announces_outside = True
+    cluster.lose(1)
+    create([holder, host])
+    own = holder.allocate(NETWORK_IDENT, SHOP)
+    cluster.pass_time(SILENT_S)
+    assert host.claim("fixed", own) == ""
+    claim = host.last()
+    holder.ask("free", NETWORK_IDENT, *holder.core.contested)
+    cluster.pass_time(2 * SILENT_S)
+    assert text_of(host.results[claim]) == "ok"
+
+
+def test_a_returning_host_gives_up_an_address_that_was_fixed_meanwhile() -> None:
+    cluster = primed(2)
+    holder, host = cluster.hosts
+    create(cluster.hosts)
+    own = holder.allocate(NETWORK_IDENT, SHOP)
+    cluster.lose(1)
+    assert host.claim("fixed", own) == "ok"
+    cluster.lose()
+    cluster.pass_time(2 * SILENT_S)
+    holder.ask("free", NETWORK_IDENT, *holder.core.contested)
+    assert host.core.owns(Cidr.parse(own).addr)

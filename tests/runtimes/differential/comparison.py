@@ -8,6 +8,7 @@ from functools import partial
 
 import anyio
 
+from tests.runtimes.differential.inspection import PLACEHOLDER, TRUE, arrivals, inspected
 from tests.runtimes.differential.observation import connections, layout, resolutions
 from tests.waiting import until
 
@@ -30,16 +31,17 @@ async def gather(*steps):
 class Comparison:
     """Compares Docker's ``sites`` with the ``reference``. ``lan`` is a host without a node.
 
-    ``unmap`` is for the versions of Docker that write ``::ffff:A.B.C.D`` into /etc/hosts.
+    ``release`` is Docker's major and minor version.
     """
 
-    def __init__(self, sites, reference, lan, *, unmap=False):
+    def __init__(self, sites, reference, lan, release=(0, 0)):
         self.sites = sites
         self.reference = reference
         self.lan = lan
         self.versions = (4, 6) if reference.ipv6 else (4,)
         self.ours, self.theirs = [], []
-        self._unmap = unmap
+        self._unmap = (28, 0) <= release < (29, 1)  # it writes ::ffff:A.B.C.D into /etc/hosts
+        self._shows_gateways = release >= (29, 0)
 
     async def apply(self, services, operation):
         """Await ``operation(site, services)`` on the services' hosts and on the reference."""
@@ -50,7 +52,7 @@ class Comparison:
         await gather(*(operation(site, part) for site, part in parts if part))
 
     async def check(self, step, *, probe, renumbered=()):
-        """Compare addresses and layouts; with ``probe`` also connections and names.
+        """Compare addresses and layouts; with ``probe`` also ``inspect``, connections and names.
 
         The automatic addresses of the services ``renumbered`` may have changed.
         """
@@ -69,6 +71,51 @@ class Comparison:
             self._require(f"{step}, IPv{version}", differences())
             if probe:
                 self._require(f"{step}, IPv{version}", await self._probe_differences(version))
+                self._require(
+                    f"{step}, IPv{version}", await self._shown_differences(sites, version)
+                )
+                await self.check_ports(step, version)
+
+    async def check_ports(self, step, version=4, *, are_open=True):
+        """Compare which published ports the LAN reaches, and where its packets arrive."""
+        ours, theirs = set(), set()
+        expected = sum(bool(one.service.port) for one in self.theirs) if are_open else 0
+        for _ in range(_ROUNDS_MAX):
+            found = await gather(
+                *(arrivals(one, self.lan, version) for one in (self.ours, self.theirs))
+            )
+            ours, theirs = ours | found[0], theirs | found[1]
+            if min(len(ours), len(theirs)) >= expected:
+                break
+        assert len(theirs) == expected, f"the reference does not work after {step}: {theirs}"
+        differences = [
+            f"only {'weave' if one in ours else 'bridge'}: {one}" for one in ours ^ theirs
+        ]
+        self._require(f"{step}, IPv{version}", differences)
+
+    async def _shown_differences(self, sites, version):
+        networks = {site.host.name: await site.networks() for site in sites}
+        references, found = {one.name: one for one in self.theirs}, []
+        for one in self.ours:
+            pair = (one, references[one.name])
+            ours, theirs = (inspected(each, networks[each.host.name], version) for each in pair)
+            given = {link.network.name: link.network for link in one.service.links}
+            for (name, field), value in ours.items():
+                is_unknown = self._cannot_show(one.service, given[name], field, version)
+                if value not in (TRUE, PLACEHOLDER if is_unknown else theirs[name, field]):
+                    found.append(f"{one.name} on {name}: the {field} is {value}")
+        return found
+
+    def _cannot_show(self, service, network, field, version):
+        """Return whether docs/reference/runtimes.md#what-inspect-shows allows a placeholder."""
+        has_gateway = version == 4 and (
+            network.gateway or (network.is_custom and self._shows_gateways)
+        )
+        return {
+            "subnet": not (network.subnet if version == 4 else network.subnet6),
+            "network's gateway": not has_gateway,
+            "gateway": service.port,
+        }.get(field)
 
     def _require(self, step, differences):
         services = map(str, self.reference.services.values())
@@ -161,6 +208,9 @@ class PodmanComparison(Comparison):
 
     def _must_keep(self, bridge_before, bridge_now):
         return True
+
+    def _cannot_show(self, service, network, field, version):
+        return False
 
     def _agree(self, service, ours, theirs):
         # each bridge that is not internal has a default route, and the order of networks is random

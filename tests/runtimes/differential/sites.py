@@ -44,6 +44,25 @@ class Site:
             if one["State"]["Status"] == "running"
         ]
 
+    async def networks(self):
+        """Return the subnets that ``network inspect`` shows, with their gateways, by network."""
+        names = [one.name for one in networks_of(self.services.values())]
+        found = json.loads(await self._command("network", "inspect", *names))
+        return dict(zip(names, map(self._subnets, found), strict=True))
+
+    async def cut_power(self):
+        """End the node and all containers, and remove what a boot does not keep of the network."""
+        if self.driver != "bridge":
+            await self.host.kill_weft()
+        await self.power_off()
+        for pending in self.host.run_path.glob("pending-del/*"):
+            pending.unlink()
+        for link in json.loads((await self.host.run("ip", "-j", "link")).stdout):
+            if link["ifname"] not in ("lo", self.host.uplink):
+                await self.host.run("ip", "link", "delete", link["ifname"], check=False)
+        if self.driver != "bridge":
+            await self.host.run("nft", "flush", "ruleset")
+
     async def until_all_run(self):
         """Wait until every container runs."""
         count = sum(one.scale for one in self.services.values())
@@ -107,6 +126,9 @@ class Compose(Site):
             await self._compose(project, "down")
         else:
             await self._compose(project, "rm", "--force", "--stop", *(one.name for one in services))
+
+    def _subnets(self, network):
+        return {each["Subnet"]: each.get("Gateway") for each in network["IPAM"]["Config"]}
 
     def _of(self, project):
         return [one for one in self.services.values() if one.project == project]
@@ -188,6 +210,9 @@ class Podman(Site):
             rule = f"iifname {network.name} oifname != {network.name} drop"
             chain = f"chain forward {{ type filter hook forward priority 0; {rule}; }}"
             self.runtime.node.run("nft", f"table inet {network.name} {{ {chain}; }}")
+
+    def _subnets(self, network):
+        return {each["subnet"]: each.get("gateway") for each in network["subnets"]}
 
     def _options(self, service):
         options = ["--restart=always", *([f"-p {service.port}:80"] if service.port else [])]

@@ -45,7 +45,7 @@ async def test_docker(seed, whole):
         for each in dockers[:2]:
             await until_network(each)
         *sites, reference = (Compose(*each, ipv6) for each in zip(dockers, _DRIVERS, strict=True))
-        both = Comparison(sites, reference, lab.hosts[3], unmap=(28, 0) <= version < (29, 1))
+        both = Comparison(sites, reference, lab.hosts[3], version)
         await _live(both, generate(seed), whole)
         if whole:
             await _restart_dockerd(both)
@@ -93,6 +93,8 @@ async def _start_nodes(lab, ipv6):
 async def _live(both, services, whole):
     await both.apply(services, Site.up)
     await both.check("the start", probe=True)
+    if isinstance(both.reference, Compose):
+        await _rules_of_the_operator(both)
     singles = sorted((one for one in services if one.is_single), key=lambda one: -len(one.links))
     for index, step in enumerate(("restart", "crash", "recreate")):
         service = singles[index % len(singles)]
@@ -103,9 +105,57 @@ async def _live(both, services, whole):
     for scale in (3, 1):
         await both.apply([replace(scaled, scale=scale)], Site.up)
         await both.check(f"scale {scale}", probe=whole)
+    await _boot(both, probe=whole)
     first = list(both.sites[0].services.values())
     await both.apply([one for one in first if one.project == first[-1].project], Site.down)
     await both.check("down on one host", probe=True)
+
+
+async def _rules_of_the_operator(both):
+    """Close and open the published ports in DOCKER-USER, by the addresses that Docker shows."""
+    sites = (*both.sites, both.reference)
+
+    async def set_rules(verdict, default):
+        for site in sites:
+            own = (one for one in (*both.ours, *both.theirs) if one.host is site.host)
+            addresses = (each for one in own if verdict for each in one.addresses(4).values())
+            rules = (
+                "-m conntrack --ctstate ESTABLISHED -j RETURN",
+                *(f"-d {each} -p tcp --dport 80 -j {verdict}" for each in addresses),
+                f"-j {default}",
+            )
+            lines = "".join(f"-A DOCKER-USER {each}\n" for each in rules)
+            text = f"*filter\n:DOCKER-USER -\n{lines}COMMIT\n"
+            await site.host.run("iptables-restore", "--noflush", stdin=text.encode())
+
+    async def nodes_have_reacted():
+        listed = [await one.host.run("iptables", "-S", "DOCKER-USER") for one in both.sites]
+        return all(each.stdout.count("weft weave") == 2 for each in listed)
+
+    for verdict, default in (("DROP", "RETURN"), ("", "DROP"), ("RETURN", "DROP")):
+        await set_rules(verdict, default)
+        if default == "DROP":
+            await until(nodes_have_reacted, "the overlay is exempt from the default")
+        step = f"{verdict or 'no rule'} before {default} in DOCKER-USER"
+        await both.check_ports(step, are_open=verdict == "RETURN")
+    await set_rules("", "RETURN")
+
+
+async def _boot(both, *, probe):
+    other, site = both.sites
+
+    def addresses():
+        return {each for one in both.ours for each in one.addresses(4).items()}
+
+    before = addresses()
+    await gather(site.cut_power(), both.reference.cut_power())
+    await _start_node(site.host, other.host, site.ipv6)
+    await gather(site.boot(), both.reference.boot())
+    await gather(site.until_all_run(), both.reference.until_all_run())
+    # Docker's containers race for the addresses of their network, on a bridge too
+    racing = site.services.values() if isinstance(site, Compose) else ()
+    await both.check("a power cut", probe=probe, renumbered=racing)
+    assert addresses() == before
 
 
 async def _restart_dockerd(both):

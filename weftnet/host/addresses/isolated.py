@@ -3,6 +3,9 @@
 The allocator's record of a number is the only stored state. An address is recorded, given rules,
 and added, in this order, and is removed in the reverse order.
 
+The host's own address yields to a container that needs it. The host then takes another one, or in a
+full subnet has only the anycast gateway's, which does not reach other hosts.
+
 Source of truth: docs/protocol/packet-filter.md#addresses-in-named-networks.
 """
 
@@ -12,13 +15,22 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, ip_interface
+from itertools import filterfalse
 from typing import Final
 
 import anyio
 import msgspec
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.errors import ConfigError, NetlinkError, NotHeldError, RequestCancelledError
+from weftnet.base.errors import (
+    ConfigError,
+    NetlinkError,
+    NoAddressError,
+    NotHeldError,
+    PoolExhaustedError,
+    RequestCancelledError,
+    WeftError,
+)
 from weftnet.base.ip import Address, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
@@ -41,6 +53,21 @@ log = logging.getLogger(__name__)
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 #: The pauses before each attempt to resolve the new holder of a gateway address.
 _RESOLVE_S: Final = (0.0, 0.1, 0.4, 0.6, 1.0, 1.0, 2.0)
+#: The waits for an address: of a peer that responds, and for a hold-down or a silent peer.
+_BRIEF_S, _PATIENT_S = 0.5, 6.0
+
+
+class Move(msgspec.Struct, frozen=True):
+    """A change of the host's number in the network with this subnet."""
+
+    subnet: IPv4Network
+    old: IPv4Address
+    new: IPv4Address
+
+    def hops(self, plan: AddressPlan) -> dict[Address | None, Address]:
+        """Return the new address for the former one of each family."""
+        old, new = (plan.addresses(IPv4Interface(each)) for each in (self.old, self.new))
+        return {one.ip: other.ip for one, other in zip(old, new, strict=True)}
 
 
 class Joined(msgspec.Struct, frozen=True):
@@ -55,13 +82,15 @@ class Joined(msgspec.Struct, frozen=True):
     def of(network: NamedNetwork, number: IPv4Address, plan: AddressPlan) -> Joined:
         """Return what a host with this number has in a network."""
         own = plan.addresses(IPv4Interface((int(number), network.subnet.prefixlen)))
-        gateway = None if network.gateway_held else network.gateway
+        gateway = _anycast(network)
         shared = () if gateway is None else plan.addresses(IPv4Interface(gateway))
         return Joined(network, number, own, tuple(each.ip for each in shared))
 
     @property
     def addresses(self) -> tuple[Interface, ...]:
         """All that the bridge has for the network."""
+        if self.number == self.network.gateway:
+            return self.own
         return (*self.own, *map(ip_interface, self.anycast))
 
 
@@ -93,10 +122,21 @@ class NetworkAddresses:
         self._withdrawn: set[Address] = set()
         self._has_withdrawn = Trigger()
         self._lock = anyio.Lock()
+        #: They reroute the host's containers during a move, while the bridge has both addresses.
+        self.followers: list[Callable[[Move], Awaitable[None]]] = []
+        self._moving = anyio.Lock()
+        #: The number that the host is leaving, and the subnets that had no number left for it.
+        self._leaving: IPv4Address | None = None
+        self._full: set[IPv4Network] = set()
 
     def set_networks(self, networks: Iterable[NamedNetwork]) -> None:
         """Set the networks that the host has, for the next round."""
         self._networks = {each.subnet: _settings(each) for each in networks if each.isolated}
+        self._full &= self._networks.keys()
+
+    def unjoined(self) -> set[IPv4Network]:
+        """Return the subnets of the networks in which the host has no address."""
+        return self._networks.keys() - self._ready.keys()
 
     def is_gateway(self, number: IPv4Address) -> bool:
         """Return whether a number is the given gateway of one of these networks."""
@@ -110,25 +150,90 @@ class NetworkAddresses:
         if allocator is None or not network.isolated:
             raise ConfigError(f'the network "{name}" is not isolated; expose the host in it')
         subnet = self._networks.setdefault(network.subnet, _settings(network)).subnet
-        if not (held := await allocator.lookup(NETWORK_IDENT, subnet)):
-            pool = host_pool(subnet, ip_range)
-            held = [await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)]
+        if not await allocator.lookup(NETWORK_IDENT, subnet):
+            await self._allocate(allocator, network, host_pool(subnet, ip_range), timeout_s)
         async with self._lock:
             self._has_addresses = True
-            latest = self._networks.get(subnet)
-            if latest is None or latest.name != name:
+            latest, held = self._networks.get(subnet), await self._held()
+            one = self._match(held).get(subnet)
+            if latest is None or latest.name != name or one is None:
                 raise RequestCancelledError(f'the network "{name}" was removed meanwhile')
-            one = Joined.of(latest, held[0].ip, self._plan)
             if self._ready.get(subnet) != one or self._index != index_of(self._bridge):
                 with anyio.CancelScope(shield=True):
-                    await self._update(await self._held())
+                    await self._update(held)
         if not network.internal:
             self._enable_forwarding()
         return one.number
 
+    async def _allocate(
+        self,
+        allocator: IpamService,
+        network: NamedNetwork,
+        pool: IPv4Network,
+        timeout_s: float | None,
+    ) -> None:
+        """Allocate a number, or note that the anycast gateway has to do. Raises AllocationError."""
+        if _anycast(network) is None:
+            await allocator.allocate(NETWORK_IDENT, pool, timeout_s=timeout_s)
+            return
+        for wait_s in (_BRIEF_S, _PATIENT_S):
+            try:
+                await allocator.allocate(NETWORK_IDENT, pool, timeout_s=wait_s)
+            except NoAddressError as err:
+                # the ring may still show free addresses of a peer that has none
+                if isinstance(err, PoolExhaustedError) or network.subnet in self._full:
+                    break
+            else:
+                return
+        self._full.add(network.subnet)
+
+    async def move(self, old: IPv4Address) -> None:
+        """Give up a number, and reroute the containers that use it.
+
+        Raises:
+            WeftError: no other number is free, or a container cannot be rerouted. The number stays.
+        """
+        if (allocator := self._allocator) is None:
+            return
+        async with self._moving:
+            with allocator.giving_up(old):
+                network = next((one for one in self._networks.values() if old in one.subnet), None)
+                try:
+                    if network is not None and old in await self._held():
+                        await self._allocate(allocator, network, network.subnet, _PATIENT_S)
+                        self._leaving = old
+                        await self._reroute(network.subnet, old)
+                    await self.release([old])
+                finally:
+                    self._leaving = None
+
+    async def _reroute(self, subnet: IPv4Network, old: IPv4Address) -> None:
+        async with self._lock:
+            await self._update(await self._held())
+        if (joined := self.joined.get(subnet)) is not None:
+            for follow in self.followers:
+                await follow(Move(subnet, old, joined.number))
+            fields = kv(network=joined.network.name, addr=joined.number, former=old)
+            log.info("the host has left its address to a container", extra=fields)
+
+    async def serve_contests(self) -> None:
+        """Move whenever a container of any host needs this host's address, until cancelled."""
+        while self._allocator is not None:
+            number = await self._allocator.next_contested()
+            try:
+                await self.move(number)
+            except WeftError as err:
+                log.warning(
+                    "cannot leave an address to a container", extra=kv(addr=number, err=err)
+                )
+                await anyio.sleep(_BRIEF_S)
+
     async def load(self) -> None:
         """Fill ``joined`` from the records, so that the first rules of a process are complete."""
         if self._networks:
+            present = await run_in_thread(kernel.read, self._bridge)
+            own = filter(None, map(self._plan.number, filterfalse(kernel.is_anycast, present)))
+            self._full = {each.network for each in own if self.is_gateway(each.ip)}
             self.joined = self._match(await self._held())
 
     async def reconcile(self, ports: Ports | None) -> None:
@@ -183,12 +288,14 @@ class NetworkAddresses:
 
     def _match(self, held: list[IPv4Address]) -> dict[IPv4Network, Joined]:
         """Find the oldest number in each network."""
+        held = [each for each in held if each != self._leaving]
         lengths = {each.subnet.prefixlen for each in self._networks.values()}
         numbers = {(int(one) >> 32 - bits, bits): one for one in held[::-1] for bits in lengths}
         found = {}
         for subnet, network in self._networks.items():
             bits = network.subnet.prefixlen
-            if number := numbers.get((int(network.subnet.network_address) >> 32 - bits, bits)):
+            number = numbers.get((int(network.subnet.network_address) >> 32 - bits, bits))
+            if number := number or (_anycast(network) if subnet in self._full else None):
                 known = self.joined.get(subnet)
                 if known is None or (known.network, known.number) != (network, number):
                     known = Joined.of(network, number, self._plan)
@@ -237,6 +344,11 @@ class NetworkAddresses:
             with suppress(OSError):  # status warns while forwarding is off
                 if changes := forwarding.enable_if_safe(family, self._bridge):
                     log.info("forwarding enabled", extra=kv(reason=", ".join(changes)))
+
+
+def _anycast(network: NamedNetwork) -> IPv4Address | None:
+    """Return a network's gateway if every host responds at that address."""
+    return None if network.gateway_held else network.gateway
 
 
 def _settings(network: NamedNetwork) -> NamedNetwork:

@@ -21,6 +21,7 @@ from weftnet.base.names import Mac
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
+from weftnet.base.trigger import Notification
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import AddressSpec
@@ -29,6 +30,7 @@ from weftnet.host.addresses import kernel
 from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.addresses.core import SETTINGS, AddressCore
 from weftnet.host.addresses.isolated import NetworkAddresses
+from weftnet.host.addresses.subnet_routes import SubnetRoutes
 from weftnet.host.firewall.firewall import remove_rules
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import table_name
@@ -85,6 +87,8 @@ class BridgeAddresses:
         #: The node's bridge has lost an address, whose number is not released yet.
         self.removed = Signal[[]]()
         self.networks = NetworkAddresses(own, allocator, partial(apply_rules, own), self._announce)
+        self._subnet_routes = SubnetRoutes(own)
+        self._of_runtime: set[IPv4Network] = set()
         self._allocator = allocator
         self._state = state
         self._apply_rules = apply_rules
@@ -92,6 +96,7 @@ class BridgeAddresses:
         self._announcer = ArpAnnouncer()
         #: Awaited before a request for an address returns, for other hosts to learn of it.
         self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
+        self._attached = Notification()
         self._lock = anyio.Lock()
         self._rounds = Reconciler(
             "keep the addresses of bridges",
@@ -117,10 +122,26 @@ class BridgeAddresses:
         network: NamedNetwork,
         ip_range: IPv4Network | None = None,
         timeout_s: float | None = _JOIN_S,
+        fixed: Collection[IPv4Address] = (),
     ) -> IPv4Address:
-        """Make the host the gateway of its containers on an isolated network; return its number."""
+        """Make the host the gateway of its containers on an isolated network; return its number.
+
+        The host moves away from the numbers ``fixed``, which a container is about to claim.
+        """
         await self._require_rules()
-        return await self.networks.join(network, ip_range, timeout_s)
+        number = await self.networks.join(network, ip_range, timeout_s)
+        if number in fixed:
+            await self.networks.move(number)
+            return self.networks.joined[network.subnet].number
+        return number
+
+    async def take_subnets(self, subnets: set[IPv4Network]) -> None:
+        """Set the subnets of a runtime's networks, and update the routes for them at once."""
+        self._of_runtime = subnets
+        try:
+            await self._route_subnets()
+        except WeftError:  # the round reports it
+            self._rounds.request()
 
     async def add(self, bridge: str, address: Interface, *, masquerade: bool = True) -> None:
         """Give a bridge an address and its rules, without the allocator."""
@@ -181,6 +202,13 @@ class BridgeAddresses:
         finally:
             if self._core.attaches.pop(key):
                 self._rounds.request()
+            self._attached.notify_all()
+
+    async def until_attached(self) -> None:
+        """Wait for the blocks of :meth:`attaching` that have begun."""
+        begun = set(self._core.attaches)
+        while not begun.isdisjoint(self._core.attaches):
+            await self._attached.wait()
 
     def set_ports(self, ports: Ports) -> None:
         """Set the host's containers."""
@@ -210,9 +238,19 @@ class BridgeAddresses:
             yield self._drive(self._core.reconcile_gateways(), shield=False)
             yield self._drive(self._core.reconcile_retained(), shield=False)
             yield self.networks.reconcile(self._core.ports)
+            yield self._route_subnets()
 
         with suppress(ShuttingDownError):  # the next start repeats the round
             await attempt_all(parts())
+
+    async def _route_subnets(self) -> None:
+        """Route the subnets of the host's networks that no address of the bridge covers."""
+        exposed = [each.network for each in self.routed[self.own]]
+        subnets = self.networks.unjoined() | (self._of_runtime - self.networks.joined.keys())
+        if self._allocator is not None and Family.IPV4 in self._allocator.plan.families:
+            await self._subnet_routes.set(
+                {one for one in subnets if not any(map(one.overlaps, exposed))}
+            )
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Reconcile until cancelled; report the start once existing gateways have their rules."""
@@ -224,6 +262,7 @@ class BridgeAddresses:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(keep_running, "resolve address conflicts", self._watch_conflicts)
                 tasks.start_soon(keep_running, "announce gateways", self.networks.announce_holders)
+                tasks.start_soon(keep_running, "yield addresses", self.networks.serve_contests)
                 task_status.started()
                 await self._rounds.run()
 
@@ -233,15 +272,24 @@ class BridgeAddresses:
             before = set(self._refused(NETWORK_IDENT))
             await anyio.sleep(_CONFLICTS_S)
             for each in before.intersection(self._refused(NETWORK_IDENT)):
-                reason = "a peer has allocated it; restart the containers of its network"
-                log.warning("address removed from the bridge", extra=kv(addr=each, reason=reason))
                 with suppress(WeftError):  # the refusal stands until the next check
-                    await self.networks.release([each.ip])
+                    await self._leave_refused(each.ip)
             steps = self._core.replace_refused(self._refused(), at_once=False)
             try:
                 await self._drive(steps, shield=False)
             except WeftError as err:
                 log.warning("address of the bridge not released", extra=kv(err=str(err)))
+
+    async def _leave_refused(self, number: IPv4Address) -> None:
+        """Give up a number in a network even if the host cannot move, since a peer has it too."""
+        try:
+            await self.networks.move(number)
+        except WeftError as err:
+            reason = "a peer has allocated it; restart the containers of its network"
+            log.warning(
+                "address removed from the bridge", extra=kv(addr=number, reason=reason, err=err)
+            )
+            await self.networks.release([number])
 
     def _refused(self, ident: str = EXPOSE_IDENT) -> list[IPv4Interface]:
         return self._allocator.refused(ident) if self._allocator else []

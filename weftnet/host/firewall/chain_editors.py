@@ -20,7 +20,15 @@ from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.chain_analysis import BRIDGE, Chain
 from weftnet.host.firewall.chain_openings import Edit
-from weftnet.host.firewall.chain_rules import Rule, Table, listed_table, nft_table, to_nft, to_words
+from weftnet.host.firewall.chain_rules import (
+    NOT_TRANSLATED,
+    Rule,
+    Table,
+    listed_table,
+    nft_table,
+    to_nft,
+    to_words,
+)
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, run_iptables, split_words
 
@@ -61,7 +69,7 @@ async def read_table(chains: Sequence[Chain]) -> Editor:
     if chain.is_legacy:
         if (tool := await find_iptables("legacy", chain.family)) is None:
             raise NftError("open", str(chain), f"{chain.tool} not found; install it")
-        return _Legacy(tool, chain, await _list(tool, chain))
+        return _Iptables(tool, chain, await _list(tool, chain))
     is_iptables = all(each.is_iptables for each in chains)
     if is_iptables and (tool := await find_iptables("nf_tables", chain.family)):
         try:
@@ -80,8 +88,8 @@ async def _list(tool: str, chain: Chain, *only: str) -> Table:
     return await run_in_thread(listed_table, text)
 
 
-class _Listed:
-    """A table that iptables or ebtables has listed."""
+class _Iptables:
+    """An editor that uses iptables or ebtables."""
 
     def __init__(self, tool: str, chain: Chain, table: Table) -> None:
         self._tool, self._chain, self.table = tool, chain, table
@@ -90,10 +98,6 @@ class _Listed:
         """Return the command that deletes a rule of this table."""
         where = (self._tool, "-t", self._chain.table, "-D", rule.chain)
         return shlex.join((*where, *split_words(str(rule))))
-
-
-class _Legacy(_Listed):
-    """An editor that uses legacy iptables or ebtables."""
 
     async def change(self, edits: Sequence[Edit]) -> None:
         """Add the new rules before the old ones go, where possible."""
@@ -116,11 +120,14 @@ class _Legacy(_Listed):
             await run_iptables(self._tool, "-t", self._chain.table, *words)
 
 
-class _IptablesNft(_Listed):
-    """An editor that reads by iptables-nft, and writes by nft."""
+class _IptablesNft(_Iptables):
+    """An editor that reads by iptables-nft, and writes by nft where it can."""
 
     async def change(self, edits: Sequence[Edit]) -> None:
         """Make all changes at once; none if the numbers of the rules have changed."""
+        if any(NOT_TRANSLATED in rule.conditions for each in edits for rule in each.new):
+            await super().change(edits)
+            return
         chain, commands = self._chain, list[nft.Command]()
         for edit in edits:
             known = [each.listed for each in self.table.chains[edit.chain]]

@@ -36,13 +36,15 @@ class Overlay(msgspec.Struct, frozen=True):
     """What rules can know a network by.
 
     ``networks`` hold the addresses of its containers, which need IPv6 if ``with_ipv6`` is true.
-    ``uplinks`` are the interfaces of the host's default routes.
+    ``uplinks`` are the interfaces of the host's default routes. ``has_docker`` is true if the
+    node may publish the ports of Docker's containers.
     """
 
     bridge: str
     networks: tuple[Network, ...] = ()
     with_ipv6: bool = False
     uplinks: tuple[str, ...] = ()
+    has_docker: bool = False
 
 
 class Match(IntEnum):

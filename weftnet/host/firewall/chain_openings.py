@@ -7,6 +7,8 @@ of the caller hold too.
 A called chain may be *shared*: INPUT or a ban leads to it as well, and must not be opened. If it
 has no denies, the node's rules go before the call. Otherwise they pass only what cannot come by the
 other paths, which is at most the traffic between containers.
+
+A default in ``DOCKER-USER`` is there to close published ports, and so is not lifted for those.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from weftnet.host.firewall.chain_rules import (
     IN,
     JUMP,
     LOG,
+    NOT_TRANSLATED,
     OUT,
     RETURN,
     Condition,
@@ -39,6 +42,7 @@ from weftnet.host.firewall.chain_rules import (
     Table,
     condition,
 )
+from weftnet.host.firewall.docker_rules import USER_CHAIN
 
 _MARK: Final = "weft "
 #: Verdicts that keep no packet from being accepted.
@@ -59,12 +63,14 @@ class Plan(msgspec.Struct):
 
     ``drops`` is true if it has any. ``openings`` are the rules that it needs. ``shared`` names
     chains whose default cannot be lifted for all traffic. ``unreached`` are denies behind one.
+    ``needs_iptables`` is true if a rule is left out because only nft reads the table.
     """
 
     drops: bool = False
     openings: list[Edit] = msgspec.field(default_factory=list)
     shared: list[str] = msgspec.field(default_factory=list)
     unreached: list[Rule] = msgspec.field(default_factory=list)
+    needs_iptables: bool = False
 
 
 def mark(bridge: str) -> str:
@@ -181,7 +187,7 @@ class _Planner:
 
     def _stands_for_default(self, call: Rule, rules: list[Rule], at: int) -> bool:
         """Return whether the node's rules belong before a call, and not in the called chain."""
-        if (before := self._before_default(call.target)) is None:
+        if call.target == USER_CHAIN or (before := self._before_default(call.target)) is None:
             return False
         if self._other_callers(call):
             return self._verdicts(before) <= _HARMLESS
@@ -211,6 +217,11 @@ class _Planner:
             if chain.family == BRIDGE or self._take_bridged(others):
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
+        elif self._overlay.has_docker and any(call.target == USER_CHAIN for call in calls):
+            wanted["out"] += (NOT_TRANSLATED,)
+            if not isinstance(calls[0].listed, str):
+                self.plan.needs_iptables = True
+                del wanted["out"]
         new = tuple(Rule(each, verdict, comment=self._comment(key)) for key, each in wanted.items())
         self.plan.openings.append(Edit(name, self._before_logs(rules, at), new))
         if late := [each for each in rules[at + 1 :] if each.refuses and each.conditions]:

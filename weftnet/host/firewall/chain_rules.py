@@ -349,11 +349,21 @@ def _options(words: list[str]) -> Iterator[tuple[str, list[str], bool]]:
 # The node's own rules ----------------------------------------------------------------------------
 
 
+#: The connection has no DNAT. Only iptables may write this, since it cannot read nft's form.
+NOT_TRANSLATED: Final = condition(STATE, "dnat", negated=True)
+
+
 def to_words(rule: Rule) -> list[str]:
     """Return a rule of the node as arguments for iptables or ebtables."""
-    words = [one for each in rule.conditions for one in (_SPELLINGS[each.key][0], *each.values)]
+    words = [one for each in rule.conditions for one in _words(each)]
     mark = ["-m", "comment", "--comment", rule.comment] if rule.comment else []
     return [*words, *mark, "-j", rule.verdict.upper()]
+
+
+def _words(each: Condition) -> tuple[str, ...]:
+    if each == NOT_TRANSLATED:
+        return "-m", "conntrack", "!", "--ctstate", "DNAT"
+    return _SPELLINGS[each.key][0], *each.values
 
 
 def to_nft(rule: Rule) -> list[nft.Command]:

@@ -24,7 +24,8 @@ from weftnet.host.firewall.chain_analysis import BRIDGE, Chain, judge, third_par
 from weftnet.host.firewall.chain_editors import read_table
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import Edit, edits, mark
-from weftnet.host.firewall.chain_rules import ACCEPT, DESTINATION, DROP, IN, Rule, Table, condition
+from weftnet.host.firewall.chain_rules import ACCEPT, DESTINATION, IN, Rule, Table, condition
+from weftnet.host.firewall.docker_rules import shielded
 from weftnet.host.firewall.third_party import Backend, converge, has_tool
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_tables
@@ -52,16 +53,6 @@ def remedy(bridge: str) -> str:
 
 
 # Pure --------------------------------------------------------------------------------------------
-
-
-def shielded(rule: Rule, bridge: str) -> set[str]:
-    """Return the bridges for whose container a rule of Docker drops what arrives by ``bridge``."""
-    by_key = {each.key: each for each in rule.conditions}
-    if rule.verdict != DROP or by_key.keys() != {DESTINATION, IN} or by_key[DESTINATION].negated:
-        return set()
-    is_one = all(each.partition("/")[2] in ("", "32", "128") for each in by_key[DESTINATION].values)
-    names = set(by_key[IN].values)
-    return names if is_one and by_key[IN].negated and bridge not in names else set()
 
 
 def _shields(chain: Chain, table: Table, bridge: str, joined: Collection[str]) -> dict[int, str]:

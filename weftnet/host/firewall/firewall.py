@@ -311,7 +311,9 @@ class Firewall:
     async def _open_third_party(self) -> list[str]:
         """Open third-party chains for the bridge; return the reasons why some stay closed."""
         rules = self.rules
-        overlay = Overlay(rules.bridge, rules.networks, rules.with_ipv6, uplinks())
+        overlay = Overlay(
+            rules.bridge, rules.networks, rules.with_ipv6, uplinks(), rules.docker_driver
+        )
         found = await third_party.open_chains(overlay, self._backend)
         self.denies = found.denies
         self._rested_at = time.monotonic() + found.rule_count // _RULES_PER_S

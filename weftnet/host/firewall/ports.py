@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Mapping
 
 import msgspec
@@ -32,6 +33,16 @@ class Port(msgspec.Struct, frozen=True):
 Ports = Mapping[str, Port]
 
 
+class Reach(enum.Enum):
+    """The connections to a published port that the host translates."""
+
+    ALL = enum.auto()
+    #: The runtime serves the loopback addresses itself.
+    EXCEPT_LOOPBACK = enum.auto()
+    #: Only the host's own, such as those of a runtime's proxy to another address of the container.
+    FROM_HOST = enum.auto()
+
+
 class Published(msgspec.Struct, frozen=True):
     """``count`` consecutive ports of the host that lead to as many of a container.
 
@@ -47,6 +58,12 @@ class Published(msgspec.Struct, frozen=True):
     port: int
     count: int = 1
     keeps_source: bool = True
+    reach: Reach = Reach.ALL
+
+    @property
+    def has_loopback(self) -> bool:
+        """True if connections to 127.0.0.0/8 are translated; nothing from ::1 can leave a host."""
+        return self.reach is Reach.ALL and self.address.version == 4
 
     @property
     def host_ports(self) -> range:

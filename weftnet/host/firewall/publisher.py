@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
+from functools import cache
 
 import anyio
 
 from weftnet.base.threads import run_in_thread
-from weftnet.host.firewall.ports import Published
+from weftnet.host.firewall.ports import Published, Reach
 from weftnet.linux.packet_filter.conntrack import delete_flows
+from weftnet.linux.routes import is_local
 from weftnet.linux.settings import sysctl
 
 
@@ -40,8 +42,7 @@ class Publisher:
             ports = tuple(one for each in self.desired.values() for one in each)
             # the previous process has left the rules of the first call in the kernel
             before = ports if self._applied is None else self._applied
-            # only the ports of IPv4 bring the rules that guard the loopback addresses
-            has, had = (any(one.address.version == 4 for one in each) for each in (ports, before))
+            has, had = (any(one.has_loopback for one in each) for each in (ports, before))
             if has and not had:
                 self._owns_localnet = sysctl.read(self._localnet) != "1"
             elif had and not has and self._owns_localnet:
@@ -50,6 +51,12 @@ class Publisher:
             self._applied = ports
             if has:
                 sysctl.ensure(self._localnet, "1")
-            changed = [each for each in {*ports} ^ {*before} if each.protocol == "udp"]
-            if numbers := {port for each in changed for port in each.host_ports}:
-                await run_in_thread(delete_flows, *numbers)
+            changed = (each for each in {*ports} ^ {*before} if each.reach is not Reach.FROM_HOST)
+            udp = (each for each in changed if each.protocol == "udp")
+            if numbers := {port for each in udp for port in each.host_ports}:
+                await run_in_thread(_delete_inbound_flows, numbers)
+
+
+def _delete_inbound_flows(ports: Collection[int]) -> None:
+    """Delete the UDP flows to ports of this host, but not those to the same ports elsewhere."""
+    delete_flows(*ports, is_destination=cache(is_local))

@@ -56,7 +56,7 @@ from weftnet.host.firewall.gateway import Gateway
 from weftnet.host.firewall.network_sets import add_sets
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
-from weftnet.host.firewall.ports import Ports, Published
+from weftnet.host.firewall.ports import Ports, Published, Reach
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
@@ -308,6 +308,7 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         # default route is ours, so our rules come first.
         for name, hook in (("published", "prerouting"), ("published-local", "output")):
             yield name, hook, "nat", _DSTNAT - 1, _published(published, family, hook)
+    if any(each.reach is Reach.ALL for each in published):
         yield "loopback", "prerouting", "filter", _RAW, _loopback(rules, family)
     if rules.revoked_flows:
         # before NAT, since the reset of a bridged packet goes back without being translated
@@ -350,9 +351,11 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
     Only the host reaches those of 127.0.0.1. Nothing from ::1 can leave the host, so connections to
     it are not translated: they are refused, and clients try IPv4 at once.
     """
-    with_loopback = hook == "output" and family is Family.IPV4
-    any_address = [TO_HOST] if with_loopback else [TO_HOST, daddr(_LOOPBACK[family], "!=")]
     for each in published:
+        if each.reach is Reach.FROM_HOST and hook != "output":
+            continue
+        with_loopback = hook == "output" and each.has_loopback
+        any_address = [TO_HOST] if with_loopback else [TO_HOST, daddr(_LOOPBACK[family], "!=")]
         host_ip = None if each.host_ip is None or each.host_ip.is_unspecified else each.host_ip
         if host_ip is not None and host_ip.is_loopback and not with_loopback:
             continue

@@ -47,6 +47,7 @@ from weftnet.host.firewall.chain_editors import Editor, by_table, read_table
 from weftnet.host.firewall.chain_flows import PORTS, Overlay
 from weftnet.host.firewall.chain_openings import Edit, Plan, edits, plan
 from weftnet.host.firewall.chain_rules import IN, OUT, Rule, Table
+from weftnet.host.firewall.docker_rules import USER_CHAIN, shielded
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 
@@ -305,7 +306,7 @@ async def _examine(chains: list[Chain], editor: Editor, overlay: Overlay) -> lis
             found += await _closed(chain, overlay.bridge, planned)
         for scope in reversed(Scope):
             rules = [rule for each, rule in judged.denies.values() if each is scope]
-            found += _denies(chain, editor, scope, rules)
+            found += _denies(chain, editor, scope, rules, overlay.bridge)
         for rule in planned.unreached[:1] if chain.hook == FORWARD else ():
             detail = f"the rule '{rule}' has no effect on containers"
             remedy = "move it ahead of the rule that drops all packets"
@@ -327,6 +328,9 @@ async def _closed(chain: Chain, bridge: str, planned: Plan) -> list[Blocker]:
     elif is_owned:
         detail += ", and its table belongs to another program"
         remedy = f"make that program accept packets from and to {bridge}"
+    elif planned.needs_iptables:
+        detail += f" at the end of the chain {USER_CHAIN}, which the node opens only by iptables"
+        remedy = f"install iptables, or accept packets to {bridge} yourself"
     elif planned.shared:
         detail += f" at the end of the chain {planned.shared[0]}, which other rules call too"
         remedy = f"give it a chain of its own, or accept packets from and to {bridge} yourself"
@@ -345,7 +349,9 @@ def _acceptance(chain: Chain, bridge: str) -> str:
     return f'nft insert rule {chain} {key} "{PORTS if chain.family == BRIDGE else bridge}" accept'
 
 
-def _denies(chain: Chain, editor: Editor, scope: Scope, rules: list[Rule]) -> Iterator[Blocker]:
+def _denies(
+    chain: Chain, editor: Editor, scope: Scope, rules: list[Rule], bridge: str
+) -> Iterator[Blocker]:
     what = _TRAFFIC.get(chain.hook, "traffic between containers")
     effect = {
         Scope.TOTAL: f"drops {what}",
@@ -359,6 +365,8 @@ def _denies(chain: Chain, editor: Editor, scope: Scope, rules: list[Rule]) -> It
         if chain.is_firewalld or rule.chain.startswith("ufw"):  # a reload would restore the rule
             tool = "firewall-cmd" if chain.is_firewalld else "ufw"
             remedy = f"if that is not wanted, remove it with {tool}"
+        elif chain.hook == "prerouting" and (names := shielded(rule, bridge)):
+            remedy = f"keep the rule, which protects {min(names)}; give that network another subnet"
         yield Blocker(_place(chain, rule), f"the rule '{rule}'{more} {effect}", remedy, scope)
 
 

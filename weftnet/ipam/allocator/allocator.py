@@ -270,6 +270,21 @@ class Allocator:
         self.shares.renew()
         self._retry(now)
 
+    # --- the host's own addresses in isolated networks -------------------------------------------
+
+    @property
+    def contested(self) -> Collection[int]:
+        """The addresses that containers wait for. The host has to free or :meth:`keep` each."""
+        return self._context.contested.keys()
+
+    def contest(self, addr: int) -> None:
+        """Count an address as contested, so that the host's next allocation gets another."""
+        self._context.contest(addr)
+
+    def keep(self, addr: int, reason: str, now: float) -> None:
+        """Refuse the claims that wait for a contested address."""
+        self._requests.keep(addr, reason, now)
+
     # --- containers ------------------------------------------------------------------------------
 
     def container_started(self, ident: str, now: float) -> None:

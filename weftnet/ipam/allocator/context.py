@@ -17,6 +17,7 @@ from weftnet.ipam.allocator.peers import PeerRegistry
 from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.allocator.state import LocalState
 from weftnet.ipam.allocator.subnets import NamedSubnets
+from weftnet.ipam.idents import NETWORK_IDENT
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.rangeset import RangeSet
 
@@ -41,7 +42,8 @@ class Context(msgspec.Struct):
     """The state, peers, election, event buffer and other shared parts of one allocator.
 
     ``gossip_changed`` is called when a part of our gossip other than the ring has changed.
-    ``stopped`` is true once this node has begun to leave.
+    ``stopped`` is true once this node has begun to leave. ``contested`` has the host's own
+    addresses in isolated networks that containers need, each with the peers that wait for it.
     """
 
     options: AllocatorOptions
@@ -56,6 +58,17 @@ class Context(msgspec.Struct):
     stopped: bool = False
     subnets: NamedSubnets = msgspec.field(default_factory=NamedSubnets)
     reservations: Reservations = msgspec.field(default_factory=Reservations)
+    contested: dict[int, set[int]] = {}
+
+    def contest(self, addr: int) -> bool:
+        """Ask the host to give up an address; return False unless it is its own in a network."""
+        held = self.state.allocations.at(addr)
+        if held is None or held.ident != NETWORK_IDENT or self.stopped:
+            return False
+        if self.subnets.around(Range(addr, addr + 1)) is None:
+            return False
+        self.contested.setdefault(addr, set())
+        return True
 
     def address_state(self, addr: int, now: float) -> AddressState:
         """Return the state of an address inside the range; the ring must not be empty."""

@@ -237,6 +237,14 @@ class Donations:
             # a host may create hundreds of networks at once
             is_small = wanted.size == 1 or context.subnets.around(wanted) is not None
             if self._within_rate(source, is_small, now):
+                if (
+                    where.size == 1
+                    and context.peers.reachable(source)
+                    and context.contest(where.start)
+                ):
+                    context.contested[where.start].add(source)
+                    out.send_state(name, [wanted])  # or the peer would take this node for lost
+                    return
                 chunk = self._chunk_for(source, wanted, now)
             if chunk is None and context.hold_down.covers(wanted):
                 context.hold_down.postpone(source, where)
@@ -248,6 +256,17 @@ class Donations:
             state.grant(chunk, source)
             out.broadcast([chunk])
             out.send_state(name, [chunk])
+
+    def end_contest(self, addr: int, now: float) -> None:
+        """Respond to the peers that wait for an address, which the host has freed or keeps."""
+        context, where = self._context, Range(addr, addr + 1)
+        for peer in sorted(context.contested.pop(addr, ())):
+            if context.state.allocations.at(addr) is not None:
+                context.out.send(PeerName.from_int(peer), wire.encode_denial(where))
+            elif context.state.is_mine(addr):
+                self.on_request(peer, where, now)
+            else:
+                context.outside.hurry(now)
 
     def _reasons_to_deny(self, wanted: Range) -> list[Range]:
         """Return the parts of the ring that correct the view of a peer whose request is denied."""

@@ -186,6 +186,10 @@ class OutsideLists:
             self._announce_at = min(self._announce_at or math.inf, now + SPACING_S)
         self._log_duplicates()
 
+    def hurry(self, now: float) -> None:
+        """Send the list without a pause, because a peer waits for an address to leave it."""
+        self._announce_at = now
+
     def announce_leaving(self) -> None:
         """Announce that this node leaves, so that no peer hands its space to it."""
         self.leaving = True

@@ -162,6 +162,8 @@ class Requests:
         """Respond with the ident's address in the subnet, edges included, if it has one."""
         network_of = self._context.subnets.allocated_for
         for held in self._context.state.allocations.of(one.ident):
+            if held.ident == NETWORK_IDENT and held.addr in self._context.contested:
+                continue
             if subnet.range.contains(held.addr) and network_of(cidr_of(held)) is network_of(subnet):
                 result = Cidr(held.addr, subnet.prefix_len)
                 redo = self._redo(one, self.allocates, RequestResult(one.request, result), held)
@@ -201,12 +203,21 @@ class Requests:
                 return False
             addr = self._take_free(one, subnet, skipped, now) if resting else None
             if addr is None and (addr := self._take_fixed(subnet, skipped, now)) is None:
-                self._donations.log_no_donor(subnet.range, now)
+                if one.ident == NETWORK_IDENT or not self._contest_in(subnet):
+                    self._donations.log_no_donor(subnet.range, now)
                 return False
         ident = format_address(addr) if one.ident == ANONYMOUS else one.ident
         state.record_allocated(Allocation(addr, subnet.prefix_len, ident, one.is_container))
         self._context.out.respond(one.request, Cidr(addr, subnet.prefix_len), recorded=addr)
         return True
+
+    def _contest_in(self, full: Cidr) -> bool:
+        """Ask for the host's address in a full subnet, if the anycast gateway can replace it."""
+        network = self._context.subnets.around(full.range)
+        if network is None or network.gateway is None or network.gateway_held:
+            return False
+        own = (each.addr for each in self._context.state.allocations.of(NETWORK_IDENT))
+        return any(map(self._context.contest, filter(full.host_range.contains, own)))
 
     def _take_free(
         self, one: AddressRequest, subnet: Cidr, skipped: RangeSet, now: float
@@ -278,8 +289,7 @@ class Requests:
         held = state.allocations.at(cidr.addr)
         inside = self._universe.contains(cidr.addr)
         if held is not None:
-            self._claim_held(one, cidr, held, inside)
-            return True
+            return self._claim_held(one, cidr, held, inside)
         if (network := self._context.subnets.intruded_by(cidr)) is not None:
             text = (
                 f'address {cidr} belongs to the network "{network.name}" ({network.subnet}), '
@@ -292,8 +302,7 @@ class Requests:
         is_shared = one.record_at is None and self._context.subnets.around(single) is not None
         for user in self._context.outside.users(cidr.addr) if is_shared else ():
             if self._context.peers.reachable(user):
-                self._fail_as_used(one, cidr, user)
-                return True
+                return self._claim_borrowed(one, cidr, user, now)
         if is_shared and self._context.hold_down.covers(single):
             one.waits_for = f"the end of the hold-down of {cidr}"
             return False
@@ -326,13 +335,27 @@ class Requests:
         who = f"{PeerName.from_int(owner)}{f' ({nick})' if nick else ''}"  # as clients know it
         return f"address {cidr} is owned by other peer {who}"
 
-    def _claim_held(self, one: AddressRequest, cidr: Cidr, held: Allocation, inside: bool) -> None:
+    def _claim_borrowed(self, one: AddressRequest, cidr: Cidr, user: int, now: float) -> bool:
+        """Refuse an address that a peer has borrowed; return False if its host may give it up."""
+        is_container = self.container_at(PeerName.from_int(user), cidr.addr)
+        if is_container or not self._context.state.ring or self._context.state.is_mine(cidr.addr):
+            self._fail_as_used(one, cidr, user)
+            return True
+        one.waits_for = self._owned_by(cidr, user)
+        self._donations.request_address(cidr.addr, user, now)
+        return False
+
+    def _claim_held(self, one: AddressRequest, cidr: Cidr, held: Allocation, inside: bool) -> bool:
+        """Decide about an address that is in use here; return False if the claim has to wait."""
         out = self._context.out
         if one.ident in (held.ident, ANONYMOUS):
             self.dead.pop(one.ident, None)
             out.respond(
                 one.request, redo=self._redo(one, self.claims, RequestResult(one.request), held)
             )
+        elif not self._context.subnets.intruded_by(cidr) and self._context.contest(cidr.addr):
+            one.waits_for = f"the host to move away from {cidr}"
+            return False
         elif not inside and held.ident in self.dead:
             self._context.state.rename(
                 Allocation(cidr.addr, cidr.prefix_len, one.ident, one.is_container)
@@ -346,6 +369,16 @@ class Requests:
         else:
             text = f"address {cidr} is already owned by {self._holder(held)}"
             self._fail(one, ClaimConflictError(text))
+        return True
+
+    def keep(self, addr: int, reason: str, now: float) -> None:
+        """Refuse all claims of a contested address, because the host cannot give it up."""
+        self._donations.end_contest(addr, now)
+        for one in list(self.claims.values()):
+            if one.cidr is not None and one.cidr.addr == addr:
+                del self.claims[one.request]
+                text = f"address {one.cidr} is the host's, which cannot move to another: {reason}"
+                self._fail(one, ClaimConflictError(text))
 
     def _holder(self, held: Allocation) -> str:
         """Describe the holder of an address. Idents with a colon are the node's own invention."""
@@ -419,6 +452,7 @@ class Requests:
             return
         state.free(addr, now)
         self._previous.record(held, now)
+        self._donations.end_contest(addr, now)
         self._context.out.respond(request)
         self.retry_waiting(now)
 

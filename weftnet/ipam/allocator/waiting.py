@@ -69,6 +69,8 @@ def _missing_votes(context: Context) -> str:
 
 def _owner(context: Context, cidr: Cidr) -> tuple[str, WaitReason]:
     """Explain a claim by the owner of its address."""
+    if cidr.addr in context.contested:
+        return f"{cidr}; this host has it, and is moving to another address", WaitReason.RESPONSE
     owner = context.state.ring.owner(cidr.addr)
     if context.peers.reachable(owner):
         return (

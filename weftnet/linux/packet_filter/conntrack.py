@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from weftnet.base.ip import Family, pack
+from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
 from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute, read_attributes
 from weftnet.linux.packet_filter.nft_netlink import nested
@@ -58,7 +58,7 @@ _SOURCES: Final = [
 _Attributes = dict[int, bytes]
 
 
-def delete_flows(*ports: int) -> int:
+def delete_flows(*ports: int, is_destination: Callable[[str], bool] = lambda _: True) -> int:
     """Delete the entries of UDP flows to ``ports`` in this network namespace; return their number.
 
     Blocks; errors are only logged.
@@ -67,7 +67,10 @@ def delete_flows(*ports: int) -> int:
 
     def is_wanted(entry: _Attributes) -> bool:
         transport = _part(entry[_ORIGINAL], _TRANSPORT)
-        return transport[_PROTOCOL][0] == socket.IPPROTO_UDP and transport[_TO_PORT] in packed
+        if transport[_PROTOCOL][0] != socket.IPPROTO_UDP or transport[_TO_PORT] not in packed:
+            return False
+        _, destination = _part(entry[_ORIGINAL], _ADDRESSES).values()
+        return is_destination(unpack(destination))
 
     udp = attribute(_PROTOCOL, bytes([socket.IPPROTO_UDP]))
     parts = (nested(_TRANSPORT, udp, attribute(_TO_PORT, port)) for port in [*packed][:_DUMPS_MAX])

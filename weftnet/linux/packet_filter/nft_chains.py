@@ -109,6 +109,16 @@ def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
         ]
 
 
+def has_chain(family: str, table: str, chain: str) -> bool:
+    """Return whether a chain exists. Blocks; raises OSError."""
+    with NetlinkSocket(NETFILTER) as kernel:
+        try:
+            kernel.request(_GET_CHAINS, _address(family, table) + attribute(_NAME, chain))
+        except FileNotFoundError:
+            return False
+    return True
+
+
 def has_owner(family: str, table: str) -> bool:
     """Return whether only one program can change a table. Blocks; raises OSError."""
     return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _OWNER)

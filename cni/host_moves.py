@@ -1,0 +1,145 @@
+"""The containers of CNI, podman and ``weft attach`` when their host moves to another address.
+
+Their routes change at once. Their resolv.conf is the runtime's, and programs may have read it, so
+a table in the container leads the queries for the former address to the new one.
+
+Source of truth: docs/protocol/packet-filter.md#moves-of-the-hosts-address.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from weftnet.base.errors import WeftError
+from weftnet.base.ip import Address, Family
+from weftnet.base.reconciler import Reconciler
+from weftnet.cni.cni_record import CniRecord
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.records import Attachment, has_link, is_of_docker_driver
+from weftnet.host.addresses.isolated import Move
+from weftnet.host.addresses.reconciler import BridgeAddresses
+from weftnet.host.firewall.expressions import TCP_OR_UDP, match, payload
+from weftnet.host.firewall.ruleset import empty_table
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.conntrack import delete_flows
+from weftnet.linux.policy_routing import replace_next_hops
+from weftnet.state.store import StateWriteError
+
+_DNS_PORT: Final = 53
+#: After the node's DNS server in the container, and before the container's own translations.
+_PRIORITY: Final = -101
+
+#: The new address for the former one of each family.
+_Hops = Mapping[Address | None, Address]
+
+
+class HostMoves:
+    """The follower of the host's moves, for all attachments but the endpoints of Docker."""
+
+    def __init__(self, attachments: Attachments, on_bridge: BridgeAddresses) -> None:
+        self._registry, self._host = attachments.registry, attachments.host
+        self._plan = attachments.allocations.mapping.plan
+        self._on_bridge = on_bridge
+        self._unrecorded: deque[Move] = deque()
+        self._rounds = Reconciler(
+            "record the host's new address", self._record, expected=(StateWriteError,)
+        )
+        on_bridge.networks.followers.append(self._follow)
+
+    async def run(self) -> None:
+        """Update the records after each move, until cancelled."""
+        await self._rounds.run()
+
+    async def _follow(self, move: Move) -> None:
+        """Reroute the containers. This takes no lock, since an attach may wait for the move."""
+        for record in self._members(move):
+            await self._reroute(record, move)
+        self._unrecorded.append(move)
+        self._rounds.request()
+
+    async def _record(self) -> None:
+        """Update the records, and reroute the containers that were being attached meanwhile."""
+        while self._unrecorded:
+            await self._on_bridge.until_attached()
+            move = self._unrecorded[0]
+            for container, ifname in (each.key for each in self._members(move)):
+                async with self._registry.lock(container) as locked:
+                    record = locked.get(ifname)
+                    if (
+                        record is not None
+                        and (moved := await self._reroute(record, move)) != record
+                    ):
+                        await locked.put(moved)
+            self._unrecorded.popleft()
+
+    def _members(self, move: Move) -> list[Attachment]:
+        subnets = self._plan.networks(move.subnet)
+        return [
+            record
+            for record in self._registry.records
+            if record.bridge == self._on_bridge.own
+            and record.netns
+            and not is_of_docker_driver(record)
+            and any(each.network in subnets for each in record.addresses)
+        ]
+
+    async def _reroute(self, record: Attachment, move: Move) -> Attachment:
+        """Change a container's routes and resolver; return its record as it is to be stored."""
+        hops = move.hops(self._plan)
+        moved = _moved(record, hops)
+        try:
+            with self._host.files.netns(record.netns) as netns:
+                if netns.ident == record.netns_id:
+                    await self._host.run(replace_next_hops, netns, hops)
+                    if commands := _resolver_tables(moved, hops):
+                        await nft.transact(commands, netns=netns)
+                        await self._host.run(netns.run, partial(delete_flows, _DNS_PORT))
+        except WeftError:
+            if has_link(record) and record.memo:  # weft attach repairs its own routes
+                raise
+        return moved
+
+
+def _moved(record: Attachment, hops: _Hops) -> Attachment:
+    if not record.memo:
+        return record
+    stored, texts = CniRecord.of(record), {str(old): str(new) for old, new in hops.items()}
+    resolvers = (each for each in texts if each in (stored.dns.get("nameservers") or ()))
+    stored = replace(
+        stored,
+        gateway=texts.get(stored.gateway, stored.gateway),
+        gateway6=texts.get(stored.gateway6, stored.gateway6),
+        former_resolvers=tuple(dict.fromkeys((*stored.former_resolvers, *resolvers))),
+    )
+    routes = (replace(one, gateway=hops.get(one.gateway, one.gateway)) for one in record.routes)
+    return replace(record, routes=tuple(routes), memo=msgspec.json.encode(stored).decode())
+
+
+def _resolver_tables(record: Attachment, hops: _Hops) -> list[nft.Command]:
+    """Return the commands that lead queries for the host's former addresses to its present one."""
+    commands: list[nft.Command] = []
+    for target in hops.values():
+        family, table = Family.of(target), f"weave_resolver_{record.host_ifname}"
+        former = [one for one in CniRecord.of(record).former_resolvers if Family.of(one) is family]
+        if not former:
+            continue
+        where = {"family": family.nft, "table": table}
+        hook = {"name": "output", "type": "nat", "hook": "output", "prio": _PRIORITY}
+        rule = [
+            match(payload(family.nft, "daddr"), {"set": former}),
+            TCP_OR_UDP,
+            match(payload("th", "dport"), _DNS_PORT),
+            {"dnat": {"addr": str(target)}},
+        ]
+        commands += [
+            *empty_table(family.nft, table),
+            {"add": {"chain": where | hook}},
+            {"add": {"rule": where | {"chain": "output", "expr": rule}}},
+        ]
+    return commands

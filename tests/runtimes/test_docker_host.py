@@ -1,0 +1,123 @@
+"""Docker's networks beside the host's other programs: VPNs, bridges and firewalls.
+
+Ref: docs/protocol/docker.md#addresses, #published-ports.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from functools import partial
+from ipaddress import ip_network
+
+import pytest
+
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, start_dockers
+from tests.runtimes.docker_driver import OURS, until_network, until_warning
+from tests.runtimes.sockets import TCP, UDP, Box, exchange, reaches, run
+from tests.waiting import until
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+
+pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
+
+
+def inside(container: Box, script: str) -> str:
+    return container.call(partial(subprocess.check_output, ["sh", "-ec", script], text=True))
+
+
+async def shown(docker: Docker, network: str) -> dict[str, str]:
+    return json.loads(await docker("network", "inspect", network))[0]["IPAM"]["Config"][0]
+
+
+async def test_beside_other_programs() -> None:
+    async with Lab(2, containers=0) as lab:
+        host, lan = lab.hosts
+        (docker,) = await start_dockers(host)
+        await host.start_weft(peers=[], attach=False)
+        await until_network(docker)
+        await _a_subnet_is_taken(docker)
+        await _a_vpn_sidecar(docker, lan)
+        await _a_vpn_of_the_host(docker)
+
+
+async def _a_subnet_is_taken(docker: Docker) -> None:
+    host = docker.host
+    await docker(*OURS, "--subnet=172.18.0.0/24", "empty")
+    assert (await shown(docker, "empty")).get("Gateway") in (None, "172.18.0.1")
+    await docker("network", "create", "next")
+    assert (await shown(docker, "next"))["Subnet"] == "172.19.0.0/16"
+    rival = await docker("network", "create", "--subnet=172.18.0.0/16", "rival")
+    await until_warning(host, "range-overlap", '172.18.0.0/24 of the network "empty"', rival[:12])
+    await docker("network", "rm", "rival")
+    await until_warning(host, "range-overlap")
+
+    async def is_routed() -> bool:
+        return bool((await host.run("ip", "route", "show", "172.18.0.0/24")).stdout)
+
+    await host.kill_weft()
+    host.ip("link delete weave")
+    await host.start_weft(peers=[], attach=False)
+    await until(is_routed, "a new bridge has the route")
+    await docker("network", "rm", "empty", "next")
+    assert not await is_routed()
+
+
+async def _a_vpn_sidecar(docker: Docker, lan: Host) -> None:
+    """Send into a tunnel all but what comes from the address of the default route."""
+    host = docker.host
+    await docker(*OURS, "--opt=com.docker.network.driver.mtu=9000", "media")
+    assert (await shown(docker, "media"))["Subnet"] == "0.0.0.0/8"
+    vpn = await run(docker, "vpn", "--net=media", "-p=8090:90", "-p=8090:90/udp", "-p=91")
+    own, chosen = vpn.on("media"), int(vpn.settings["Ports"]["91/tcp"][0]["HostPort"])
+    await reaches(lan, vpn, host.address, chosen, bound=(own, 91), source=lan.address)
+    assert "mtu 1438" in inside(vpn, "ip link show eth0")
+    assert "sport" not in inside(vpn, "ip rule")
+    assert "weave_ports" not in inside(vpn, "nft list tables")
+    inside(
+        vpn,
+        f"""ip route add $(ip route show default) table 200
+        ip rule add from {own} lookup 200 priority 100
+        ip tuntap add tun0 mode tun; ip link set tun0 up
+        ip route add default dev tun0 table 51820
+        ip rule add lookup 51820 priority 101
+        iptables -A INPUT ! -i eth0 -j DROP""",
+    )
+    for kind in (TCP, UDP):
+        await reaches(lan, vpn, host.address, 8090, bound=(own, 90), kind=kind, source=lan.address)
+        await reaches(host, vpn, "127.0.0.1", 8090, bound=(own, 90), kind=kind)
+    await host.kill_weft()
+    await reaches(lan, vpn, host.address, 8090, source=lan.address)
+    await host.run("nft", "delete", "table", "ip", "weave")
+    await host.start_weft(peers=[], attach=False)
+    await reaches(lan, vpn, host.address, 8090, source=lan.address)
+
+
+async def _a_vpn_of_the_host(docker: Docker) -> None:
+    routes = (
+        f"route add {each} dev tun0" for each in ("0.0.0.0/1", "128.0.0.0/1", "172.16.0.0/12")
+    )
+    docker.host.ip("tuntap add tun0 mode tun", "link set tun0 up", *routes)
+    for name, options, length in (
+        ("chosen", (), "/22"),
+        ("by-size", ("--subnet=0.0.0.0/24",), "/22"),
+        ("given", ("--subnet=172.25.0.0/24",), "/24"),
+    ):
+        await docker(*OURS, *options, name)
+        assert length in await docker("run", "--rm", f"--net={name}", IMAGE, "ip", "-4", "address")
+    subnet = ip_network((await shown(docker, "chosen"))["Subnet"])
+    assert subnet.subnet_of(ip_network("0.0.0.0/8" if subnet.version == 4 else "100::/64"))
+    assert "overlap" not in await docker.host.weft_status()
+
+
+async def test_without_dockers_rules_the_hosts_own_guard_the_ports() -> None:
+    async with Lab(2, containers=0) as lab:
+        host, lan = lab.hosts
+        (docker,) = await start_dockers(host, options=["--iptables=false"])
+        await host.start_weft(peers=[], attach=False)
+        await until_network(docker)
+        await docker(*OURS, "front")
+        await host.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport=8091", "-j", "DROP")
+        web = await run(docker, "web", "--net=front", "-p=8090:90", "-p=8091:90")
+        await reaches(lan, web, host.address, 8090, bound=(web.on("front"), 90))
+        assert not exchange(lan, web, (host.address, 8091))

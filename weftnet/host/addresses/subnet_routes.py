@@ -1,0 +1,46 @@
+"""Routes to the subnets of networks that have no container on this host.
+
+Docker chooses a subnet for a new bridge among those to which the host has no on-link route.
+
+Source of truth: docs/protocol/packet-filter.md#addresses-in-named-networks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from ipaddress import IPv4Network
+from typing import Final
+
+import anyio
+
+from weftnet.base.ip import Family
+from weftnet.base.threads import run_in_thread
+from weftnet.linux.links import find_link
+from weftnet.linux.policy_routing import TableRoute, change, own_routes
+from weftnet.linux.rtnetlink import RouteSocket
+
+#: Worse than that of the host's address in a network, and of an operator's route.
+_METRIC: Final = 2048
+
+
+class SubnetRoutes:
+    """The owner of the node's IPv4 routes by ``bridge``."""
+
+    def __init__(self, bridge: str) -> None:
+        self._bridge = bridge
+        self._lock = anyio.Lock()
+        self._may_have_routes = True
+
+    async def set(self, subnets: Collection[IPv4Network]) -> None:
+        """Add and delete routes, unless the bridge is missing or down. Raises NetlinkError."""
+        async with self._lock:
+            if subnets or self._may_have_routes:
+                self._may_have_routes = True
+                await run_in_thread(self._apply, subnets)
+                self._may_have_routes = bool(subnets)
+
+    def _apply(self, subnets: Collection[IPv4Network]) -> None:
+        with RouteSocket() as netlink:
+            if (link := find_link(netlink, self._bridge)) is not None and link.up:
+                wanted = (TableRoute(each, link.index, metric=_METRIC) for each in subnets)
+                change(netlink, own_routes(netlink, Family.IPV4, link.index), wanted)

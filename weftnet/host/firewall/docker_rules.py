@@ -1,0 +1,44 @@
+"""What the node needs to know of Docker's own rules.
+
+Source of truth: moby, daemon/libnetwork/drivers/bridge/internal/iptabler and nftabler.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from weftnet.base.errors import NftError
+from weftnet.base.threads import run_in_thread
+from weftnet.host.firewall.chain_rules import DESTINATION, DROP, IN, Rule
+from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables, run_iptables
+from weftnet.linux.packet_filter.nft_chains import has_chain
+
+#: The chain for the operator's rules, which all packets to published ports pass.
+USER_CHAIN: Final = "DOCKER-USER"
+#: Table and chain of the published ports, with the back ends iptables and nftables.
+_NAT_CHAINS: Final = (("nat", "DOCKER"), ("docker-bridges", "nat-PREROUTING"))
+
+
+async def translates_ports() -> bool:
+    """Return whether Docker publishes IPv4 ports by DNAT.
+
+    With ``iptables: false`` it has only its proxy, so the host's rules for input guard the ports.
+    """
+    with suppress(OSError, NftError):
+        if await run_in_thread(lambda: any(has_chain("ip", *each) for each in _NAT_CHAINS)):
+            return True
+        table, chain = _NAT_CHAINS[0]
+        if table in legacy_tables() and (tool := await find_iptables("legacy")):
+            return bool(await run_iptables(tool, "-t", table, "-S", chain))
+    return False
+
+
+def shielded(rule: Rule, bridge: str) -> set[str]:
+    """Return the bridges for whose container a rule of Docker drops what arrives by ``bridge``."""
+    by_key = {each.key: each for each in rule.conditions}
+    if rule.verdict != DROP or by_key.keys() != {DESTINATION, IN} or by_key[DESTINATION].negated:
+        return set()
+    is_one = all(each.partition("/")[2] in ("", "32", "128") for each in by_key[DESTINATION].values)
+    names = set(by_key[IN].values)
+    return names if is_one and by_key[IN].negated and bridge not in names else set()
