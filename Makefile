@@ -71,9 +71,13 @@ else
 	@$(TIERS) test
 endif
 
-test-all test-rest: COVERAGE := 1
-test-all test-rest test-ci test-daily test-system:
+test-ci:
 	@tools/setup.sh test
+	@$(TIERS) ci
+
+test-all test-rest: COVERAGE := 1
+test-all test-rest test-daily test-system:
+	@tools/setup.sh test-daily
 	@$(TIERS) $(@:test-%=%) $(if $(filter test-daily,$@),$(SUBJECT))
 
 # A real Kubernetes is built from source at first, which takes 10 to 20 minutes.

@@ -138,6 +138,10 @@ add_needs() {
         optional+=(dbus-daemon:dbus-daemon python3-dbus python3-gi python3-nftables) # for firewalld
         unpacked+=(ufw firewalld python3-firewall systemd:systemd-analyze systemd-resolved 'libsystemd-shared?')
         ;;
+    test-daily)
+        add_needs test
+        ((EUID != 0)) || prefixes[build/nomad]="nomad=1.11.3"
+        ;;
     test-vm)
         add_needs test
         optional+=(qemu-system-x86:qemu-system-x86_64 xz-utils:xz ipvsadm:ipvsadm debootstrap:debootstrap)
