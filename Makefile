@@ -36,7 +36,7 @@ Test: docs/internals/testing.md
   test-package     the packages and the image on bare hosts that boot (root)
   test-delivery    source distribution, zip, git URL, wheel, image, musl, workflows (root)
   test-arm64       the wheel for arm64 and the tests of its C code, under qemu-user
-  test-versions    the oldest and newest supported nft, Python and Docker (root)
+  test-versions    the oldest and newest supported nft, Python, Docker and podman (root)
   test-vm          Debian's stock kernel and NIC drivers, under qemu (root)
   test-bare        make demo and make test on bare Debian 12 and 13 (root)
   test-upstream    Kubernetes' own suites for networks and policies (root)

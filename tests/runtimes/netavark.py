@@ -1,4 +1,7 @@
-"""podman 5 with netavark and our driver, on a host of the lab. ``tools/setup.sh`` installs both."""
+"""podman 5 with netavark and our driver, on a host of the lab. ``tools/setup.sh`` installs both.
+
+``WEFT_PODMAN_PREFIX`` names a directory like /usr with another version of podman and netavark.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,8 @@ from tests.runtimes.host import Node
 from tests.tree import ROOT
 
 CONDA = ROOT / "build" / "conda"
-QUADLET = CONDA / "libexec" / "podman" / "quadlet"
+PREFIX = Path(os.environ.get("WEFT_PODMAN_PREFIX") or CONDA)
+QUADLET = PREFIX / "libexec" / "podman" / "quadlet"
 IMAGE = "docker.io/library/busybox"
 
 NEEDS_PODMAN_5 = [
@@ -41,9 +45,9 @@ network_config_dir = "{directory}/networks"
 firewall_driver = "nftables"
 [engine]
 cgroup_manager = "cgroupfs"
-conmon_path = ["{conda}/bin/conmon"]
+conmon_path = ["{prefix}/bin/conmon"]
 events_logger = "file"
-helper_binaries_dir = ["{conda}/lib/podman", "{conda}/libexec/podman", "{conda}/bin"]
+helper_binaries_dir = ["{prefix}/lib/podman", "{prefix}/libexec/podman", "{prefix}/bin"]
 infra_image = "{image}"
 lock_type = "file"
 runtime = "runc"
@@ -57,7 +61,7 @@ case "$*" in
 "run "* | "create "*) verb=$1; shift; set -- "$verb" --cgroup-parent=/{group} "$@" ;;
 "pod create "*) shift 2; set -- pod create --cgroup-parent=/{group} "$@" ;;
 esac
-CONTAINERS_CONF={directory}/containers.conf exec {conda}/bin/podman --root={directory}/storage \\
+CONTAINERS_CONF={directory}/containers.conf exec {prefix}/bin/podman --root={directory}/storage \\
     --runroot={directory}/runroot --tmpdir={directory}/tmp --storage-driver=vfs "$@"
 """
 
@@ -73,7 +77,7 @@ class Podman5:
         self.plugin = directory / "netavark" / "weave"
         if with_driver:
             node.setup_cni(f"--podman-plugin-dir={self.plugin.parent}")
-        places = {"directory": directory, "conda": CONDA, "group": self.host.control_group}
+        places = {"directory": directory, "prefix": PREFIX, "group": self.host.control_group}
         (directory / "containers.conf").write_text(_CONFIGURATION.format(image=IMAGE, **places))
         self.program.write_text(
             _WRAPPER.format(socket=run / "cni.sock", pending=run / "pending-del", **places)

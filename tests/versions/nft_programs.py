@@ -28,20 +28,24 @@ def of_debian(suite: str) -> Path:
     return home / "bin"
 
 
-def unpack(suite: str, name: str, root: Path) -> tuple[str, ...]:
-    """Unpack a package and its dependencies once; return the command that runs their programs."""
+def unpack(suites: str, names: str, root: Path) -> tuple[str, ...]:
+    """Unpack packages and their dependencies once; return the command that runs their programs.
+
+    Both lists are separated by spaces. The named packages come from whichever suite has their
+    newest version, even if that is experimental.
+    """
     if not (done := root / ".unpacked").exists():
         root.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory() as work:
-            for package in _download(suite, name, Path(work)):
+            for package in _download(suites, names, Path(work)):
                 subprocess.run(["dpkg-deb", "--extract", package, root], check=True)
         done.touch()
     loader = next(root.glob("**/lib/*-linux-gnu/ld-linux*"))
     return str(loader), "--library-path", ":".join(map(str, root.glob("**/lib/*-linux-gnu")))
 
 
-def _download(suite: str, package: str, work: Path) -> list[Path]:
-    """Download a package and its dependencies, apart from the state of this machine's apt."""
+def _download(suites: str, names: str, work: Path) -> list[Path]:
+    """Download packages and their dependencies, apart from the state of this machine's apt."""
     query = ["apt-get", "indextargets", "--format", "$(REPO_URI)", "Label: Debian"]
     archives = subprocess.check_output(query, text=True).split() if _KEYRING.exists() else []
     if not archives:
@@ -49,17 +53,18 @@ def _download(suite: str, package: str, work: Path) -> list[Path]:
     for name in ("lists", "archives"):
         (work / name / "partial").mkdir(parents=True)
     (work / "status").touch()
-    (work / "sources.list").write_text(
-        f"deb [signed-by={_KEYRING} target=Packages] {archives[0]} {suite} main\n"
-    )
+    source = f"deb [signed-by={_KEYRING} target=Packages] {archives[0]}"
+    (work / "sources.list").write_text("".join(f"{source} {one} main\n" for one in suites.split()))
+    (work / "preferences").write_text(f"Package: {names}\nPin: version *\nPin-Priority: 500\n")
     (work / "apt.conf").write_text(
         "#clear APT::Update;\n"
         f'Dir::Cache "{work}"; Dir::State "{work}"; Dir::State::status "{work}/status";\n'
         f'Dir::Etc::SourceList "{work}/sources.list"; Dir::Etc::SourceParts "-";\n'
+        f'Dir::Etc::Preferences "{work}/preferences";\n'
     )
     apt = ["apt-get", "-qq", "-c", work / "apt.conf"]
     subprocess.run([*apt, "update"], check=True)
-    download = ["install", "--download-only", "--no-install-recommends", package]
+    download = ["install", "--download-only", "--no-install-recommends", *names.split()]
     subprocess.run([*apt, *download], check=True)
     return list(work.glob("archives/*.deb"))
 

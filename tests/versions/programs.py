@@ -6,7 +6,10 @@ import fcntl
 import os
 import shutil
 import subprocess
+import sys
+from collections.abc import Sequence
 from pathlib import Path
+from xml.etree import ElementTree as ET
 
 import pytest
 
@@ -44,6 +47,15 @@ def conda_prefix(name: str, *specs: str) -> Path:
         subprocess.run([*create, "--prefix", prefix, *channel, *specs], check=True)
         stamp.write_text(" ".join(specs))
     return prefix
+
+
+def run_tests(tests: str | Path, directory: Path, wrapper: Sequence[str] = ()) -> None:
+    """Run tests in a new pytest, under the command ``wrapper``; fail or skip as they do."""
+    report = directory / "junit.xml"
+    argv = [sys.executable, "-m", "pytest", "-q", "--tb=short", f"--junitxml={report}", tests]
+    assert subprocess.run([*wrapper, *argv], cwd=ROOT, check=False).returncode == 0
+    if reasons := {each.attrib["message"] for each in ET.parse(report).iter("skipped")}:
+        pytest.skip("; ".join(sorted(reasons)))
 
 
 def newest_docker() -> Path:

@@ -8,9 +8,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
-from xml.etree import ElementTree as ET
 
 import pytest
 
@@ -23,6 +21,7 @@ from tests.versions.programs import (
     STORE,
     conda_prefix,
     newest_docker,
+    run_tests,
 )
 
 _TESTS = sorted(
@@ -53,8 +52,4 @@ def test_with_the_newest_docker(
     monkeypatch.setenv("WEFT_DOCKER_BIN", str(newest))
     version = subprocess.check_output(["dockerd", "--version"], env={"PATH": search_path()})
     assert ENGINE in version.decode()
-    report = tmp_path / "junit.xml"
-    argv = [sys.executable, "-m", "pytest", "-q", "--tb=short", f"--junitxml={report}", module]
-    assert subprocess.run(argv, cwd=ROOT, check=False).returncode == 0
-    if reasons := {each.attrib["message"] for each in ET.parse(report).iter("skipped")}:
-        pytest.skip("; ".join(sorted(reasons)))
+    run_tests(module, tmp_path)

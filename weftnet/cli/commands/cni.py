@@ -35,7 +35,7 @@ Install the CNI plugins and their network configuration. The plugins are weave-n
 weft-host-local, for kubelet, containerd and podman 4. The configuration is written last, once the
 node is ready, because runtimes use the network as soon as the file exists.
 
-Also install the network driver weave for podman 5, unless it came with the package.
+Also install the network driver weave for podman 5 and 6, unless it came with the package.
 
 Weave Net's plugins are replaced in place. A configuration that you wrote yourself is kept.
 
@@ -61,7 +61,7 @@ PodmanDir = Annotated[
         "--podman-plugin-dir",
         metavar="DIR",
         show_default="/usr/local/libexec/netavark, or none if --plugin-dir is given",
-        help="Directory of netavark's plugins, for podman 5.",
+        help="Directory of netavark's plugins, for podman 5 and 6.",
     ),
 ]
 ConfigDir = Annotated[
