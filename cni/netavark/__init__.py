@@ -1,1 +1,1 @@
-"""The netavark plugin ``weave``, by which podman 5 attaches containers."""
+"""The netavark plugin ``weave``, by which podman 5 and 6 attach containers."""

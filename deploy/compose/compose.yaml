@@ -8,4 +8,4 @@
 networks:
   default:
     driver: weave
-    ipam: {driver: weave}  # spares the node the replacement of the network
+    ipam: {driver: weave}

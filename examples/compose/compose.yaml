@@ -54,5 +54,5 @@ volumes:
   data:
 
 networks:
-  front: {driver: weave}
-  back: {driver: weave, internal: true}
+  front: {driver: weave, ipam: {driver: weave}}
+  back: {driver: weave, ipam: {driver: weave}, internal: true}

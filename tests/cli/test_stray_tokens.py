@@ -117,7 +117,7 @@ def test_the_beginning_of_any_token_is_recognised() -> None:
     ("line", "said"),
     [
         ("join", "run 'weft launch --detach --join TOKEN'"),
-        ("network create shop", "run 'docker network create -d weave NAME'"),
+        ("network create shop", "run 'docker network create -d weave --ipam-driver weave NAME'"),
     ],
 )
 def test_commands_of_other_tools_get_a_hint(line: str, said: str, capsys) -> None:

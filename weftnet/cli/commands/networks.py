@@ -30,13 +30,14 @@ _ID_SHOWN_LEN: Final = 12
 _HOSTS_SHOWN: Final = 4
 
 _NETWORK = """
-List, inspect and remove the networks of all hosts. Create one with docker network create -d weave,
-podman network create -d weave, or weft attach --network.
+List, inspect and remove the networks of all hosts. Create one with docker network create -d weave
+--ipam-driver weave, podman network create -d weave, or weft attach --network.
 """
 #: Commands of ``docker network`` that have no counterpart here, and what does their job.
 _ELSEWHERE: Final = {
-    "create": "run 'docker network create -d weave NAME' or 'podman network create -d weave NAME' "
-    "on each host that needs the network; 'weft attach --network NAME CONTAINER' creates one too",
+    "create": "run 'docker network create -d weave --ipam-driver weave NAME' or "
+    "'podman network create -d weave NAME' on each host that needs the network; "
+    "'weft attach --network NAME CONTAINER' creates one too",
     "connect": "run 'docker network connect', 'podman network connect' or "
     "'weft attach --network NAME CONTAINER'",
     "disconnect": "run 'docker network disconnect', 'podman network disconnect' or "
