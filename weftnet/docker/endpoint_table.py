@@ -49,6 +49,7 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``forwards``: the ports that the host forwards to ``ipv6``, if ``is_forwarded``.
     - ``ipv4``, ``forwards4``, ``is_forwarded4``: the same for IPv4, on an isolated network. A
       container that an earlier release has started has none, and keeps Docker's translation.
+    - ``is_guarded``: see :class:`Published`; false for such a container.
     - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
     - ``former_host``: the gateway that Docker has stored, from which the host has moved away.
     """
@@ -66,6 +67,7 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     ipv4: IPv4Address | None = None
     forwards4: tuple[Forward, ...] = ()
     is_forwarded4: bool = False
+    is_guarded: bool = False
     proxied: IPv4Address | None = None
     former_host: IPv4Address | None = None
 
@@ -95,18 +97,21 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     def published(self) -> Iterator[Published]:
         """Yield the translations for the host's packet filter."""
         if self.is_forwarded and self.ipv6 is not None:
-            yield from _published(self.forwards, self.ipv6, Reach.ALL)
+            yield from self._published(self.forwards, self.ipv6, Reach.ALL)
         if self.is_forwarded4 and self.ipv4 is not None:
-            yield from _published(self.forwards4, self.ipv4, Reach.EXCEPT_LOOPBACK)
+            yield from self._published(self.forwards4, self.ipv4, Reach.EXCEPT_LOOPBACK)
             if self.proxied is not None:
                 of_proxy = proxy_forwards(self.bindings, self.proxied)
-                yield from _published(of_proxy, self.ipv4, Reach.FROM_HOST)
+                yield from self._published(of_proxy, self.ipv4, Reach.FROM_HOST)
 
-
-def _published(forwards: Iterable[Forward], to: Address, reach: Reach) -> Iterator[Published]:
-    for one in forwards:
-        host_ip = ip_address(one.host_ip)
-        yield Published(one.protocol, host_ip, one.host_port, to, one.port, one.count, reach=reach)
+    def _published(
+        self, forwards: Iterable[Forward], to: Address, reach: Reach
+    ) -> Iterator[Published]:
+        for one in forwards:
+            outside = one.protocol, ip_address(one.host_ip), one.host_port
+            yield Published(
+                *outside, to, one.port, one.count, reach=reach, is_guarded=self.is_guarded
+            )
 
 
 class Endpoint(msgspec.Struct, eq=False):

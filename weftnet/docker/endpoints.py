@@ -321,7 +321,8 @@ class Endpoints:
             gateway = next((one.ip for one in given if one and one.network in subnets), None)
         if any(each.ip == gateway for each in own):
             gateway = None
-        setup, first = Setup(host=host, gateway=gateway, bindings=bindings), record.addresses[0]
+        setup = Setup(host=host, gateway=gateway, bindings=bindings, is_guarded=bool(bindings))
+        first = record.addresses[0]
         if host and bindings and isinstance(first, IPv4Interface) and await translates_ports():
             setup = replace(setup, ipv4=first.ip)
         if not isinstance(last := record.addresses[-1], IPv6Interface):

@@ -198,7 +198,7 @@ async def _open_dockers_user_chain(tool: str) -> None:
         await firewall.reconcile()
         assert not firewall.problem
         (inbound,) = (each for each in sh(f"{tool} -S").splitlines() if "-o weave" in each)
-        assert ("! --ctstate DNAT" in inbound) is has_docker
+        assert ("--mark 0x0/0x1000" in inbound) is has_docker
 
 
 @in_netns

@@ -95,6 +95,7 @@ async def _live(both, services, whole):
     await both.check("the start", probe=True)
     if isinstance(both.reference, Compose):
         await _rules_of_the_operator(both)
+        await _a_chain_of_the_operator(both)
     singles = sorted((one for one in services if one.is_single), key=lambda one: -len(one.links))
     for index, step in enumerate(("restart", "crash", "recreate")):
         service = singles[index % len(singles)]
@@ -139,6 +140,27 @@ async def _rules_of_the_operator(both):
         step = f"{verdict or 'no rule'} before {default} in DOCKER-USER"
         await both.check_ports(step, are_open=verdict == "RETURN")
     await set_rules("", "RETURN")
+
+
+async def _a_chain_of_the_operator(both):
+    """Close the published ports by the policy of a chain that Docker does not know."""
+
+    async def nft(command):
+        return await gather(
+            *(one.host.run("nft", command) for one in (*both.sites, both.reference))
+        )
+
+    async def nodes_have_reacted():
+        return all("weft weave" in each.stdout for each in (await nft("list table inet own"))[:-1])
+
+    rules = "type filter hook forward priority 0; policy drop; ct state established accept"
+    await nft(f"table inet own {{ chain forward {{ {rules}; }}; }}")
+    await until(nodes_have_reacted, "the overlay is exempt from the policy")
+    for are_open in (False, True):
+        for version in both.versions:
+            await both.check_ports("a chain with the policy drop", version, are_open=are_open)
+        await nft("add rule inet own forward tcp dport 80 accept")
+    await nft("delete table inet own")
 
 
 async def _boot(both, *, probe):

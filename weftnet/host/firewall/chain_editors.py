@@ -21,7 +21,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.chain_analysis import BRIDGE, Chain
 from weftnet.host.firewall.chain_openings import Edit
 from weftnet.host.firewall.chain_rules import (
-    NOT_TRANSLATED,
+    UNGUARDED,
     Rule,
     Table,
     listed_table,
@@ -125,8 +125,8 @@ class _IptablesNft(_Iptables):
 
     async def change(self, edits: Sequence[Edit]) -> None:
         """Make all changes at once; none if the numbers of the rules have changed."""
-        if any(NOT_TRANSLATED in rule.conditions for each in edits for rule in each.new):
-            await super().change(edits)
+        if any(UNGUARDED in rule.conditions for each in edits for rule in each.new):
+            await super().change(edits)  # an older iptables may not read nft's form of it
             return
         chain, commands = self._chain, list[nft.Command]()
         for edit in edits:

@@ -19,6 +19,7 @@ from weftnet.host.firewall.chain_rules import (
     SOURCE,
     STATE,
     TRANSPORT,
+    UNGUARDED,
     Condition,
     Rule,
 )
@@ -102,6 +103,8 @@ class Flow:
         return (SOURCE if each.key in _AT_SOURCE else DESTINATION) in self.ends
 
     def _match(self, each: Condition, rule: Rule) -> Match:
+        if each == UNGUARDED:
+            return Match.ALL  # guarded ports are not among the flows that have to pass
         if each.key in (SOURCE, DESTINATION):
             return self._match_addresses(each)
         if each.key in (PROTOCOL, STATE):

@@ -8,7 +8,8 @@ A called chain may be *shared*: INPUT or a ban leads to it as well, and must not
 has no denies, the node's rules go before the call. Otherwise they pass only what cannot come by the
 other paths, which is at most the traffic between containers.
 
-A default in ``DOCKER-USER`` is there to close published ports, and so is not lifted for those.
+A default that would close the published ports of Docker's bridges is not lifted for those of the
+driver's containers either.
 """
 
 from __future__ import annotations
@@ -34,9 +35,9 @@ from weftnet.host.firewall.chain_rules import (
     IN,
     JUMP,
     LOG,
-    NOT_TRANSLATED,
     OUT,
     RETURN,
+    UNGUARDED,
     Condition,
     Rule,
     Table,
@@ -63,14 +64,12 @@ class Plan(msgspec.Struct):
 
     ``drops`` is true if it has any. ``openings`` are the rules that it needs. ``shared`` names
     chains whose default cannot be lifted for all traffic. ``unreached`` are denies behind one.
-    ``needs_iptables`` is true if a rule is left out because only nft reads the table.
     """
 
     drops: bool = False
     openings: list[Edit] = msgspec.field(default_factory=list)
     shared: list[str] = msgspec.field(default_factory=list)
     unreached: list[Rule] = msgspec.field(default_factory=list)
-    needs_iptables: bool = False
 
 
 def mark(bridge: str) -> str:
@@ -217,16 +216,20 @@ class _Planner:
             if chain.family == BRIDGE or self._take_bridged(others):
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
-        elif self._overlay.has_docker and any(call.target == USER_CHAIN for call in calls):
-            wanted["out"] += (NOT_TRANSLATED,)
-            if not isinstance(calls[0].listed, str):
-                self.plan.needs_iptables = True
-                del wanted["out"]
+        elif self._guards_dockers_ports(calls):
+            wanted["out"] += (UNGUARDED,)
         new = tuple(Rule(each, verdict, comment=self._comment(key)) for key, each in wanted.items())
         self.plan.openings.append(Edit(name, self._before_logs(rules, at), new))
         if late := [each for each in rules[at + 1 :] if each.refuses and each.conditions]:
             reached = {each.conditions for each in rules[:at] if each.refuses}
             self.plan.unreached += (each for each in late if each.conditions not in reached)
+
+    def _guards_dockers_ports(self, calls: Iterable[Rule]) -> bool:
+        """Return whether a default is one that Docker does not lift for its own bridges."""
+        chain = self._chain
+        if not self._overlay.has_docker or chain.family == BRIDGE or chain.is_firewalld:
+            return False
+        return not chain.is_iptables or any(call.target == USER_CHAIN for call in calls)
 
     def _comment(self, name: str) -> str:
         text = mark(self._overlay.bridge)

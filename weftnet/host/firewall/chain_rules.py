@@ -19,7 +19,8 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.ip import Family
-from weftnet.host.firewall.expressions import match, meta, payload
+from weftnet.host.firewall.expressions import PACKET_MARK, match, meta, payload
+from weftnet.host.firewall.ports import GUARDED_MARK
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import split_lines, split_words
 from weftnet.linux.packet_filter.nft_chains import KernelRule
@@ -88,6 +89,12 @@ class Condition(msgspec.Struct, frozen=True, gc=False):
 def condition(key: str, value: str, *, negated: bool = False) -> Condition:
     """Return a condition with one value."""
     return Condition(key, (value,), negated)
+
+
+#: The packet is not for a guarded port; and that condition as nft and iptables write it.
+UNGUARDED: Final = Condition("guarded", negated=True)
+_UNGUARDED_NFT: Final = match({"&": [PACKET_MARK, GUARDED_MARK]}, 0)
+_UNGUARDED_WORDS: Final = f"-m mark --mark 0x0/{GUARDED_MARK:#x} "
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
@@ -170,6 +177,8 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
     outcomes = [Rule((), LOG)]
     for statement in rule["expr"]:
         match statement:
+            case _ if statement == _UNGUARDED_NFT:
+                conditions.append(UNGUARDED)
             case {"match": {"op": "==" | "!=" | "in" as op, "left": left, "right": right}}:
                 conditions.append(_nft_condition(left, right, negated=op == "!="))
             case {"counter": _} | {"log": _} | {"xt": {"type": "match", "name": "comment"}}:
@@ -301,9 +310,9 @@ def listed_table(text: str) -> Table:
 @lru_cache(maxsize=64)
 def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
     """Return conditions, jump or goto, target and comment."""
-    conditions: list[Condition] = []
+    conditions = [UNGUARDED] if _UNGUARDED_WORDS in text else []
     comment = ""
-    for option, values, negated in _options(split_words(text)):
+    for option, values, negated in _options(split_words(text.replace(_UNGUARDED_WORDS, ""))):
         value, key = values[0] if values else "", _OPTIONS.get(option, "")
         if option in ("-j", "-g"):  # the options of the target follow
             return tuple(conditions), JUMP if option == "-j" else GOTO, value, comment
@@ -349,10 +358,6 @@ def _options(words: list[str]) -> Iterator[tuple[str, list[str], bool]]:
 # The node's own rules ----------------------------------------------------------------------------
 
 
-#: The connection has no DNAT. Only iptables may write this, since it cannot read nft's form.
-NOT_TRANSLATED: Final = condition(STATE, "dnat", negated=True)
-
-
 def to_words(rule: Rule) -> list[str]:
     """Return a rule of the node as arguments for iptables or ebtables."""
     words = [one for each in rule.conditions for one in _words(each)]
@@ -361,8 +366,8 @@ def to_words(rule: Rule) -> list[str]:
 
 
 def _words(each: Condition) -> tuple[str, ...]:
-    if each == NOT_TRANSLATED:
-        return "-m", "conntrack", "!", "--ctstate", "DNAT"
+    if each == UNGUARDED:
+        return tuple(_UNGUARDED_WORDS.split())
     return _SPELLINGS[each.key][0], *each.values
 
 
@@ -372,6 +377,8 @@ def to_nft(rule: Rule) -> list[nft.Command]:
 
 
 def _statement(each: Condition) -> nft.Command:
+    if each == UNGUARDED:
+        return _UNGUARDED_NFT
     (value,) = each.values
     if each.key != DESTINATION:
         return meta(each.key, value, "!=" if each.negated else "==")

@@ -38,6 +38,7 @@ DNATED: Final[Command] = {"match": {"op": "in", "left": {"ct": {"key": "status"}
 NOT_DNATED: Final[Command] = {
     "match": {"op": "==", "left": {"&": [{"ct": {"key": "status"}}, "dnat"]}, "right": 0}
 }
+PACKET_MARK: Final[Command] = {"meta": {"key": "mark"}}
 TO_HOST: Final[Command] = {
     "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }

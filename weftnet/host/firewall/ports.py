@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
+from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.options.common import DEFAULT_BRIDGE
+
+#: The bit in the packet mark of a new connection to a guarded port. Its neighbours are those of
+#: CNI's portmap (0x2000) and kube-proxy.
+GUARDED_MARK: Final = 0x1000
 
 
 class Port(msgspec.Struct, frozen=True):
@@ -48,7 +53,8 @@ class Published(msgspec.Struct, frozen=True):
 
     ``host_ip`` None means all addresses of the host in the family of ``address``.
     ``keeps_source`` is true if the container's default route leads through this host, so that it
-    can reply to a client's own address.
+    can reply to a client's own address. If the port ``is_guarded``, the defaults of the operator's
+    forward chains apply to it, as they do to a port of Docker's bridges.
     """
 
     protocol: str
@@ -59,6 +65,7 @@ class Published(msgspec.Struct, frozen=True):
     count: int = 1
     keeps_source: bool = True
     reach: Reach = Reach.ALL
+    is_guarded: bool = False
 
     @property
     def has_loopback(self) -> bool:

@@ -38,6 +38,7 @@ from weftnet.host.firewall.expressions import (
     MASQUERADE,
     NO_FLOW,
     NOTRACK,
+    PACKET_MARK,
     REPLY,
     RETURN,
     TCP_OR_UDP,
@@ -56,7 +57,7 @@ from weftnet.host.firewall.gateway import Gateway
 from weftnet.host.firewall.network_sets import add_sets
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
-from weftnet.host.firewall.ports import Ports, Published, Reach
+from weftnet.host.firewall.ports import GUARDED_MARK, Ports, Published, Reach
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
@@ -92,6 +93,7 @@ _CONNTRACK: Final = -200
 #: Just before the tables "filter" and "raw"; the latter comes before connection tracking.
 _FILTER: Final = -1
 _RAW: Final = -301
+_GUARD: Final = {"mangle": {"key": PACKET_MARK, "value": {"|": [PACKET_MARK, GUARDED_MARK]}}}
 
 
 class Exposed(msgspec.Struct, frozen=True):
@@ -373,6 +375,7 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
             [
                 dport(each.protocol, first if each.count == 1 else {"range": [first, last]}),
                 *(any_address if host_ip is None else [daddr(host_ip)]),
+                *([_GUARD] if each.is_guarded and hook == "prerouting" else []),
                 {"dnat": target},
             ],
         )

@@ -47,7 +47,7 @@ from weftnet.host.firewall.chain_editors import Editor, by_table, read_table
 from weftnet.host.firewall.chain_flows import PORTS, Overlay
 from weftnet.host.firewall.chain_openings import Edit, Plan, edits, plan
 from weftnet.host.firewall.chain_rules import IN, OUT, Rule, Table
-from weftnet.host.firewall.docker_rules import USER_CHAIN, shielded
+from weftnet.host.firewall.docker_rules import shielded
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 
@@ -328,9 +328,6 @@ async def _closed(chain: Chain, bridge: str, planned: Plan) -> list[Blocker]:
     elif is_owned:
         detail += ", and its table belongs to another program"
         remedy = f"make that program accept packets from and to {bridge}"
-    elif planned.needs_iptables:
-        detail += f" at the end of the chain {USER_CHAIN}, which the node opens only by iptables"
-        remedy = f"install iptables, or accept packets to {bridge} yourself"
     elif planned.shared:
         detail += f" at the end of the chain {planned.shared[0]}, which other rules call too"
         remedy = f"give it a chain of its own, or accept packets from and to {bridge} yourself"
