@@ -44,8 +44,7 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     ``names`` the container's DNS names. ``directory`` is that of host-local's addresses.
     ``ports`` are published; ``routed_here`` is true if the default route leads through this host.
     ``gateway6`` and ``ports6`` are for IPv6, which earlier releases do not expect in the others.
-    ``unique``: the container is podman's, and no replica. ``former_resolvers`` are name servers of
-    ``dns`` that the host has moved away from.
+    ``unique``: the container is podman's, and no replica.
     """
 
     ipam_type: str = ""
@@ -61,7 +60,6 @@ class CniRecord(msgspec.Struct, frozen=True, kw_only=True):
     ports6: tuple[PortMapping, ...] = ()
     routed_here: bool = False
     unique: bool = False
-    former_resolvers: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, record: Attachment | None) -> Self:

@@ -9,8 +9,9 @@ Source of truth: docs/protocol/packet-filter.md#moves-of-the-hosts-address.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
+from ipaddress import IPv4Network
 from typing import Final
 
 import msgspec
@@ -24,8 +25,7 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment, has_link, is_of_docker_driver
 from weftnet.host.addresses.isolated import Move
 from weftnet.host.addresses.reconciler import BridgeAddresses
-from weftnet.host.firewall.expressions import TCP_OR_UDP, match, payload
-from weftnet.host.firewall.ruleset import empty_table
+from weftnet.host.firewall.expressions import TCP_OR_UDP, address_type, match, payload
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.policy_routing import replace_next_hops
@@ -91,55 +91,57 @@ class HostMoves:
 
     async def _reroute(self, record: Attachment, move: Move) -> Attachment:
         """Change a container's routes and resolver; return its record as it is to be stored."""
-        hops = move.hops(self._plan)
-        moved = _moved(record, hops)
+        if (joined := self._on_bridge.networks.joined.get(move.subnet)) is None:
+            return record
+        hops = replace(move, new=joined.number).hops(self._plan)  # the host may have moved again
         try:
             with self._host.files.netns(record.netns) as netns:
                 if netns.ident == record.netns_id:
                     await self._host.run(replace_next_hops, netns, hops)
-                    if commands := _resolver_tables(moved, hops):
+                    if commands := [*_resolver_tables(record, move.subnet, hops)]:
                         await nft.transact(commands, netns=netns)
                         await self._host.run(netns.run, partial(delete_flows, _DNS_PORT))
         except WeftError:
             if has_link(record) and record.memo:  # weft attach repairs its own routes
                 raise
-        return moved
+        return _moved(record, hops)
 
 
 def _moved(record: Attachment, hops: _Hops) -> Attachment:
     if not record.memo:
         return record
     stored, texts = CniRecord.of(record), {str(old): str(new) for old, new in hops.items()}
-    resolvers = (each for each in texts if each in (stored.dns.get("nameservers") or ()))
     stored = replace(
         stored,
         gateway=texts.get(stored.gateway, stored.gateway),
         gateway6=texts.get(stored.gateway6, stored.gateway6),
-        former_resolvers=tuple(dict.fromkeys((*stored.former_resolvers, *resolvers))),
     )
     routes = (replace(one, gateway=hops.get(one.gateway, one.gateway)) for one in record.routes)
     return replace(record, routes=tuple(routes), memo=msgspec.json.encode(stored).decode())
 
 
-def _resolver_tables(record: Attachment, hops: _Hops) -> list[nft.Command]:
-    """Return the commands that lead queries for the host's former addresses to its present one."""
-    commands: list[nft.Command] = []
-    for target in hops.values():
-        family, table = Family.of(target), f"weave_resolver_{record.host_ifname}"
-        former = [one for one in CniRecord.of(record).former_resolvers if Family.of(one) is family]
-        if not former:
-            continue
-        where = {"family": family.nft, "table": table}
-        hook = {"name": "output", "type": "nat", "hook": "output", "prio": _PRIORITY}
+def _resolver_tables(record: Attachment, subnet: IPv4Network, hops: _Hops) -> Iterator[nft.Command]:
+    """Yield the commands that lead queries for the host's former addresses to its present one.
+
+    Only the table remembers these, since ``podman network reload`` replaces the record.
+    """
+    resolvers = CniRecord.of(record).dns.get("nameservers")
+    if not isinstance(resolvers, list):
+        return
+    for old, new in hops.items():
+        family, name = Family.of(new), f"weave_resolver_{subnet.network_address}"
+        where = {"family": family.nft, "table": name}
+        hook = {"type": "nat", "hook": "output", "prio": _PRIORITY}
+        yield {"add": {"table": {"family": family.nft, "name": name}}}
+        yield {"add": {"set": where | {"name": "former", "type": address_type(family)}}}
+        if str(old) in resolvers:
+            yield {"add": {"element": where | {"name": "former", "elem": [str(old)]}}}
+        yield {"add": {"chain": where | {"name": "output"} | hook}}
+        yield {"flush": {"chain": where | {"name": "output"}}}
         rule = [
-            match(payload(family.nft, "daddr"), {"set": former}),
+            match(payload(family.nft, "daddr"), "@former"),
             TCP_OR_UDP,
             match(payload("th", "dport"), _DNS_PORT),
-            {"dnat": {"addr": str(target)}},
+            {"dnat": {"addr": str(new)}},
         ]
-        commands += [
-            *empty_table(family.nft, table),
-            {"add": {"chain": where | hook}},
-            {"add": {"rule": where | {"chain": "output", "expr": rule}}},
-        ]
-    return commands
+        yield {"add": {"rule": where | {"chain": "output", "expr": rule}}}

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 import tomllib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from ipaddress import IPv4Address, IPv4Network, ip_network
 from pathlib import Path
@@ -136,26 +136,24 @@ class PodmanNetworks:
 
     def _check_bridges(self, network: Network, variables: Mapping[str, str]) -> None:
         """Refuse the subnet of a bridge of podman, which has no route while it is empty. Blocks."""
+        universe = self.references.mapping.universe
+        given = [each for each in (network.subnet, network.subnet6) if each is not None]
+        for subnet in (each for each in given if not each.overlaps(universe)):
+            for name, taken in self._bridge_subnets(variables):
+                if subnet.overlaps(taken) and not is_allowed(taken, self._allowed):
+                    raise invalid(
+                        f'--subnet: {subnet} overlaps {taken} of podman\'s network "{name}"',
+                        f"give another subnet, or launch the node with --allow-overlap {taken}",
+                    )
+
+    def _bridge_subnets(self, variables: Mapping[str, str]) -> Iterator[tuple[str, ip.Network]]:
         configured = _configured(self._files, variables, "default_subnet")
         bridges = {_BUILT_IN: configured[-1:] or [_BUILT_IN_SUBNET]}
         for listing in self._list(sorted(self._directories)).values():
             bridges |= listing.bridges
-        universe = self.references.mapping.universe
-        custom = [
-            one for one in (network.subnet, network.subnet6) if one and not one.overlaps(universe)
-        ]
-        for name, text in ((name, text) for name, texts in bridges.items() for text in texts):
-            try:
-                taken = ip_network(text, strict=False)
-            except ValueError:
-                continue
-            for subnet in (
-                () if is_allowed(taken, self._allowed) else filter(taken.overlaps, custom)
-            ):
-                raise invalid(
-                    f'--subnet: {subnet} overlaps {taken} of podman\'s network "{name}"',
-                    f"give another subnet, or launch the node with --allow-overlap {taken}",
-                )
+        for name, texts in bridges.items():
+            with suppress(ValueError):
+                yield from [(name, ip_network(text, strict=False)) for text in texts]
 
     async def enter(self, network: Network, variables: Mapping[str, str]) -> NamedNetwork | None:
         """Acquire a stored network for a container; with None, its own settings apply.

@@ -38,6 +38,7 @@ async def test_beside_other_programs() -> None:
         await until_network(docker)
         await _a_subnet_is_taken(docker)
         await _a_vpn_sidecar(docker, lan)
+        await _a_kill_switch(docker)
         await _a_vpn_of_the_host(docker)
 
 
@@ -83,6 +84,8 @@ async def _a_vpn_sidecar(docker: Docker, lan: Host) -> None:
         ip rule add lookup 51820 priority 101
         iptables -A INPUT ! -i eth0 -j DROP""",
     )
+    # with its back end for nftables, Docker does not masquerade the connections of its proxy
+    await host.run("iptables", "-t", "nat", "-F", "POSTROUTING")
     for kind in (TCP, UDP):
         await reaches(lan, vpn, host.address, 8090, bound=(own, 90), kind=kind, source=lan.address)
         await reaches(host, vpn, "127.0.0.1", 8090, bound=(own, 90), kind=kind)
@@ -91,6 +94,25 @@ async def _a_vpn_sidecar(docker: Docker, lan: Host) -> None:
     await host.run("nft", "delete", "table", "ip", "weave")
     await host.start_weft(peers=[], attach=False)
     await reaches(lan, vpn, host.address, 8090, source=lan.address)
+
+
+async def _a_kill_switch(docker: Docker) -> None:
+    """Delete default routes, and let the host move, which reconciles all routes."""
+    await docker(
+        *OURS, "--subnet=10.40.1.0/24", "--opt=com.docker.network.driver.mtu=1300", "tunnels"
+    )
+    plain = await run(docker, "plain", "--net=tunnels")
+    public = await run(docker, "public", "--net=tunnels", "-p=8091:90")
+    await until(lambda: "eth1" not in inside(public, "ip route show default"))
+    for each in (plain, public):
+        inside(each, "ip route delete default")
+    inside(public, "ip route flush table default")
+    await run(
+        docker, "fixed", "--net=tunnels", f"--ip={plain.settings['Networks']['tunnels']['Gateway']}"
+    )
+    assert [inside(each, "ip route show default") for each in (plain, public)] == ["", ""]
+    await reaches(docker.host, public, "127.0.0.1", 8091, bound=(public.on("tunnels"), 90))
+    assert "container-mtu" not in await docker.host.weft_status()
 
 
 async def _a_vpn_of_the_host(docker: Docker) -> None:

@@ -110,6 +110,7 @@ async def test_hosts_move_away_under_their_containers(hosts: Hosts) -> None:
         await reaches(lan, web, docker.host.address, 8090, source=lan.address)
         await succeeds(podman, "older", f"ping -c1 -W1 {name}")
         assert f"via {await address_in(podman.host, subnet)} " in podman.inside("older", "ip route")
+        podman("network reload older")
     await docker.host.kill_weft()
     await docker.host.start_weft(DUAL_STACK, peers=[podman.host.address])
     await docker("network", "create", "first")

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from weftnet.base.attempts import attempt_all
 from weftnet.base.errors import PlatformError, WeftError
-from weftnet.base.ip import IPV6_MTU_MIN
+from weftnet.base.ip import IPV6_MTU_MIN, Interface
 from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
@@ -27,6 +27,7 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import has_ipv6
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry, LockedContainer
+from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import link_requests as req
@@ -110,6 +111,7 @@ class MtuKeeper:
     """The task that keeps the MTUs of containers on ``bridge`` equal.
 
     ``adopted`` has the host ends of the containers that the node has found without a record.
+    ``network_of`` returns the isolated network of an address.
     """
 
     def __init__(
@@ -119,7 +121,9 @@ class MtuKeeper:
         state: StateStore,
         bridge: str,
         adopted: Iterable[str],
+        network_of: Callable[[Interface], NamedNetwork | None] = lambda _: None,
     ) -> None:
+        self._network_of = network_of
         self._adopted = set(adopted)
         self._registry = registry
         self._host = host
@@ -148,7 +152,7 @@ class MtuKeeper:
     def warnings(self) -> tuple[NodeWarning, ...]:
         """Return a warning for containers with a smaller MTU than others, or a larger one."""
         ours, found = self._ours(), []
-        if smaller := [each for each in ours if 0 < each.mtu < self._mtu]:
+        if smaller := [each for each in ours if self._is_smaller(each)]:
             text = (
                 f"{_named(smaller)}: its MTU is {smaller[0].mtu} "
                 f"and that of others {self._mtu}, so longer packets to it are lost, except TCP"
@@ -163,6 +167,12 @@ class MtuKeeper:
             remedy = f"give the node an MTU of at least {IPV6_MTU_MIN}"
             found.append(NodeWarning(WarningCode.CONTAINER_MTU, text, remedy, "IPv6"))
         return tuple(found)
+
+    def _is_smaller(self, record: Attachment) -> bool:
+        """Return whether others have a larger MTU; an isolated network's option is for all."""
+        if not 0 < record.mtu < self._mtu:
+            return False
+        return not (record.network and all(map(self._network_of, record.addresses)))
 
     def _ours(self) -> list[Attachment]:
         return [each for each in self._registry.records if each.bridge == self._bridge]

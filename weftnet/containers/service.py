@@ -125,7 +125,8 @@ class ContainerService:
         self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
         self._ports = PortWatch(registry, host)
         adopted = (each.host_ifname for each in found.alive if each.key in found.adopted)
-        self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted)
+        network_of = (lambda _: None) if networks is None else networks.network_of
+        self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted, network_of)
         #: Name → index of each bridge that containers are on.
         self._bridges: dict[str, int] = {}
         connect_host(host_service, attachments, ipam)

@@ -52,6 +52,7 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     - ``is_guarded``: see :class:`Published`; false for such a container.
     - ``proxied``: the address on ``docker_gwbridge`` to which Docker's proxy connects.
     - ``former_host``: the gateway that Docker has stored, from which the host has moved away.
+    - ``defaults``: the IP versions whose default route has been added, and so is not added again.
     """
 
     placed: bool = False
@@ -70,6 +71,7 @@ class Setup(msgspec.Struct, frozen=True, omit_defaults=True):
     is_guarded: bool = False
     proxied: IPv4Address | None = None
     former_host: IPv4Address | None = None
+    defaults: frozenset[int] = frozenset()
 
     @property
     def hop(self) -> IPv4Address | None:

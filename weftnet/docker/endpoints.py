@@ -457,7 +457,9 @@ class Endpoints:
         if setup.host is not None:
             self._table.configure(endpoint, replace(setup, host=joined.number))
         elif stored not in (None, joined.number, network.gateway):
-            self._table.configure(endpoint, replace(setup, host=joined.number, former_host=stored))
+            versions = frozenset(each.version for each in record.addresses)
+            taken_over = replace(setup, host=joined.number, former_host=stored, defaults=versions)
+            self._table.configure(endpoint, taken_over)
         return endpoint.setup != setup
 
     async def remove_unclaimed(self) -> None:

@@ -58,6 +58,7 @@ class Veth(msgspec.Struct, frozen=True):
     - ``translated``: the IP versions in which published ports arrive here, if the interface leads.
     - ``reply_hops``: the host, if ``hops`` lead to another holder of the gateway's address.
     - ``stale_hops``: former addresses of the host, through which Docker may add default routes.
+    - ``defaults``: the IP versions in which it has got a default route before.
     """
 
     port: str
@@ -70,6 +71,7 @@ class Veth(msgspec.Struct, frozen=True):
     translated: frozenset[int] = frozenset()
     reply_hops: tuple[Address, ...] = ()
     stale_hops: tuple[Address, ...] = ()
+    defaults: frozenset[int] = frozenset()
 
     def leads_over(self, dockers: Iterable[DockersRoute]) -> bool:
         """Return whether its default routes replace these."""
@@ -150,7 +152,7 @@ def desired_layout(
             endpoint.port, record.addresses, setup.placed, frozenset(foreign), stale_hops=stale
         )
         if endpoint is routing:
-            veth = _with_hops(veth, setup, plan)
+            veth = _with_hops(replace(veth, defaults=setup.defaults), setup, plan)
             if setup.host and setup.gateway and network is not None and network.gateway_held:
                 veth = replace(veth, reply_hops=_both_families(plan, [setup.host]))
         veths.append(veth)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from ipaddress import IPv4Address
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from weftnet.linux.addresses import list_addresses
 from weftnet.linux.interface_names import DEFAULT_IFNAME, HOST_PREFIX
 from weftnet.linux.links import Link, find_link, find_link_of
 from weftnet.linux.netns import Netns
-from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, PROTOCOL, TableRoute
+from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, PROTOCOL, Entry, TableRoute
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.linux.settings.interfaces import enable_ipv6, guard_container_end, set_all
@@ -60,10 +60,22 @@ class Inbound(msgspec.Struct, frozen=True):
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The host ends whose placement is complete; ``inbound`` is None until routes are ready."""
+    """The host ends whose placement is complete; ``inbound`` is None until routes are ready.
+
+    ``defaults`` are the IP versions in which the interface of ``inbound`` has got a default route.
+    """
 
     placed: tuple[str, ...]
     inbound: Inbound | None
+    defaults: frozenset[int] = frozenset()
+
+
+class _Defaults(NamedTuple):
+    """Docker's default routes, the IP versions of the node's, and whether IPv6 has any other."""
+
+    dockers: list[DockersRoute]
+    ours: frozenset[int]
+    has_other6: bool
 
 
 def apply_layout(
@@ -87,18 +99,20 @@ def apply_layout(
             if not is_early:
                 placed.append(veth.port)
         try:
-            dockers, has_other = _set_routes(host, inside, layout, up)
+            defaults = _set_routes(host, inside, layout, up)
         except NetlinkError:  # Docker may have removed its interface meanwhile
-            dockers, has_other = _set_routes(host, inside, layout, up)
+            defaults = _set_routes(host, inside, layout, up)
     if (routing := next((each for each in layout.veths if each.hops), None)) is None:
         return Applied(tuple(placed), Inbound())
     if routing.port not in up or layout.is_early(routing, up):
         return Applied(tuple(placed), None)
-    versions = set(routing.translated if routing.leads_over(dockers) else ())
-    if routing.fallback and not has_other:
+    versions = set(routing.translated if routing.leads_over(defaults.dockers) else ())
+    if routing.fallback and not defaults.has_other6:
         versions.add(6)
     inbound = Inbound(routing.port, up[routing.port].versions & versions)
-    return Applied(tuple(placed), _with_proxy(inbound, dockers) if 4 in versions else inbound)
+    if 4 in versions:
+        inbound = _with_proxy(inbound, defaults.dockers)
+    return Applied(tuple(placed), inbound, defaults.ours)
 
 
 def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
@@ -114,11 +128,8 @@ def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
 
 def _set_routes(
     host: RouteSocket, inside: RouteSocket, layout: Layout, up: Mapping[str, UpLink]
-) -> tuple[list[DockersRoute], bool]:
-    """Reconcile routes and rules.
-
-    Return Docker's default routes, and whether IPv6 has any default route beside the node's.
-    """
+) -> _Defaults:
+    """Reconcile routes and rules."""
     marked, others = policy_routing.list_entries(inside)
     ours = [each for each in marked if each.table in TABLES]
     defaults = [
@@ -129,7 +140,7 @@ def _set_routes(
     read = (_read_dockers(host, inside, each) for each in defaults)
     dockers = [each for each in read if each is not None]
     stale_hops = {hop for each in layout.veths for hop in each.stale_hops}
-    stale = [each for each in defaults if each.table == MAIN and each.gateway in stale_hops]
+    stale = [each for each in _main_defaults(others) if each.gateway in stale_hops]
     present = [*ours, *stale, *(each.route for each in dockers)]
     # a route in the main table is newer than a displaced one, which never returns beside another
     newest = sorted(dockers, key=lambda each: each.route.table == MAIN)
@@ -140,8 +151,24 @@ def _set_routes(
         for each in entries(layout, up, [*current.values()])
         if each in present or not (isinstance(each, TableRoute) and each.slot in taken)
     ]
-    policy_routing.change(inside, present, desired)
-    return [*current.values()], any(each.destination.version == 6 for each in defaults)
+    own = [each for each in _main_defaults(desired) if each.protocol == PROTOCOL]
+    deleted = [each for each in own if _is_deleted(each, layout, present)]
+    policy_routing.change(inside, present, (each for each in desired if each not in deleted))
+    versions = frozenset(each.destination.version for each in own)
+    has_other6 = any(each.destination.version == 6 for each in defaults)
+    return _Defaults([*current.values()], versions, has_other6)
+
+
+def _is_deleted(route: TableRoute, layout: Layout, present: Iterable[Entry]) -> bool:
+    """Return whether the container has deleted a default route, as a VPN's kill switch does."""
+    was_added = any(route.destination.version in each.defaults for each in layout.veths)
+    remaining = {(each.index, each.destination) for each in _main_defaults(present)}
+    return was_added and (route.index, route.destination) not in remaining
+
+
+def _main_defaults(found: Iterable[Entry]) -> Iterator[TableRoute]:
+    routes = (each for each in found if isinstance(each, TableRoute))
+    return (each for each in routes if each.table == MAIN and not each.destination.prefixlen)
 
 
 def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> DockersRoute | None:

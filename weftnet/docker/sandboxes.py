@@ -310,6 +310,10 @@ class Sandboxes:
                 if done.inbound is not None:
                     sandbox.inbound = done.inbound
                     self._forward(joined, done.inbound)
+                for each in joined:
+                    is_routing = done.inbound is not None and done.inbound.port == each.port
+                    defaults = done.defaults if is_routing else frozenset()
+                    self._table.configure(each, replace(each.setup, defaults=defaults))
                 sandbox.routed = layout
 
     def _forward_early(self, endpoint: Endpoint, sandbox: _Sandbox) -> None:
@@ -331,11 +335,13 @@ class Sandboxes:
         routes_ipv6 = sysctl.read(forwarding.path_of(forwarding.FORWARDING[Family.IPV6])) == "1"
         for each in endpoints:
             setup, versions = each.setup, inbound.versions if each.port == inbound.port else ()
+            # the container may have deleted Docker's route, which has shown that address
+            proxied = None if inbound.uses_bridge else inbound.proxied or setup.proxied
             setup = replace(
                 setup,
                 is_forwarded=6 in versions and routes_ipv6 and bool(setup.forwards),
                 is_forwarded4=4 in versions and setup.ipv4 is not None,
-                proxied=inbound.proxied if 4 in versions else None,
+                proxied=proxied if 4 in versions else None,
             )
             self._table.configure(each, setup)
 
@@ -347,9 +353,8 @@ class Sandboxes:
                 uses_bridge = not any(each.translated for each in whole.veths)
             else:
                 uses_bridge = sandbox.inbound.uses_bridge
-            layout = (
-                Layout((), whole.ports, whole.targets) if whole.ports and uses_bridge else Layout()
-            )
+            ports = whole.ports if uses_bridge else ()
+            layout = Layout((), ports, whole.targets if ports else ())
             if layout != sandbox.redirected and (netns := self._open(sandbox.path)):
                 with netns:
                     netns.refuse_own()

@@ -14,6 +14,7 @@ from weftnet.host.firewall.chain_openings import plan
 from weftnet.host.firewall.chain_rules import Table, listed_table, nft_table
 from weftnet.host.firewall.docker_rules import translates_ports
 from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.ports import Published
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.firewall.third_party import find_blockers
 from weftnet.linux.packet_filter import nft
@@ -199,6 +200,17 @@ async def _open_dockers_user_chain(tool: str) -> None:
         assert not firewall.problem
         (inbound,) = (each for each in sh(f"{tool} -S").splitlines() if "-o weave" in each)
         assert ("--mark 0x0/0x1000" in inbound) is has_docker
+
+
+@in_netns
+async def test_a_default_of_nftables_stays_for_published_ports() -> None:
+    sh("nft 'table inet own { chain c { type filter hook forward priority 0; policy drop; }; }'")
+    port = Published("tcp", None, 8080, IPv4Address("10.32.0.2"), 80, is_guarded=True)
+    firewall = Firewall(HostRules(docker_driver=True, published=(port,)))
+    await firewall.reconcile()
+    assert (firewall.problem, await find_blockers(OVERLAY)) == ("", [])
+    assert 'oifname "weave" meta mark & 0x00001000 == 0x00000000' in sh("nft list table inet own")
+    assert "meta mark set meta mark | 0x00001000 dnat" in sh("nft list chain ip weave published")
 
 
 @in_netns

@@ -190,9 +190,16 @@ async def _restart_dockerd(both):
 async def _lose_a_host(both, lab):
     alive, dead = both.sites
     moved = list(dead.services.values())
+
+    def silences():
+        return alive.host.weft.stderr().count("neighbour is silent")
+
+    before = silences()
     lab.partition(alive.host, dead.host)
     await dead.host.kill_weft()
     await dead.power_off()
+    if alive.ipv6:  # a fixed IPv6 address is refused while its container's host counts as reachable
+        await until(lambda: silences() > before, "the host's death is noticed")
     await alive.up(moved)
     both.sites = [alive]
 

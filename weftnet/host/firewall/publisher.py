@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from functools import cache
@@ -51,12 +52,14 @@ class Publisher:
             self._applied = ports
             if has:
                 sysctl.ensure(self._localnet, "1")
-            changed = (each for each in {*ports} ^ {*before} if each.reach is not Reach.FROM_HOST)
-            udp = (each for each in changed if each.protocol == "udp")
-            if numbers := {port for each in udp for port in each.host_ports}:
-                await run_in_thread(_delete_inbound_flows, numbers)
+            if changed := [each for each in {*ports} ^ {*before} if each.protocol == "udp"]:
+                await run_in_thread(_delete_flows, changed)
 
 
-def _delete_inbound_flows(ports: Collection[int]) -> None:
-    """Delete the UDP flows to ports of this host, but not those to the same ports elsewhere."""
-    delete_flows(*ports, is_destination=cache(is_local))
+def _delete_flows(changed: Collection[Published]) -> None:
+    """Delete the UDP flows to these ports, but not those to the same ports of other hosts."""
+    numbers = defaultdict[str, set[int]](set)
+    for each in changed:
+        numbers[str(each.host_ip) if each.reach is Reach.FROM_HOST else ""].update(each.host_ports)
+    for address, ports in numbers.items():
+        delete_flows(*ports, is_destination=address.__eq__ if address else cache(is_local))

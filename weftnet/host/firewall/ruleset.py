@@ -391,11 +391,20 @@ def _to_published(rules: HostRules, family: Family) -> _Rules:
     from_outside = [saddr(network, "!=") for network in near]
     if gateway := rules.gateway(family):
         from_outside += [gateway.not_from_named]
-    targets = {each.address: each.keeps_source for each in _published_in(rules, family)}
+    published = _published_in(rules, family)
+    targets = {each.address: each.keeps_source for each in published}
+    # a proxy's source is on the container's other interface, by which the replies would leave
+    asked = {"ct": {"key": f"{family.nft} daddr", "dir": "original"}}
+    not_proxied = {
+        each.address: [match(asked, str(each.host_ip), "!=")]
+        for each in published
+        if each.reach is Reach.FROM_HOST
+    }
     for address, keeps_source in targets.items():
         translated = [daddr(address), DNATED]
         if keeps_source:
-            yield f"clients of {address}", [*translated, *from_outside, RETURN]
+            direct = not_proxied.get(address, [])
+            yield f"clients of {address}", [*translated, *from_outside, *direct, RETURN]
         masquerade = gateway.masquerade_to(address) if gateway else MASQUERADE
         if masquerade == MASQUERADE:
             masquerade = outbound.masquerade_to(address)
