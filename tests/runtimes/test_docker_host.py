@@ -18,6 +18,7 @@ from tests.runtimes.sockets import TCP, UDP, Box, exchange, reaches, run
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
+from weftnet.lab.process import CommandError
 
 pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
@@ -30,6 +31,17 @@ async def shown(docker: Docker, network: str) -> dict[str, str]:
     return json.loads(await docker("network", "inspect", network))[0]["IPAM"]["Config"][0]
 
 
+async def has_no_second_address(docker: Docker, lan: Host, container: Box) -> None:
+    """Route a neighbour to the address on docker_gwbridge, which inspect does not show."""
+    (listed,) = json.loads(await docker("network", "inspect", "docker_gwbridge"))
+    (member,) = listed["Containers"].values()
+    address = member["IPv4Address"].partition("/")[0]
+    lan.ip(f"route add {address} via {docker.host.address}")
+    await reaches(docker.host, container, address)
+    await until(lambda: not exchange(lan, container, (address, 90)), "the address is closed")
+    assert not exchange(lan, container, (address, 90), kind=UDP)
+
+
 async def test_beside_other_programs() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts
@@ -39,7 +51,7 @@ async def test_beside_other_programs() -> None:
         await _a_subnet_is_taken(docker)
         await _a_vpn_sidecar(docker, lan)
         await _a_kill_switch(docker)
-        await _a_vpn_of_the_host(docker)
+        await _a_vpn_of_the_host(docker, lan)
 
 
 async def _a_subnet_is_taken(docker: Docker) -> None:
@@ -75,6 +87,7 @@ async def _a_vpn_sidecar(docker: Docker, lan: Host) -> None:
     assert "mtu 1438" in inside(vpn, "ip link show eth0")
     assert "sport" not in inside(vpn, "ip rule")
     assert "weave_ports" not in inside(vpn, "nft list tables")
+    await has_no_second_address(docker, lan, vpn)
     inside(
         vpn,
         f"""ip route add $(ip route show default) table 200
@@ -115,7 +128,12 @@ async def _a_kill_switch(docker: Docker) -> None:
     assert "container-mtu" not in await docker.host.weft_status()
 
 
-async def _a_vpn_of_the_host(docker: Docker) -> None:
+async def _a_vpn_of_the_host(docker: Docker, lan: Host) -> None:
+    await docker("rm", "-f", "vpn", "public")
+    taken = (await shown(docker, "docker_gwbridge"))["Subnet"]
+    with pytest.raises(CommandError, match="docker network rm docker_gwbridge"):
+        await docker(*OURS, f"--subnet={taken}", "late")
+    await docker("network", "rm", "docker_gwbridge")
     routes = (
         f"route add {each} dev tun0" for each in ("0.0.0.0/1", "128.0.0.0/1", "172.16.0.0/12")
     )
@@ -125,11 +143,32 @@ async def _a_vpn_of_the_host(docker: Docker) -> None:
         ("by-size", ("--subnet=0.0.0.0/24",), "/22"),
         ("given", ("--subnet=172.25.0.0/24",), "/24"),
     ):
-        await docker(*OURS, *options, name)
+        await docker(*OURS, "--opt=com.docker.network.driver.mtu=0", *options, name)
         assert length in await docker("run", "--rm", f"--net={name}", IMAGE, "ip", "-4", "address")
     subnet = ip_network((await shown(docker, "chosen"))["Subnet"])
     assert subnet.subnet_of(ip_network("0.0.0.0/8" if subnet.version == 4 else "100::/64"))
     assert "overlap" not in await docker.host.weft_status()
+    # Docker itself would find no subnet for docker_gwbridge
+    web = await run(docker, "web", "--net=chosen", "-p=8092:90")
+    await reaches(lan, web, docker.host.address, 8092, source=lan.address)
+    await reaches(docker.host, web, "127.0.0.1", 8092)
+    assert (await shown(docker, "docker_gwbridge"))["Subnet"] == "192.168.0.0/20"
+
+
+@pytest.mark.daily
+async def test_without_dockers_proxy_a_port_has_one_address_too() -> None:
+    async with Lab(2, containers=0) as lab:
+        host, lan = lab.hosts
+        (docker,) = await start_dockers(host, options=["--userland-proxy=false"])
+        await host.start_weft(peers=[], attach=False)
+        await until_network(docker)
+        await docker(*OURS, "front")
+        web = await run(docker, "web", "--net=front", "-p=8090:90", "-p=8090:90/udp")
+        await has_no_second_address(docker, lan, web)
+        for kind in (TCP, UDP):
+            how = {"bound": (web.on("front"), 90), "kind": kind}
+            await reaches(lan, web, host.address, 8090, source=lan.address, **how)
+            await reaches(host, web, "127.0.0.1", 8090, **how)
 
 
 async def test_without_dockers_rules_the_hosts_own_guard_the_ports() -> None:

@@ -10,19 +10,24 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from ipaddress import IPv6Network, ip_network
 from itertools import filterfalse
 from typing import Final
+
+import anyio
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Network
 from weftnet.base.resolv_conf import parse_resolver
 from weftnet.base.threads import run_in_thread
 from weftnet.docker.engine import DefaultPool, Engine, Info, api_deadline
+from weftnet.docker.specs import gateway_bridge_spec
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import is_part_of_default_route
+from weftnet.linux.devices import is_missing
+from weftnet.linux.interface_names import GATEWAY_BRIDGE
 from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -46,6 +51,7 @@ class DefaultPools:
         self._reserved = reserved
         #: Docker's last choices, which were taken until the node replaced their networks.
         self._recent: deque[Network] = deque(maxlen=_RECENT_MAX)
+        self._providing = anyio.Lock()
 
     async def chosen(self, subnets: Iterable[Network]) -> set[Network]:
         """Return those of a new network's subnets that Docker may have chosen. Raises WeftError."""
@@ -69,6 +75,26 @@ class DefaultPools:
         with api_deadline():
             return (await self._engine.info()).major < _REWRITTEN_IN
 
+    async def provide_gateway_bridge(self) -> None:
+        """Create ``docker_gwbridge`` if a VPN's wide routes may leave Docker no subnet for it.
+
+        The user can give a subnet to any other bridge, but not to this one. Raises WeftError.
+        """
+        async with self._providing:
+            if not is_missing(GATEWAY_BRIDGE):
+                return
+            reserved = await run_in_thread(lambda: [*self._reserved()])
+            if not (wide := [*filter(is_part_of_default_route, reserved)]):
+                return
+            with api_deadline():
+                pools = pools_of(await self._engine.info())
+                if not all(any(map(base.overlaps, wide)) for base, _ in _ipv4_bases(pools)):
+                    return
+                taken = {*await self._engine.subnets(), *reserved}.difference(wide)
+                subnet = first_free(pools, taken)
+                if subnet and await self._engine.network(GATEWAY_BRIDGE) is None:
+                    await self._engine.create_network(gateway_bridge_spec(subnet))
+
 
 def pools_of(info: Info) -> list[DefaultPool]:
     """List a daemon's pools. Without one for IPv6, it derives a unique local prefix from its ID."""
@@ -84,14 +110,26 @@ def is_first_free(
 ) -> bool:
     """Return whether all subnets of the pools that come before an IPv4 subnet are taken."""
     others = [each for each in taken if each.version == 4]
-    bases = ((ip_network(pool.base, strict=False), pool.size) for pool in pools)
-    for base, size in (each for each in bases if each[0].version == 4):
-        for each in base.subnets(new_prefix=max(size, base.prefixlen)):
+    for base, size in _ipv4_bases(pools):
+        for each in base.subnets(new_prefix=size):
             if int(each[0]) >= int(subnet[0]):
                 break
             if not any(map(each.overlaps, others)):
                 return False
     return True
+
+
+def first_free(pools: Iterable[DefaultPool], taken: Collection[Network]) -> Network | None:
+    """Return the first IPv4 subnet of the pools that is not taken."""
+    subnets = (each for base, size in _ipv4_bases(pools) for each in base.subnets(new_prefix=size))
+    return next((each for each in subnets if not any(map(each.overlaps, taken))), None)
+
+
+def _ipv4_bases(pools: Iterable[DefaultPool]) -> Iterator[tuple[Network, int]]:
+    """Yield each IPv4 pool with the prefix length of its subnets."""
+    for pool in pools:
+        if (base := ip_network(pool.base, strict=False)).version == 4:
+            yield base, max(pool.size, base.prefixlen)
 
 
 def reserved_subnets(files: HostFiles) -> list[Network]:

@@ -32,6 +32,7 @@ from weftnet.base.log import kv
 from weftnet.base.text import list_some
 from weftnet.base.timer_scale import scaled
 from weftnet.containers.attaching import AttachRequest
+from weftnet.containers.interfaces import logged
 from weftnet.containers.inventory import ContainerEnd, container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import Description, Membership
@@ -273,6 +274,9 @@ class Endpoints:
             if has_ipv4:  # Docker before 28 ignores a gateway of IPv6 alone
                 reply["Gateway"] = str(setup.hop)
                 setup = Setup(placed=setup.placed)
+        if "Gateway" not in reply and not settings.internal:
+            with logged("cannot create Docker's gateway bridge"):
+                await self._networks.default_pools.provide_gateway_bridge()
         try:
             self._table.configure(endpoint, setup)
             if endpoint.has_setup:

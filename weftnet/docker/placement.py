@@ -26,7 +26,7 @@ from weftnet.docker.messages import EndpointOptions
 from weftnet.linux import link_requests as req
 from weftnet.linux import policy_routing
 from weftnet.linux.addresses import list_addresses
-from weftnet.linux.interface_names import DEFAULT_IFNAME, HOST_PREFIX
+from weftnet.linux.interface_names import DEFAULT_IFNAME, GATEWAY_BRIDGE, HOST_PREFIX
 from weftnet.linux.links import Link, find_link, find_link_of
 from weftnet.linux.netns import Netns
 from weftnet.linux.policy_routing import DEFAULT_TABLE, MAIN, PROTOCOL, Entry, TableRoute
@@ -36,9 +36,7 @@ from weftnet.linux.settings.interfaces import enable_ipv6, guard_container_end, 
 
 #: Docker numbers its interfaces without a look at the namespace, so these need another prefix.
 _NAMES: Final = "ethwex%d"
-#: The bridge that Docker adds to a container whose networks have no gateway.
-_SPARE_BRIDGE: Final = "docker_gwbridge"
-_SPARE_LOCALNET: Final = sysctl.NET / "ipv4" / "conf" / _SPARE_BRIDGE / "route_localnet"
+_SPARE_LOCALNET: Final = sysctl.NET / "ipv4" / "conf" / GATEWAY_BRIDGE / "route_localnet"
 #: Docker gives no metric, so its routes have the kernel's default.
 _DOCKERS_METRIC: Final = {Family.IPV4: 0, Family.IPV6: 1024}
 #: The kernel has no alternative names, or the interface has left.
@@ -49,7 +47,7 @@ class Inbound(msgspec.Struct, frozen=True):
     """How the published ports reach a container.
 
     - ``port``, ``versions``: the host may translate these IP versions to this interface.
-    - ``proxied``: the address to which Docker's proxy connects, if the host can translate that too.
+    - ``proxied``: the address on ``docker_gwbridge``, to which Docker's proxy connects.
     - ``uses_bridge``: some IPv4 clients still arrive by a bridge of Docker.
     """
 
@@ -119,10 +117,11 @@ def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
     """Add the path of the clients that Docker serves itself, such as those of 127.0.0.1."""
     for each in dockers:
         for source in (one for one in each.sources if isinstance(one, IPv4Address)):
-            # Without its proxy, Docker sets route_localnet and translates them, which the kernel
-            # does only once. And the host may use another bridge's address for its own sake.
-            has_proxy = each.is_spare and sysctl.read(_SPARE_LOCALNET) == "0"
-            return replace(inbound, proxied=source, uses_bridge=False) if has_proxy else inbound
+            if not each.is_spare:  # others may use the address on a bridge of the user
+                return inbound
+            # Without its proxy, Docker sets route_localnet and translates these clients, which the
+            # kernel does only once.
+            return replace(inbound, proxied=source, uses_bridge=sysctl.read(_SPARE_LOCALNET) != "0")
     return replace(inbound, uses_bridge=False)
 
 
@@ -186,7 +185,7 @@ def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> 
         bridge = find_link_of(host, outer.bridge) if outer.bridge else None
         if bridge is None or route.gateway not in _ips(host, bridge.index, family):
             return None
-        is_spare = bridge.name == _SPARE_BRIDGE
+        is_spare = bridge.name == GATEWAY_BRIDGE
     elif link.kind not in ("macvlan", "ipvlan"):
         return None
     return DockersRoute(route, _ips(inside, link.index, family), is_spare)

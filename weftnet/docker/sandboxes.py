@@ -336,7 +336,7 @@ class Sandboxes:
         for each in endpoints:
             setup, versions = each.setup, inbound.versions if each.port == inbound.port else ()
             # the container may have deleted Docker's route, which has shown that address
-            proxied = None if inbound.uses_bridge else inbound.proxied or setup.proxied
+            proxied = inbound.proxied or (None if inbound.uses_bridge else setup.proxied)
             setup = replace(
                 setup,
                 is_forwarded=6 in versions and routes_ipv6 and bool(setup.forwards),

@@ -340,7 +340,7 @@ def _prefix(options: dict[str, str]) -> str:
 
 
 def _mtu(options: dict[str, str]) -> int | None:
-    if (text := options.get(MTU)) is None:
+    if (text := options.get(MTU, "0")) == "0":  # the default, as for a bridge
         return None
     if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 68 <= int(text) < 1 << 16):
         raise ConfigError(f'{MTU}: "{text}" is not a number from 68 to 65535')

@@ -23,6 +23,7 @@ from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
+from weftnet.linux.interface_names import GATEWAY_BRIDGE
 from weftnet.linux.links import all_links
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import RouteSocket
@@ -164,9 +165,12 @@ async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network])
         if not route.conflicts_with_subnet(subnet) or is_allowed(route.network, allowed):
             continue
         by = f" by {route.device}" if route.device else ""
+        other = f"launch the node with --allow-overlap {route.network}"
+        if route.device == GATEWAY_BRIDGE:  # it outlasts its containers, and returns elsewhere
+            other = f"run 'docker network rm {GATEWAY_BRIDGE}' while no container uses that bridge"
         raise OverlapError(
             f"the subnet {subnet} overlaps this host's route to {route.network}{by}",
-            f"give another subnet, or launch the node with --allow-overlap {route.network}",
+            f"give another subnet, or {other}",
         )
 
 

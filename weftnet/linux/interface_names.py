@@ -24,6 +24,8 @@ CONTAINER_ID_LEN_MAX: Final = 200
 IFNAME_LEN_MAX: Final = 15
 #: Name of the interface in a container that was attached by hand.
 DEFAULT_IFNAME: Final = "ethwe"
+#: The bridge, and the network, that Docker adds to a container whose networks have no gateway.
+GATEWAY_BRIDGE: Final = "docker_gwbridge"
 #: The kernel has 256 bytes for an alias, and needs two of them for termination.
 _ALIAS_LEN_MAX: Final = 254
 _SUFFIX_LEN: Final = 7

@@ -44,7 +44,8 @@ class Reach(enum.Enum):
     ALL = enum.auto()
     #: The runtime serves the loopback addresses itself.
     EXCEPT_LOOPBACK = enum.auto()
-    #: Only the host's own, such as those of a runtime's proxy to another address of the container.
+    #: Only those of a runtime's proxy. Their destination, ``host_ip``, is another address of the
+    #: container, and is closed to all but the host.
     FROM_HOST = enum.auto()
 
 

@@ -29,7 +29,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.base.ip import Family, Interface, Network, join_host_port
+from weftnet.base.ip import Address, Family, Interface, Network, join_host_port
 from weftnet.host.firewall.expressions import (
     ACCEPT,
     BRIDGED,
@@ -58,7 +58,7 @@ from weftnet.host.firewall.network_sets import add_sets
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
 from weftnet.host.firewall.ports import GUARDED_MARK, Ports, Published, Reach
-from weftnet.linux.interface_names import HOST_PREFIX
+from weftnet.linux.interface_names import GATEWAY_BRIDGE, HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
@@ -312,6 +312,8 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
             yield name, hook, "nat", _DSTNAT - 1, _published(published, family, hook)
     if any(each.reach is Reach.ALL for each in published):
         yield "loopback", "prerouting", "filter", _RAW, _loopback(rules, family)
+    if hidden := [each.host_ip for each in published if each.reach is Reach.FROM_HOST]:
+        yield "proxied", "prerouting", "filter", _RAW, _proxied(hidden)
     if rules.revoked_flows:
         # before NAT, since the reset of a bridged packet goes back without being translated
         for name, hook in (("revoked", "prerouting"), ("revoked-local", "output")):
@@ -379,6 +381,15 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
                 {"dnat": target},
             ],
         )
+
+
+def _proxied(addresses: Iterable[Address | None]) -> _Rules:
+    """Yield the rules that leave the addresses of a runtime's proxy to the host.
+
+    Docker before 28 lets neighbours route to them, past any rule for the address that it shows.
+    """
+    for address in dict.fromkeys(filter(None, addresses)):
+        yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
 
 
 def _to_published(rules: HostRules, family: Family) -> _Rules:
@@ -505,7 +516,7 @@ def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
 
 def _container_bridges(rules: HostRules) -> list[str]:
     """List the bridges of containers; the last gives the Docker driver's outbound access."""
-    names = (rules.bridge, rules.docker_bridge, "docker_gwbridge" if rules.docker_driver else "")
+    names = (rules.bridge, rules.docker_bridge, GATEWAY_BRIDGE if rules.docker_driver else "")
     return list(filter(None, dict.fromkeys(names)))
 
 
