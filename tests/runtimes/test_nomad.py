@@ -174,13 +174,13 @@ async def test_the_job_of_the_guide() -> None:
             assert {one[0]: one[2:] for one in listed}[allocation["ID"]] == [f"{address}/12"]
             assert f" {address}:80 " in await shell(host, services)
 
-            in_task = f"nomad alloc exec -i=false {allocation['ID']}"
-            page = await shell(host, f"{in_task} cat /etc/hostname")
+            task = f"nginx-{allocation['ID']}"  # "nomad alloc exec" may lose a short output
+            page = await near("exec", task, "cat", "/etc/hostname")
             assert page
             await until_named(far, "web", address)
             for server in (address, "web", "web.weave.local"):
                 assert await far("exec", "db", *fetch(server)) == page
-            assert await shell(host, f"{in_task} {shlex.join(fetch('db'))}") == db[:12]
+            assert await near("exec", task, *fetch("db")) == db[:12]
             published = f"curl -sS --noproxy '*' http://{host.address}:8080/hostname"
             assert await shell(other, published) == page
             assert "--dport 8080" in await shell(host, "iptables -t nat -S")

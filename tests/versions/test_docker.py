@@ -52,4 +52,5 @@ def test_with_the_newest_docker(
     monkeypatch.setenv("WEFT_DOCKER_BIN", str(newest))
     version = subprocess.check_output(["dockerd", "--version"], env={"PATH": search_path()})
     assert ENGINE in version.decode()
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-k 'not test_podman'")  # these use no Docker
     run_tests(module, tmp_path)
