@@ -56,10 +56,10 @@ def test_kustomization() -> None:
     assert all(name in MANIFEST for name in names)
 
 
-def test_the_example_names_only_the_driver() -> None:
-    """podman-compose passes an IPAM driver on, and podman refuses ours."""
+def test_the_example_names_both_drivers() -> None:
+    """Without the IPAM driver, the node replaces a network behind Compose's back."""
     networks = yaml.safe_load((DIRECTORY / "compose/compose.yaml").read_text())["networks"]
-    assert {(each["driver"], each.get("ipam")) for each in networks.values()} == {("weave", None)}
+    assert {(one["driver"], one["ipam"]["driver"]) for one in networks.values()} == {("weave",) * 2}
 
 
 def test_the_override_needs_no_replacement_of_the_network() -> None:

@@ -12,7 +12,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, start_dockers
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, Docker, search_path, start_dockers
 from tests.runtimes.docker_driver import OURS, until_network, until_warning
 from tests.runtimes.sockets import TCP, UDP, Box, exchange, reaches, run
 from tests.waiting import until
@@ -169,6 +169,27 @@ async def test_without_dockers_proxy_a_port_has_one_address_too() -> None:
             how = {"bound": (web.on("front"), 90), "kind": kind}
             await reaches(lan, web, host.address, 8090, source=lan.address, **how)
             await reaches(host, web, "127.0.0.1", 8090, **how)
+
+
+@pytest.mark.daily
+async def test_dockers_default_address_for_ports_applies() -> None:
+    """Only Docker 24 and later have the option; before, a bridge's ports are open too."""
+    option = "--default-network-opt"
+    local = [f"{option}=bridge=com.docker.network.bridge.host_binding_ipv4=127.0.0.1"]
+    async with Lab(2, containers=0) as lab:
+        host, lan = lab.hosts
+        usage = (await host.run("dockerd", "--help", env={"PATH": search_path()})).stdout
+        (docker,) = await start_dockers(host, options=local if option in usage else [])
+        await host.start_weft(peers=[], attach=False)
+        await until_network(docker)
+        await docker(*OURS, "front")
+        await docker("network", "create", "local")
+        is_open = {}
+        for port, network in enumerate(("local", "front", "weave"), 8090):
+            web = await run(docker, network, f"--net={network}", f"-p={port}:90")
+            await reaches(host, web, "127.0.0.1", port)
+            is_open[network] = any(exchange(lan, web, (host.address, port)) for _ in range(3))
+        assert set(is_open.values()) == {option not in usage}, is_open
 
 
 async def test_without_dockers_rules_the_hosts_own_guard_the_ports() -> None:

@@ -76,24 +76,26 @@ class DefaultPools:
             return (await self._engine.info()).major < _REWRITTEN_IN
 
     async def provide_gateway_bridge(self) -> None:
-        """Create ``docker_gwbridge`` if a VPN's wide routes may leave Docker no subnet for it.
+        """Create ``docker_gwbridge`` if it is missing. Raises WeftError.
 
-        The user can give a subnet to any other bridge, but not to this one. Raises WeftError.
+        Docker itself would ignore its ``default-network-opts``, which may bind published ports to
+        127.0.0.1. And the user cannot give this bridge a subnet if Docker finds none.
         """
         async with self._providing:
-            if not is_missing(GATEWAY_BRIDGE):
-                return
-            reserved = await run_in_thread(lambda: [*self._reserved()])
-            if not (wide := [*filter(is_part_of_default_route, reserved)]):
-                return
-            with api_deadline():
-                pools = pools_of(await self._engine.info())
-                if not all(any(map(base.overlaps, wide)) for base, _ in _ipv4_bases(pools)):
-                    return
-                taken = {*await self._engine.subnets(), *reserved}.difference(wide)
-                subnet = first_free(pools, taken)
-                if subnet and await self._engine.network(GATEWAY_BRIDGE) is None:
-                    await self._engine.create_network(gateway_bridge_spec(subnet))
+            if is_missing(GATEWAY_BRIDGE):
+                with api_deadline():
+                    if await self._engine.network(GATEWAY_BRIDGE) is None:
+                        spec = gateway_bridge_spec(await self._free_beside_vpn())
+                        await self._engine.create_network(spec)
+
+    async def _free_beside_vpn(self) -> Network | None:
+        """Return the subnet that Docker would choose, if a VPN's wide routes cover all pools."""
+        reserved = await run_in_thread(lambda: [*self._reserved()])
+        wide = [*filter(is_part_of_default_route, reserved)]
+        pools = pools_of(await self._engine.info())
+        if not all(any(map(base.overlaps, wide)) for base, _ in _ipv4_bases(pools)):
+            return None
+        return first_free(pools, {*await self._engine.subnets(), *reserved}.difference(wide))
 
 
 def pools_of(info: Info) -> list[DefaultPool]:

@@ -92,6 +92,8 @@ class DockerDriver:
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
         self._listen_failure: NodeWarning | None = None
+        if self._has_docker():  # before the host's first rules too
+            host.expect_dockers_ports()
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
         """Serve until cancelled. On a host with Docker the task counts as started when it does."""
@@ -99,6 +101,7 @@ class DockerDriver:
             task_status.started()
             task_status = anyio.TASK_STATUS_IGNORED
             await self._wait_for_docker()
+        self._host.expect_dockers_ports()
         with contextlib.ExitStack() as held:
             while (sockets := self._try_sockets(held)) is None:
                 task_status.started()

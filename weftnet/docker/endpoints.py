@@ -274,7 +274,7 @@ class Endpoints:
             if has_ipv4:  # Docker before 28 ignores a gateway of IPv6 alone
                 reply["Gateway"] = str(setup.hop)
                 setup = Setup(placed=setup.placed)
-        if "Gateway" not in reply and not settings.internal:
+        if "Gateway" not in reply and not settings.internal and self._sandboxes.is_connected:
             with logged("cannot create Docker's gateway bridge"):
                 await self._networks.default_pools.provide_gateway_bridge()
         try:

@@ -89,7 +89,8 @@ class Sandboxes:
         self._dns = dns
         self._tasks = tasks
         self._by_path: dict[str, _Sandbox] = {}
-        self._is_connected = False
+        #: Whether Docker's API responds.
+        self.is_connected = False
 
     def joined(self, path: str) -> Mapping[Endpoint, Attachment]:
         """Return the endpoints in a namespace, with their attachments."""
@@ -148,7 +149,7 @@ class Sandboxes:
             if endpoint.has_setup and endpoint.setup.leads is None and not endpoint.is_settled:
                 endpoint.is_settled = True
                 self._forward_early(endpoint, sandbox)
-                if endpoint.setup.has_hop and self._is_connected and self.exists(sandbox.path):
+                if endpoint.setup.has_hop and self.is_connected and self.exists(sandbox.path):
                     await self._rank_early(endpoint, request)
             await self._route(sandbox)
             await self._redirect(sandbox)
@@ -204,7 +205,7 @@ class Sandboxes:
     def notify(self, notice: Notice) -> None:
         """Note whether Docker's API responds, which the stream of its events shows."""
         if not isinstance(notice, Event):
-            self._is_connected = isinstance(notice, Connected)
+            self.is_connected = isinstance(notice, Connected)
 
     def networks_changed(self) -> None:
         """Follow a change of gateways or foreign addresses."""

@@ -38,13 +38,14 @@ def default_spec(addresses: IpamService, *, needs_ipv4: bool) -> NetworkSpec:
     )
 
 
-def gateway_bridge_spec(subnet: ip.Network) -> NetworkSpec:
+def gateway_bridge_spec(subnet: ip.Network | None) -> NetworkSpec:
     """Return ``docker_gwbridge`` with Docker's options. Ref: moby, libnetwork, createGWNetwork."""
     options = {"name": GATEWAY_BRIDGE, "enable_icc": "false", "enable_ip_masquerade": "true"}
+    options["gateway_mode_ipv4"] = "nat"  # whatever the daemon's default is; ports depend on it
     return NetworkSpec(
         GATEWAY_BRIDGE,
         "bridge",
-        Ipam("default", [Subnet(str(subnet))]),
+        Ipam("default", [Subnet(str(subnet))] if subnet else []),
         options={f"com.docker.network.bridge.{key}": value for key, value in options.items()},
     )
 

@@ -188,6 +188,7 @@ class HostService:
         self._universe = None if addresses is None else addresses.universe
         self._isolation: Isolation | None = None
         self._publisher = Publisher(settings.bridge)
+        self._has_docker = False
         self._outbound: tuple[Network, ...] = ()
         self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
@@ -317,6 +318,11 @@ class HostService:
         if (desired := tuple(ports)) != self._publisher.desired.get(source, ()):
             self._publisher.desired[source] = desired
             self._rules.request()
+
+    def expect_dockers_ports(self) -> None:
+        """Prepare third-party chains for guarded ports; applied soon, and before any such port."""
+        self._has_docker = True
+        self._rules.request()
 
     async def apply_published(self) -> None:
         """Apply the rules for the published ports at once.
@@ -495,6 +501,7 @@ class HostService:
             exposed=tuple(self.exposed),
             local_ranges=self._local_ranges() if self.settings.no_masq_local else None,
             ranges=self._ranges,
+            has_docker=self._has_docker,
             ports={**self._ports, **self._admitted},
             isolation=self._isolation,
             network_addresses=tuple(one for each in joined for one in each.own),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from ipaddress import IPv4Address, ip_network
 
@@ -194,23 +195,24 @@ async def _open_dockers_user_chain(tool: str) -> None:
     )
     sh(";".join(f"{tool} {each}" for each in rules))
     assert await translates_ports()
-    for has_docker in (False, True):  # the first rules are those of earlier releases
-        firewall = Firewall(HostRules(docker_driver=has_docker))
-        await firewall.reconcile()
+    firewall = Firewall(HostRules())
+    guarded = ["-m mark --mark 0x0 ", "-m conntrack ! --ctstate DNAT "]
+    for has_docker, expected in ((False, [""]), (True, guarded)):
+        await firewall.apply(HostRules(has_docker=has_docker))
         assert not firewall.problem
-        (inbound,) = (each for each in sh(f"{tool} -S").splitlines() if "-o weave" in each)
-        assert ("--mark 0x0/0x1000" in inbound) is has_docker
+        assert re.findall("-o weave (.*)-m comment", sh(f"{tool} -S")) == expected
 
 
 @in_netns
 async def test_a_default_of_nftables_stays_for_published_ports() -> None:
     sh("nft 'table inet own { chain c { type filter hook forward priority 0; policy drop; }; }'")
     port = Published("tcp", None, 8080, IPv4Address("10.32.0.2"), 80, is_guarded=True)
-    firewall = Firewall(HostRules(docker_driver=True, published=(port,)))
+    firewall = Firewall(HostRules(has_docker=True, published=(port,)))
     await firewall.reconcile()
     assert (firewall.problem, await find_blockers(OVERLAY)) == ("", [])
-    assert 'oifname "weave" meta mark & 0x00001000 == 0x00000000' in sh("nft list table inet own")
-    assert "meta mark set meta mark | 0x00001000 dnat" in sh("nft list chain ip weave published")
+    inbound = re.findall(r'oifname "weave" (\w+ \w+)', sh("nft list table inet own"))
+    assert inbound == ["meta mark", "ct status"]
+    assert "meta mark set 0x00001000" in sh("nft list chain ip weave guard")
 
 
 @in_netns

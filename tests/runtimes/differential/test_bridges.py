@@ -95,6 +95,7 @@ async def _live(both, services, whole):
     await both.check("the start", probe=True)
     if isinstance(both.reference, Compose):
         await _rules_of_the_operator(both)
+        await _marks_of_the_operator(both)
         await _a_chain_of_the_operator(both)
     singles = sorted((one for one in services if one.is_single), key=lambda one: -len(one.links))
     for index, step in enumerate(("restart", "crash", "recreate")):
@@ -131,7 +132,7 @@ async def _rules_of_the_operator(both):
 
     async def nodes_have_reacted():
         listed = [await one.host.run("iptables", "-S", "DOCKER-USER") for one in both.sites]
-        return all(each.stdout.count("weft weave") == 2 for each in listed)
+        return all(each.stdout.count("weft weave") == 3 for each in listed)
 
     for verdict, default in (("DROP", "RETURN"), ("", "DROP"), ("RETURN", "DROP")):
         await set_rules(verdict, default)
@@ -140,6 +141,29 @@ async def _rules_of_the_operator(both):
         step = f"{verdict or 'no rule'} before {default} in DOCKER-USER"
         await both.check_ports(step, are_open=verdict == "RETURN")
     await set_rules("", "RETURN")
+
+
+async def _marks_of_the_operator(both):
+    """Overwrite the packet mark, and decide by its exact value in DOCKER-USER."""
+
+    async def iptables(words):
+        sites = (*both.sites, both.reference)
+        return await gather(*(one.host.run("iptables", "-w", *words.split()) for one in sites))
+
+    async def nodes_have_reacted():
+        return all("weft weave" in one.stdout for one in (await iptables("-S DOCKER-USER"))[:-1])
+
+    await iptables("-t mangle -A FORWARD -p tcp --dport 80 -j MARK --set-mark 5")
+    await iptables("-I DOCKER-USER -m mark --mark 5 -j DROP")
+    await both.check_ports("a deny by the mark", are_open=False)
+    await iptables("-R DOCKER-USER 1 -j DROP")
+    await iptables("-I DOCKER-USER -m conntrack --ctstate ESTABLISHED -j RETURN")
+    await until(nodes_have_reacted, "the overlay is exempt from the default")
+    await both.check_ports("a default drop of marked packets", are_open=False)
+    await iptables("-I DOCKER-USER -m mark --mark 5 -j RETURN")
+    await both.check_ports("an exception by the mark")
+    await iptables("-F DOCKER-USER")
+    await iptables("-t mangle -F FORWARD")
 
 
 async def _a_chain_of_the_operator(both):

@@ -21,7 +21,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.chain_analysis import BRIDGE, Chain
 from weftnet.host.firewall.chain_openings import Edit
 from weftnet.host.firewall.chain_rules import (
-    UNGUARDED,
+    UNMARKED,
     Rule,
     Table,
     listed_table,
@@ -125,8 +125,8 @@ class _IptablesNft(_Iptables):
 
     async def change(self, edits: Sequence[Edit]) -> None:
         """Make all changes at once; none if the numbers of the rules have changed."""
-        if any(UNGUARDED in rule.conditions for each in edits for rule in each.new):
-            await super().change(edits)  # an older iptables may not read nft's form of it
+        if any(UNMARKED in rule.conditions for each in edits for rule in each.new):
+            await super().change(edits)  # iptables cannot read nft's form of these rules
             return
         chain, commands = self._chain, list[nft.Command]()
         for edit in edits:

@@ -11,15 +11,17 @@ import msgspec
 
 from weftnet.base.ip import Family, Network
 from weftnet.host.firewall.chain_rules import (
+    ACCEPT,
     BRIDGE_IN,
     DESTINATION,
     IN,
     OUT,
     PROTOCOL,
+    RETURN,
     SOURCE,
     STATE,
     TRANSPORT,
-    UNGUARDED,
+    UNMARKED,
     Condition,
     Rule,
 )
@@ -103,7 +105,7 @@ class Flow:
         return (SOURCE if each.key in _AT_SOURCE else DESTINATION) in self.ends
 
     def _match(self, each: Condition, rule: Rule) -> Match:
-        if each == UNGUARDED:
+        if each == UNMARKED and rule.verdict in (ACCEPT, RETURN):
             return Match.ALL  # guarded ports are not among the flows that have to pass
         if each.key in (SOURCE, DESTINATION):
             return self._match_addresses(each)

@@ -37,7 +37,8 @@ from weftnet.host.firewall.chain_rules import (
     LOG,
     OUT,
     RETURN,
-    UNGUARDED,
+    UNMARKED,
+    UNTRANSLATED,
     Condition,
     Rule,
     Table,
@@ -217,7 +218,9 @@ class _Planner:
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
         elif self._guards_dockers_ports(calls):
-            wanted["out"] += (UNGUARDED,)
+            if not (chain.is_iptables and self._table.is_of_nft):  # iptables could not read it
+                wanted["untranslated"] = (*wanted["out"], UNTRANSLATED)
+            wanted["out"] += (UNMARKED,)
         new = tuple(Rule(each, verdict, comment=self._comment(key)) for key, each in wanted.items())
         self.plan.openings.append(Edit(name, self._before_logs(rules, at), new))
         if late := [each for each in rules[at + 1 :] if each.refuses and each.conditions]:

@@ -19,8 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.ip import Family
-from weftnet.host.firewall.expressions import PACKET_MARK, match, meta, payload
-from weftnet.host.firewall.ports import GUARDED_MARK
+from weftnet.host.firewall.expressions import NOT_DNATED, PACKET_MARK, match, meta, payload
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import split_lines, split_words
 from weftnet.linux.packet_filter.nft_chains import KernelRule
@@ -91,10 +90,13 @@ def condition(key: str, value: str, *, negated: bool = False) -> Condition:
     return Condition(key, (value,), negated)
 
 
-#: The packet is not for a guarded port; and that condition as nft and iptables write it.
-UNGUARDED: Final = Condition("guarded", negated=True)
-_UNGUARDED_NFT: Final = match({"&": [PACKET_MARK, GUARDED_MARK]}, 0)
-_UNGUARDED_WORDS: Final = f"-m mark --mark 0x0/{GUARDED_MARK:#x} "
+#: The packet has no mark; its connection has no DNAT. A guarded port meets neither condition.
+UNMARKED: Final = Condition(values=("unmarked",))
+UNTRANSLATED: Final = condition(STATE, "dnat", negated=True)
+#: These as iptables and nft write them. Some versions of nft list the second in another form.
+_WORDS: Final = {UNMARKED: "-m mark --mark 0x0 ", UNTRANSLATED: "-m conntrack ! --ctstate DNAT "}
+_STATEMENTS: Final = {UNMARKED: match(PACKET_MARK, 0), UNTRANSLATED: NOT_DNATED}
+_NO_DNAT_FLAG: Final = match({"ct": {"key": "status"}}, "dnat", "!")
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
@@ -123,10 +125,14 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
 
 
 class Table(msgspec.Struct):
-    """The rules of a table by their chains, and the policies of those that have one."""
+    """The rules of a table by their chains, and the policies of those that have one.
+
+    ``is_of_nft`` is true if nft has listed the table, and so has to edit it too.
+    """
 
     chains: dict[str, list[Rule]] = msgspec.field(default_factory=dict)
     policies: dict[str, str] = msgspec.field(default_factory=dict)
+    is_of_nft: bool = False
 
     def __iter__(self) -> Iterator[Rule]:
         for rules in self.chains.values():
@@ -142,7 +148,7 @@ def nft_table(listing: nft.Listing, kernel: Iterable[KernelRule] | None = None) 
     nft omits expressions that it does not know or takes as implied, and iptables' comments.
     ``kernel`` are the same rules as the kernel has them, from which these are restored.
     """
-    table = Table()
+    table = Table(is_of_nft=True)
     listed = defaultdict[int, list[Rule]](list)
     for each in listing:
         if "chain" in each:
@@ -177,8 +183,10 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
     outcomes = [Rule((), LOG)]
     for statement in rule["expr"]:
         match statement:
-            case _ if statement == _UNGUARDED_NFT:
-                conditions.append(UNGUARDED)
+            case _ if statement == _STATEMENTS[UNMARKED]:
+                conditions.append(UNMARKED)
+            case _ if statement in (NOT_DNATED, _NO_DNAT_FLAG):
+                conditions.append(UNTRANSLATED)
             case {"match": {"op": "==" | "!=" | "in" as op, "left": left, "right": right}}:
                 conditions.append(_nft_condition(left, right, negated=op == "!="))
             case {"counter": _} | {"log": _} | {"xt": {"type": "match", "name": "comment"}}:
@@ -310,9 +318,9 @@ def listed_table(text: str) -> Table:
 @lru_cache(maxsize=64)
 def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
     """Return conditions, jump or goto, target and comment."""
-    conditions = [UNGUARDED] if _UNGUARDED_WORDS in text else []
+    conditions = [UNMARKED] if _WORDS[UNMARKED] in text else []
     comment = ""
-    for option, values, negated in _options(split_words(text.replace(_UNGUARDED_WORDS, ""))):
+    for option, values, negated in _options(split_words(text.replace(_WORDS[UNMARKED], ""))):
         value, key = values[0] if values else "", _OPTIONS.get(option, "")
         if option in ("-j", "-g"):  # the options of the target follow
             return tuple(conditions), JUMP if option == "-j" else GOTO, value, comment
@@ -366,8 +374,8 @@ def to_words(rule: Rule) -> list[str]:
 
 
 def _words(each: Condition) -> tuple[str, ...]:
-    if each == UNGUARDED:
-        return tuple(_UNGUARDED_WORDS.split())
+    if each in _WORDS:
+        return tuple(_WORDS[each].split())
     return _SPELLINGS[each.key][0], *each.values
 
 
@@ -377,8 +385,8 @@ def to_nft(rule: Rule) -> list[nft.Command]:
 
 
 def _statement(each: Condition) -> nft.Command:
-    if each == UNGUARDED:
-        return _UNGUARDED_NFT
+    if each in _STATEMENTS:
+        return _STATEMENTS[each]
     (value,) = each.values
     if each.key != DESTINATION:
         return meta(each.key, value, "!=" if each.negated else "==")

@@ -200,7 +200,7 @@ class Firewall:
                 untracked=self.rules.untracked,
                 isolated_bridges=self.rules.isolated_bridges,
             )
-            if self._installed is None:
+            if self._installed is None or self._installed.has_docker != rules.has_docker:
                 await self._reconcile()
             elif self._installed != self.rules:
                 await self._update(self._installed)
@@ -312,7 +312,7 @@ class Firewall:
         """Open third-party chains for the bridge; return the reasons why some stay closed."""
         rules = self.rules
         overlay = Overlay(
-            rules.bridge, rules.networks, rules.with_ipv6, uplinks(), rules.docker_driver
+            rules.bridge, rules.networks, rules.with_ipv6, uplinks(), rules.has_docker
         )
         found = await third_party.open_chains(overlay, self._backend)
         self.denies = found.denies

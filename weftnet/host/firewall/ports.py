@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import Final
 
 import msgspec
 
 from weftnet.base.ip import Address, Family, Interface, Network
 from weftnet.options.common import DEFAULT_BRIDGE
-
-#: The bit in the packet mark of a new connection to a guarded port. Its neighbours are those of
-#: CNI's portmap (0x2000) and kube-proxy.
-GUARDED_MARK: Final = 0x1000
 
 
 class Port(msgspec.Struct, frozen=True):

@@ -57,7 +57,7 @@ from weftnet.host.firewall.gateway import Gateway
 from weftnet.host.firewall.network_sets import add_sets
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
-from weftnet.host.firewall.ports import GUARDED_MARK, Ports, Published, Reach
+from weftnet.host.firewall.ports import Ports, Published, Reach
 from weftnet.linux.interface_names import GATEWAY_BRIDGE, HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
@@ -93,7 +93,10 @@ _CONNTRACK: Final = -200
 #: Just before the tables "filter" and "raw"; the latter comes before connection tracking.
 _FILTER: Final = -1
 _RAW: Final = -301
-_GUARD: Final = {"mangle": {"key": PACKET_MARK, "value": {"|": [PACKET_MARK, GUARDED_MARK]}}}
+#: Just after the table "mangle", and after any filter of the operator.
+_AFTER_MANGLE, _AFTER_FILTERS = -149, 10_001
+#: The mark of a new connection to a guarded port. It has no bit of CNI's portmap or of kube-proxy.
+_GUARDED_MARK: Final = 0x1000
 
 
 class Exposed(msgspec.Struct, frozen=True):
@@ -115,6 +118,7 @@ class HostRules:
     - ``expect_npc``: true if a network policy controller decides about packets to containers.
     - ``docker_bridge``: name of Docker's bridge, "" for none.
     - ``docker_driver``: whether the node is a network driver for Docker.
+    - ``has_docker``: whether that driver has found Docker, and so may publish guarded ports.
     - ``has_prefix``: true if the network has an IPv6 prefix.
     - ``ranges``: the address range of the network, and its IPv6 prefix.
     - ``strict``: the families in which a third-party chain that drops packets was opened for the
@@ -148,6 +152,7 @@ class HostRules:
     expect_npc: bool = False
     docker_bridge: str = ""
     docker_driver: bool = False
+    has_docker: bool = False
     has_prefix: bool = False
     ranges: tuple[Network, ...] = ()
     strict: frozenset[Family] = frozenset()
@@ -314,6 +319,9 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         yield "loopback", "prerouting", "filter", _RAW, _loopback(rules, family)
     if hidden := [each.host_ip for each in published if each.reach is Reach.FROM_HOST]:
         yield "proxied", "prerouting", "filter", _RAW, _proxied(hidden)
+    if guarded := [each.address for each in published if each.is_guarded]:
+        yield "guard", "forward", "filter", _AFTER_MANGLE, _remark(guarded, 0, _GUARDED_MARK)
+        yield "unguard", "forward", "filter", _AFTER_FILTERS, _remark(guarded, _GUARDED_MARK, 0)
     if rules.revoked_flows:
         # before NAT, since the reset of a bridged packet goes back without being translated
         for name, hook in (("revoked", "prerouting"), ("revoked-local", "output")):
@@ -377,7 +385,6 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
             [
                 dport(each.protocol, first if each.count == 1 else {"range": [first, last]}),
                 *(any_address if host_ip is None else [daddr(host_ip)]),
-                *([_GUARD] if each.is_guarded and hook == "prerouting" else []),
                 {"dnat": target},
             ],
         )
@@ -390,6 +397,18 @@ def _proxied(addresses: Iterable[Address | None]) -> _Rules:
     """
     for address in dict.fromkeys(filter(None, addresses)):
         yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
+
+
+def _remark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
+    """Yield the rules that change one mark of new connections to the ports of these containers.
+
+    A translated connection with any mark misses the node's accept rules in the operator's chains.
+    So a mark that the operator has set serves as well, and stays as it is.
+    """
+    yield "replies", [ESTABLISHED, RETURN]
+    for address in dict.fromkeys(addresses):
+        change = [match(PACKET_MARK, old), {"mangle": {"key": PACKET_MARK, "value": new}}]
+        yield f"ports of {address}", [daddr(address), DNATED, *change]
 
 
 def _to_published(rules: HostRules, family: Family) -> _Rules:
