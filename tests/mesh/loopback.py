@@ -19,13 +19,13 @@ HOST = "127.0.7.{}"
 NODES_MAX = 5
 
 
-def free_port() -> int:
-    """Free on every node's address, and none that the kernel gives to those who dial."""
+def free_port(host: str = HOST) -> int:
+    """Return a port that is free on every node's address, and that no dialling socket gets."""
     for port in random.sample(range(20_000, 30_000), 100):
         with ExitStack() as stack, suppress(OSError):
             for number in range(1, NODES_MAX + 1):
                 probe = stack.enter_context(socket.socket())
-                probe.bind((HOST.format(number), port))
+                probe.bind((host.format(number), port))
             return port
     raise AssertionError("no port is free")
 

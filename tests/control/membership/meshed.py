@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -13,6 +12,7 @@ import httpx
 
 from tests.control.processes import Running
 from tests.http_clients import unix_transport
+from tests.mesh import loopback
 from tests.waiting import until_sync
 
 #: Every test process has its own hosts, so that several may run at once.
@@ -25,11 +25,8 @@ def host(number: int) -> str:
 
 
 def free_port() -> int:
-    """Return a TCP port that is probably free on the members' addresses."""
-    with socket.socket() as probe:
-        probe.bind((host(1), 0))
-        port: int = probe.getsockname()[1]
-        return port
+    """Return a TCP port that is free on the members' addresses."""
+    return loopback.free_port(f"{_NET}.{{}}")
 
 
 def _shown(number: int) -> str:

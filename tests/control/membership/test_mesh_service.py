@@ -15,6 +15,7 @@ from pathlib import Path
 import anyio
 import pytest
 
+from tests.mesh.loopback import free_port
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
@@ -57,12 +58,6 @@ pytestmark = pytest.mark.anyio
 
 HOST = "127.0.8.{}"
 OFFER = "aes-256-gcm secretbox"
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind((HOST.format(1), 0))
-        return int(probe.getsockname()[1])
 
 
 class Router(LinkServer):
@@ -164,7 +159,7 @@ class Mesh:
     """Members by number, of one deployment."""
 
     def __init__(self, directory: Path, password: bytes | None) -> None:
-        self.port = _free_port()
+        self.port = free_port(HOST)
         self._directory = directory
         self._password = password
         self._stack = AsyncExitStack()
@@ -428,7 +423,7 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
         await anyio.getaddrinfo("no.such.host.invalid", None)
     if failure.value.errno == socket.EAI_AGAIN:
         pytest.skip("needs a DNS resolver that responds")
-    member = Member(1, _free_port(), tmp_path, None, "", peers=("no.such.host.invalid",))
+    member = Member(1, free_port(HOST), tmp_path, None, "", peers=("no.such.host.invalid",))
     with pytest.raises(ConfigError, match=r'peer "no.such.host.invalid"'):
         await member.service.run()
     member.store.set_peers(["no.such.host.invalid", HOST.format(2)])
