@@ -42,12 +42,18 @@ async def has_no_second_address(docker: Docker, lan: Host, container: Box) -> No
     assert not exchange(lan, container, (address, 90), kind=UDP)
 
 
+async def start_on(host: Host, *options: str) -> Docker:
+    """Start dockerd with these options, and a node."""
+    (docker,) = await start_dockers(host, options=options)
+    await host.start_weft(peers=[], attach=False)
+    await until_network(docker)
+    return docker
+
+
 async def test_beside_other_programs() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts
-        (docker,) = await start_dockers(host)
-        await host.start_weft(peers=[], attach=False)
-        await until_network(docker)
+        docker = await start_on(host)
         await _a_subnet_is_taken(docker)
         await _a_vpn_sidecar(docker, lan)
         await _a_kill_switch(docker)
@@ -159,9 +165,7 @@ async def _a_vpn_of_the_host(docker: Docker, lan: Host) -> None:
 async def test_without_dockers_proxy_a_port_has_one_address_too() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts
-        (docker,) = await start_dockers(host, options=["--userland-proxy=false"])
-        await host.start_weft(peers=[], attach=False)
-        await until_network(docker)
+        docker = await start_on(host, "--userland-proxy=false")
         await docker(*OURS, "front")
         web = await run(docker, "web", "--net=front", "-p=8090:90", "-p=8090:90/udp")
         await has_no_second_address(docker, lan, web)
@@ -179,9 +183,7 @@ async def test_dockers_default_address_for_ports_applies() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts
         usage = (await host.run("dockerd", "--help", env={"PATH": search_path()})).stdout
-        (docker,) = await start_dockers(host, options=local if option in usage else [])
-        await host.start_weft(peers=[], attach=False)
-        await until_network(docker)
+        docker = await start_on(host, *(local if option in usage else []))
         await docker(*OURS, "front")
         await docker("network", "create", "local")
         is_open = {}
@@ -195,9 +197,7 @@ async def test_dockers_default_address_for_ports_applies() -> None:
 async def test_without_dockers_rules_the_hosts_own_guard_the_ports() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts
-        (docker,) = await start_dockers(host, options=["--iptables=false"])
-        await host.start_weft(peers=[], attach=False)
-        await until_network(docker)
+        docker = await start_on(host, "--iptables=false")
         await docker(*OURS, "front")
         await host.run("iptables", "-A", "INPUT", "-p", "tcp", "--dport=8091", "-j", "DROP")
         web = await run(docker, "web", "--net=front", "-p=8090:90", "-p=8091:90")

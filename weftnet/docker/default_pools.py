@@ -16,18 +16,13 @@ from ipaddress import IPv6Network, ip_network
 from itertools import filterfalse
 from typing import Final
 
-import anyio
-
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, Network
 from weftnet.base.resolv_conf import parse_resolver
 from weftnet.base.threads import run_in_thread
 from weftnet.docker.engine import DefaultPool, Engine, Info, api_deadline
-from weftnet.docker.specs import gateway_bridge_spec
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import is_part_of_default_route
-from weftnet.linux.devices import is_missing
-from weftnet.linux.interface_names import GATEWAY_BRIDGE
 from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 
@@ -51,7 +46,6 @@ class DefaultPools:
         self._reserved = reserved
         #: Docker's last choices, which were taken until the node replaced their networks.
         self._recent: deque[Network] = deque(maxlen=_RECENT_MAX)
-        self._providing = anyio.Lock()
 
     async def chosen(self, subnets: Iterable[Network]) -> set[Network]:
         """Return those of a new network's subnets that Docker may have chosen. Raises WeftError."""
@@ -75,27 +69,14 @@ class DefaultPools:
         with api_deadline():
             return (await self._engine.info()).major < _REWRITTEN_IN
 
-    async def provide_gateway_bridge(self) -> None:
-        """Create ``docker_gwbridge`` if it is missing. Raises WeftError.
-
-        Docker itself would ignore its ``default-network-opts``, which may bind published ports to
-        127.0.0.1. And the user cannot give this bridge a subnet if Docker finds none.
-        """
-        async with self._providing:
-            if is_missing(GATEWAY_BRIDGE):
-                with api_deadline():
-                    if await self._engine.network(GATEWAY_BRIDGE) is None:
-                        spec = gateway_bridge_spec(await self._free_beside_vpn())
-                        await self._engine.create_network(spec)
-
-    async def _free_beside_vpn(self) -> Network | None:
-        """Return the subnet that Docker would choose, if a VPN's wide routes cover all pools."""
+    async def free_beside_vpn(self) -> Network | None:
+        """Return the first free subnet if a VPN's wide routes cover all pools; otherwise None."""
         reserved = await run_in_thread(lambda: [*self._reserved()])
         wide = [*filter(is_part_of_default_route, reserved)]
         pools = pools_of(await self._engine.info())
         if not all(any(map(base.overlaps, wide)) for base, _ in _ipv4_bases(pools)):
             return None
-        return first_free(pools, {*await self._engine.subnets(), *reserved}.difference(wide))
+        return _first_free(pools, {*await self._engine.subnets(), *reserved}.difference(wide))
 
 
 def pools_of(info: Info) -> list[DefaultPool]:
@@ -121,7 +102,7 @@ def is_first_free(
     return True
 
 
-def first_free(pools: Iterable[DefaultPool], taken: Collection[Network]) -> Network | None:
+def _first_free(pools: Iterable[DefaultPool], taken: Collection[Network]) -> Network | None:
     """Return the first IPv4 subnet of the pools that is not taken."""
     subnets = (each for base, size in _ipv4_bases(pools) for each in base.subnets(new_prefix=size))
     return next((each for each in subnets if not any(map(each.overlaps, taken))), None)

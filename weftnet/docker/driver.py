@@ -92,7 +92,7 @@ class DockerDriver:
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
         self._listen_failure: NodeWarning | None = None
-        if self._has_docker():  # before the host's first rules too
+        if self._has_docker():  # or the host's first rules would open the ports for a moment
             host.expect_dockers_ports()
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:
@@ -101,7 +101,7 @@ class DockerDriver:
             task_status.started()
             task_status = anyio.TASK_STATUS_IGNORED
             await self._wait_for_docker()
-        self._host.expect_dockers_ports()
+        self._host.expect_dockers_ports()  # Docker may have appeared since the node's start
         with contextlib.ExitStack() as held:
             while (sockets := self._try_sockets(held)) is None:
                 task_status.started()

@@ -276,7 +276,7 @@ class Endpoints:
                 setup = Setup(placed=setup.placed)
         if "Gateway" not in reply and not settings.internal and self._sandboxes.is_connected:
             with logged("cannot create Docker's gateway bridge"):
-                await self._networks.default_pools.provide_gateway_bridge()
+                await self._networks.gateway_bridge.provide()
         try:
             self._table.configure(endpoint, setup)
             if endpoint.has_setup:

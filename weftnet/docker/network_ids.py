@@ -25,6 +25,7 @@ from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.default_pools import DefaultPools
 from weftnet.docker.engine import Engine, NetworkInfo, NetworkSpec, api_deadline
+from weftnet.docker.gateway_bridge import GatewayBridge
 from weftnet.docker.messages import DRIVERS, WAIT_S, NetworkRequest, Reply, parsed
 from weftnet.docker.settings import (
     DOCKERS_SPACE,
@@ -83,6 +84,7 @@ class Networks:
         self._adopts = adopts
         self._take_subnets = take_subnets
         self.default_pools = DefaultPools(engine, reserved)
+        self.gateway_bridge = GatewayBridge(engine, self.default_pools)
         if state.is_new:
             state.set_or_defer(_UNLISTED, "1")
         self._is_unlisted = state.setting(_UNLISTED) is not None

@@ -1,4 +1,4 @@
-"""Networks as they should be in Docker: "weave", its gateway bridge, and replacements.
+"""Networks as they should be in Docker: "weave", and replacements of those with a defect.
 
 Source of truth: docs/protocol/docker.md#networks.
 """
@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from weftnet.base import ip
 from weftnet.base.ip import Family
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -19,7 +18,6 @@ from weftnet.docker.messages import DRIVERS
 from weftnet.docker.settings import MULTICAST, Network
 from weftnet.docker.subnets import contains_clients, is_custom, is_placeholder, is_served
 from weftnet.ipam.service import IpamService
-from weftnet.linux.interface_names import GATEWAY_BRIDGE
 
 _COMPOSE_PROJECT: Final = "com.docker.compose.project"
 
@@ -35,18 +33,6 @@ def default_spec(addresses: IpamService, *, needs_ipv4: bool) -> NetworkSpec:
         options={MULTICAST: "true"},
         ipv4=numbers in subnets,
         ipv6=Family.IPV6 in plan.families,
-    )
-
-
-def gateway_bridge_spec(subnet: ip.Network | None) -> NetworkSpec:
-    """Return ``docker_gwbridge`` with Docker's options. Ref: moby, libnetwork, createGWNetwork."""
-    options = {"name": GATEWAY_BRIDGE, "enable_icc": "false", "enable_ip_masquerade": "true"}
-    options["gateway_mode_ipv4"] = "nat"  # whatever the daemon's default is; ports depend on it
-    return NetworkSpec(
-        GATEWAY_BRIDGE,
-        "bridge",
-        Ipam("default", [Subnet(str(subnet))] if subnet else []),
-        options={f"com.docker.network.bridge.{key}": value for key, value in options.items()},
     )
 
 

@@ -218,7 +218,8 @@ class _Planner:
                 return
             wanted = {"within": (*wanted["in"], *wanted["out"])}
         elif self._guards_dockers_ports(calls):
-            if not (chain.is_iptables and self._table.is_of_nft):  # iptables could not read it
+            # nft's match of DNAT would make a table of iptables unreadable for Docker
+            if not (chain.is_iptables and self._table.is_of_nft):
                 wanted["untranslated"] = (*wanted["out"], UNTRANSLATED)
             wanted["out"] += (UNMARKED,)
         new = tuple(Rule(each, verdict, comment=self._comment(key)) for key, each in wanted.items())

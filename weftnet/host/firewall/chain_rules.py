@@ -90,12 +90,14 @@ def condition(key: str, value: str, *, negated: bool = False) -> Condition:
     return Condition(key, (value,), negated)
 
 
-#: The packet has no mark; its connection has no DNAT. A guarded port meets neither condition.
+#: The conditions of the node's accept rules on a host with Docker. A new connection to a guarded
+#: port has a mark and DNAT, so it meets neither.
 UNMARKED: Final = Condition(values=("unmarked",))
 UNTRANSLATED: Final = condition(STATE, "dnat", negated=True)
-#: These as iptables and nft write them. Some versions of nft list the second in another form.
+#: The two conditions as iptables and nft write them.
 _WORDS: Final = {UNMARKED: "-m mark --mark 0x0 ", UNTRANSLATED: "-m conntrack ! --ctstate DNAT "}
 _STATEMENTS: Final = {UNMARKED: match(PACKET_MARK, 0), UNTRANSLATED: NOT_DNATED}
+#: The form in which nft may list UNTRANSLATED: ``ct status ! dnat``.
 _NO_DNAT_FLAG: Final = match({"ct": {"key": "status"}}, "dnat", "!")
 
 

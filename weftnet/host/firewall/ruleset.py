@@ -391,7 +391,7 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
 
 
 def _proxied(addresses: Iterable[Address | None]) -> _Rules:
-    """Yield the rules that leave the addresses of a runtime's proxy to the host.
+    """Yield the rules that let only the host reach the addresses to which a proxy connects.
 
     Docker before 28 lets neighbours route to them, past any rule for the address that it shows.
     """
