@@ -212,6 +212,12 @@ async def test_a_moved_address_is_found_by_the_second_request(
     first.ip(f"addr del {address} dev ethwe")
     second.ip(f"addr add {change}")
     send_frame(second, announcement(mac_of(second), ip_address(ip)))
+
+    async def is_updated() -> bool:
+        return str(mac_of(second)) in (await client.run("ip", "neigh", "show", ip)).stdout
+
+    # An echo request that leaves before the announcement arrives goes to the old MAC address.
+    await until(is_updated, "the announcement reaches the client")
     async with network.watching(second):
         assert await reaches(client, ip)
     client.ip(f"neigh del {ip} dev ethwe")
