@@ -222,6 +222,8 @@ async def test_a_moved_address_is_found_by_the_second_request(
         assert await reaches(client, ip)
     client.ip(f"neigh del {ip} dev ethwe")
     assert await reaches(client, ip)
+    second.ip(f"addr del {address} dev ethwe")
+    client.ip(f"neigh del {ip} dev ethwe")
 
 
 async def test_a_mac_that_moves_is_followed(network: Network) -> None:
