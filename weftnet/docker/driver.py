@@ -92,7 +92,9 @@ class DockerDriver:
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
         self._listen_failure: NodeWarning | None = None
-        if self._has_docker():  # or the host's first rules would open the ports for a moment
+        # The host's first accept rules must already exclude Docker's published ports. Otherwise
+        # these ports would bypass the operator's rules until the driver runs.
+        if self._has_docker():
             host.expect_dockers_ports()
 
     async def run(self, *, task_status: TaskStatus[None]) -> None:

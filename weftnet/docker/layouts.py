@@ -75,7 +75,7 @@ class Veth(msgspec.Struct, frozen=True):
 
     def leads_over(self, dockers: Iterable[DockersRoute]) -> bool:
         """Return whether its default routes replace these."""
-        return all(each.is_spare for each in dockers) if self.leads is None else self.leads
+        return all(each.is_gwbridge for each in dockers) if self.leads is None else self.leads
 
 
 class Layout(msgspec.Struct, frozen=True):
@@ -101,12 +101,12 @@ class UpLink(msgspec.Struct, frozen=True):
 class DockersRoute(msgspec.Struct, frozen=True):
     """A default route of Docker, in the main table or displaced, and its interface's addresses.
 
-    ``is_spare``: it is that of ``docker_gwbridge``, so no other network has a gateway.
+    ``is_gwbridge``: the route leads to ``docker_gwbridge``, so no other network has a gateway.
     """
 
     route: TableRoute
     sources: tuple[Address, ...]
-    is_spare: bool
+    is_gwbridge: bool
 
 
 def overlap(ours: Iterable[Interface], others: tuple[Interface, ...]) -> bool:
@@ -250,7 +250,7 @@ def _displaced(family: Family, dockers: DockersRoute | None) -> Iterator[Entry]:
     if dockers is None:
         return
     yield replace(dockers.route, table=DEFAULT_TABLE)
-    if not dockers.is_spare:
+    if not dockers.is_gwbridge:
         yield _neighbours_first(family)
     for source in dockers.sources:
         yield Rule(family, _PRIORITY + 2, DEFAULT_TABLE, source)

@@ -36,7 +36,7 @@ from weftnet.linux.settings.interfaces import enable_ipv6, guard_container_end, 
 
 #: Docker numbers its interfaces without a look at the namespace, so these need another prefix.
 _NAMES: Final = "ethwex%d"
-_SPARE_LOCALNET: Final = sysctl.NET / "ipv4" / "conf" / GATEWAY_BRIDGE / "route_localnet"
+_GWBRIDGE_LOCALNET: Final = sysctl.NET / "ipv4" / "conf" / GATEWAY_BRIDGE / "route_localnet"
 #: Docker gives no metric, so its routes have the kernel's default.
 _DOCKERS_METRIC: Final = {Family.IPV4: 0, Family.IPV6: 1024}
 #: The kernel has no alternative names, or the interface has left.
@@ -117,11 +117,12 @@ def _with_proxy(inbound: Inbound, dockers: Iterable[DockersRoute]) -> Inbound:
     """Add the path of the clients that Docker serves itself, such as those of 127.0.0.1."""
     for each in dockers:
         for source in (one for one in each.sources if isinstance(one, IPv4Address)):
-            if not each.is_spare:  # others may use the address on a bridge of the user
+            if not each.is_gwbridge:  # on a user's bridge, other containers need this address
                 return inbound
             # Without its proxy, Docker sets route_localnet and translates these clients, which the
             # kernel does only once.
-            return replace(inbound, proxied=source, uses_bridge=sysctl.read(_SPARE_LOCALNET) != "0")
+            has_proxy = sysctl.read(_GWBRIDGE_LOCALNET) == "0"
+            return replace(inbound, proxied=source, uses_bridge=not has_proxy)
     return replace(inbound, uses_bridge=False)
 
 
@@ -177,7 +178,7 @@ def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> 
         return None
     if not route.index or (link := find_link_of(inside, route.index)) is None:
         return None
-    is_spare = False
+    is_gwbridge = False
     if link.kind == "veth":  # the gateway is on a bridge of the host
         outer = find_link_of(host, link.peer_index)
         if outer is None or outer.name.startswith(HOST_PREFIX):
@@ -185,10 +186,10 @@ def _read_dockers(host: RouteSocket, inside: RouteSocket, route: TableRoute) -> 
         bridge = find_link_of(host, outer.bridge) if outer.bridge else None
         if bridge is None or route.gateway not in _ips(host, bridge.index, family):
             return None
-        is_spare = bridge.name == GATEWAY_BRIDGE
+        is_gwbridge = bridge.name == GATEWAY_BRIDGE
     elif link.kind not in ("macvlan", "ipvlan"):
         return None
-    return DockersRoute(route, _ips(inside, link.index, family), is_spare)
+    return DockersRoute(route, _ips(inside, link.index, family), is_gwbridge)
 
 
 def _ips(netlink: RouteSocket, index: int, family: Family) -> tuple[Address, ...]:

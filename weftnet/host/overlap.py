@@ -166,7 +166,7 @@ async def check_subnet(subnet: Network, bridge: str, allowed: Sequence[Network])
             continue
         by = f" by {route.device}" if route.device else ""
         other = f"launch the node with --allow-overlap {route.network}"
-        if route.device == GATEWAY_BRIDGE:  # it outlasts its containers, and returns elsewhere
+        if route.device == GATEWAY_BRIDGE:  # the next one gets another subnet
             other = f"run 'docker network rm {GATEWAY_BRIDGE}' while no container uses that bridge"
         raise OverlapError(
             f"the subnet {subnet} overlaps this host's route to {route.network}{by}",

@@ -320,7 +320,10 @@ class HostService:
             self._rules.request()
 
     def expect_dockers_ports(self) -> None:
-        """Prepare third-party chains for guarded ports; applied soon, and before any such port."""
+        """Make the node's accept rules in third-party chains exclude Docker's published ports.
+
+        The change is applied soon, and always before such a port is translated.
+        """
         self._has_docker = True
         self._rules.request()
 

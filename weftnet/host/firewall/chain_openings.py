@@ -219,7 +219,7 @@ class _Planner:
             wanted = {"within": (*wanted["in"], *wanted["out"])}
         elif self._guards_dockers_ports(calls):
             # nft's match of DNAT would make a table of iptables unreadable for Docker
-            if not (chain.is_iptables and self._table.is_of_nft):
+            if not (chain.is_iptables and self._table.listed_by_nft):
                 wanted["untranslated"] = (*wanted["out"], UNTRANSLATED)
             wanted["out"] += (UNMARKED,)
         new = tuple(Rule(each, verdict, comment=self._comment(key)) for key, each in wanted.items())

@@ -129,12 +129,12 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
 class Table(msgspec.Struct):
     """The rules of a table by their chains, and the policies of those that have one.
 
-    ``is_of_nft`` is true if nft has listed the table, and so has to edit it too.
+    ``listed_by_nft`` is true if nft has listed the table, and so has to edit it too.
     """
 
     chains: dict[str, list[Rule]] = msgspec.field(default_factory=dict)
     policies: dict[str, str] = msgspec.field(default_factory=dict)
-    is_of_nft: bool = False
+    listed_by_nft: bool = False
 
     def __iter__(self) -> Iterator[Rule]:
         for rules in self.chains.values():
@@ -150,7 +150,7 @@ def nft_table(listing: nft.Listing, kernel: Iterable[KernelRule] | None = None) 
     nft omits expressions that it does not know or takes as implied, and iptables' comments.
     ``kernel`` are the same rules as the kernel has them, from which these are restored.
     """
-    table = Table(is_of_nft=True)
+    table = Table(listed_by_nft=True)
     listed = defaultdict[int, list[Rule]](list)
     for each in listing:
         if "chain" in each:

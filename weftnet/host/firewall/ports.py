@@ -39,8 +39,8 @@ class Reach(enum.Enum):
     ALL = enum.auto()
     #: The runtime serves the loopback addresses itself.
     EXCEPT_LOOPBACK = enum.auto()
-    #: Only those of a runtime's proxy. Their destination, ``host_ip``, is another address of the
-    #: container, and is closed to all but the host.
+    #: Only the connections of a runtime's proxy. Their destination, ``host_ip``, is another address
+    #: of the container, and is closed to all but the host.
     FROM_HOST = enum.auto()
 
 

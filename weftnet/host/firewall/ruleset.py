@@ -93,8 +93,10 @@ _CONNTRACK: Final = -200
 #: Just before the tables "filter" and "raw"; the latter comes before connection tracking.
 _FILTER: Final = -1
 _RAW: Final = -301
-#: Just after the table "mangle", and after any filter of the operator.
-_AFTER_MANGLE, _AFTER_FILTERS = -149, 10_001
+#: Just after the table "mangle", where the operator sets marks.
+_AFTER_MANGLE: Final = -149
+#: After any filter of the operator.
+_AFTER_FILTERS: Final = 10_001
 #: The mark of a new connection to a guarded port. It has no bit of CNI's portmap or of kube-proxy.
 _GUARDED_MARK: Final = 0x1000
 
@@ -320,8 +322,8 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     if hidden := [each.host_ip for each in published if each.reach is Reach.FROM_HOST]:
         yield "proxied", "prerouting", "filter", _RAW, _proxied(hidden)
     if guarded := [each.address for each in published if each.is_guarded]:
-        yield "guard", "forward", "filter", _AFTER_MANGLE, _remark(guarded, 0, _GUARDED_MARK)
-        yield "unguard", "forward", "filter", _AFTER_FILTERS, _remark(guarded, _GUARDED_MARK, 0)
+        yield "guard", "forward", "filter", _AFTER_MANGLE, _swap_mark(guarded, 0, _GUARDED_MARK)
+        yield "unguard", "forward", "filter", _AFTER_FILTERS, _swap_mark(guarded, _GUARDED_MARK, 0)
     if rules.revoked_flows:
         # before NAT, since the reset of a bridged packet goes back without being translated
         for name, hook in (("revoked", "prerouting"), ("revoked-local", "output")):
@@ -393,14 +395,15 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
 def _proxied(addresses: Iterable[Address | None]) -> _Rules:
     """Yield the rules that let only the host reach the addresses to which a proxy connects.
 
-    Docker before 28 lets neighbours route to them, past any rule for the address that it shows.
+    Docker before 28 lets neighbours route to these addresses. That would bypass the operator's
+    rules for the overlay address, which is the only one that ``docker inspect`` shows.
     """
     for address in dict.fromkeys(filter(None, addresses)):
         yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
 
 
-def _remark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
-    """Yield the rules that change one mark of new connections to the ports of these containers.
+def _swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
+    """Yield the rules that replace the mark ``old`` on new connections to these containers' ports.
 
     A translated connection with any mark misses the node's accept rules in the operator's chains.
     So a mark that the operator has set serves as well, and stays as it is.
