@@ -39,7 +39,7 @@ PATIENCE_S: Final = 120.0
 #: Hundreds of pods may wait for hours, so they check less often the longer they have waited.
 _PAUSE_SHARE: Final = 0.2
 _PAUSE_MAX_S: Final = 60.0
-_UNDO: Final = "correct the change or revert it with 'kubectl rollout undo'"
+_UNDO: Final = "correct the change, or revert it with 'helm rollback' or 'kubectl rollout undo'"
 
 _REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 #: API group and resource of the objects that network policy needs.
