@@ -54,9 +54,19 @@ _START: Final = "WEFT_PROCESS_START"
 #: The directory of pods' recorded DELs, inside the directory of the node's state.
 PODS_DIRECTORY: Final = "cni-pods"
 _FIRST_LIST_S: Final = 10.0
-#: The part of CNI_ARGS that only containerd and CRI-O send.
-_MARK: Final = "K8S_POD_UID="
 _BOOT_SETTING: Final = "boot"
+
+
+def _is_of_cri(request: Request) -> bool:
+    """Return whether a call is for a sandbox that a CRI runtime lists.
+
+    cri-dockerd passes no UID. Neither does podman 3, whose namespace is the container's name.
+    """
+    args = dict(
+        each.partition("=")[::2] for each in request.variables.get("CNI_ARGS", "").split(";")
+    )
+    is_namespaced = args.get("K8S_POD_NAMESPACE") not in (None, args.get("K8S_POD_NAME"))
+    return "K8S_POD_UID" in args or (is_namespaced and "K8S_POD_INFRA_CONTAINER_ID" in args)
 
 
 class Orphans:
@@ -104,7 +114,7 @@ class Orphans:
             with suppress(OSError):
                 self.end(request)  # the end of an earlier namespace must not undo this ADD
             self._watch_netns(request, netns_fd)
-        if _MARK in request.variables.get("CNI_ARGS", ""):
+        if _is_of_cri(request):
             try:
                 self.sandboxes.add(store_as_del(self._pods, request))
             except OSError as err:

@@ -6,6 +6,7 @@ import asyncio
 import copy
 import gzip
 import json
+import math
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -42,6 +43,14 @@ def listed(request: Request, meta: Object, items: list[Object]) -> Response:
     if len(body) < 32 << 10 or "gzip" not in request.headers.get("accept-encoding", ""):
         return Response(body)
     return Response(gzip.compress(body, 1), headers={"Content-Encoding": "gzip"})
+
+
+def too_large(request: Request, revision: int) -> Response | None:
+    """Refuse a list that is not to be older than a version which the server has not reached."""
+    if int(request.query_params.get("resourceVersion") or 0) <= revision:
+        return None
+    status = {"kind": "Status", "code": 504, "message": "Timeout: Too large resource version"}
+    return JSONResponse(status, 504)
 
 
 class Collection:
@@ -85,6 +94,11 @@ class Collection:
         self.oldest = self.revision
         self.generation += 1
 
+    def restore(self, objects: dict[str, Object], revision: int) -> None:
+        """Go back to an earlier state, as after a restore of etcd, and end the watches."""
+        self.objects, self.revision, self.changes, self.oldest = objects, revision, [], 0
+        self.generation += 1
+
     def _change(self, kind: str, key: str, shape: Object) -> None:
         shape["metadata"]["resourceVersion"] = str(self.revision + 1)
         before, self.objects = self.objects.get(key), self.objects | {key: shape}
@@ -110,8 +124,11 @@ class Collection:
         if query.get("watch") == "true":
             if code := self.refuses or 410 * (int(query["resourceVersion"]) < self.oldest):
                 return JSONResponse({"kind": "Status", "code": code, "message": "refused"}, code)
-            stream = self._stream(int(query["resourceVersion"]), self.generation, selects)
+            end = time.monotonic() + float(query.get("timeoutSeconds", math.inf))
+            stream = self._stream(int(query["resourceVersion"]), self.generation, selects, end)
             return StreamingResponse(stream, media_type="application/json")
+        if (refusal := too_large(request, self.revision)) is not None:
+            return refusal
         # read first, so that a watch repeats what another thread changes meanwhile
         offset, _, version = query.get("continue", f"0@{self.revision}").partition("@")
         first = int(offset)
@@ -124,10 +141,11 @@ class Collection:
         return listed(request, meta, found[first:last])
 
     async def _stream(
-        self, since: int, generation: int, selects: Callable[[Object], bool]
+        self, since: int, generation: int, selects: Callable[[Object], bool], end: float
     ) -> AsyncIterator[bytes]:
-        marked_at = time.monotonic()
-        while generation == self.generation:
+        """Yield the events, with a bookmark before the ``end``, once ``since`` is reached."""
+        marked_at = now = time.monotonic()
+        while generation == self.generation and now < end:
             at = len(self.changes)
             while at and self.changes[at - 1][0] > since:
                 at -= 1
@@ -137,7 +155,8 @@ class Collection:
                     yield json.dumps({"type": kind, "object": shape}).encode() + b"\n"
                 elif before is not None and selects(before):
                     yield json.dumps({"type": "DELETED", "object": shape}).encode() + b"\n"
-            if (now := time.monotonic()) - marked_at > self.bookmarks_s:
+            is_due = (now := time.monotonic()) - marked_at > self.bookmarks_s or now >= end
+            if is_due and since <= self.revision:
                 marked_at = now
                 mark = {"metadata": {"resourceVersion": str(since)}}
                 yield json.dumps({"type": "BOOKMARK", "object": mark}).encode() + b"\n"

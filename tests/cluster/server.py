@@ -10,12 +10,13 @@ import asyncio
 import copy
 import datetime as dt
 import json
+import math
 import re
 import socket
 import threading
 import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from ipaddress import ip_address
 from pathlib import Path
 from types import TracebackType
@@ -30,7 +31,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
-from tests.cluster.collection import Collection, listed
+from tests.cluster.collection import Collection, listed, too_large
 from tests.cluster.leases import serve_lease
 from tests.waiting import until_sync
 from weftnet.base.ip import Family
@@ -129,6 +130,8 @@ class ApiServer:
         #: Respond to everything with this status, or not at all.
         self.refuses = 0
         self.is_silent = False
+        #: The time that each request takes.
+        self.delay_s = 0.0
         self.bookmarks_s = 0.5
         self._generation = 0
         self._write_account(intermediate)
@@ -277,6 +280,21 @@ class ApiServer:
             self.oldest = 0
         self.abort_watches()
 
+    def back_up(self) -> Callable[[], None]:
+        """Take a snapshot of etcd; return the function that restores it, with its revisions."""
+        with self._lock:
+            nodes, config_map = copy.deepcopy((self.nodes, self.map))
+            revision = self.revision
+        saved = [(each, dict(each.objects), each.revision) for each in self.collections.values()]
+
+        def restore() -> None:
+            for each, objects, version in saved:
+                each.restore(dict(objects), version)
+            self.map = copy.deepcopy(config_map)
+            self.restore(nodes, revision)
+
+        return restore
+
     def annotations(self) -> dict[str, str]:
         """Return the ConfigMap's."""
         with self._lock:
@@ -296,6 +314,8 @@ class ApiServer:
         self.ports.add(request.client.port if request.client else 0)
         while self.is_silent:  # noqa: ASYNC110  it is another thread's
             await asyncio.sleep(_POLL_S)
+        if self.delay_s:
+            await asyncio.sleep(self.delay_s)
         if self.refuses:
             return _status(self.refuses, "injected failure")
         if request.headers.get("authorization") != f"Bearer {self.token}":
@@ -309,6 +329,8 @@ class ApiServer:
         self.queries.append(query)
         if query.get("watch") == "true":
             return self._watch(query)
+        if (refusal := too_large(request, self.revision)) is not None:
+            return refusal
         with self._lock:
             names = sorted(self.nodes)
             first, _, version = query.get("continue", "").partition("@")
@@ -327,13 +349,13 @@ class ApiServer:
         since = int(query["resourceVersion"])
         if since < self.oldest:
             return _status(410, "too old resource version")
-        return StreamingResponse(
-            self._stream(since, self._generation), media_type="application/json"
-        )
+        end = time.monotonic() + float(query.get("timeoutSeconds", math.inf))
+        stream = self._stream(since, self._generation, end)
+        return StreamingResponse(stream, media_type="application/json")
 
-    async def _stream(self, since: int, generation: int) -> AsyncIterator[bytes]:
-        last = asyncio.get_running_loop().time()
-        while generation == self._generation:
+    async def _stream(self, since: int, generation: int, end: float) -> AsyncIterator[bytes]:
+        last = now = time.monotonic()
+        while generation == self._generation and now < end:
             with self._lock:
                 found = [change for change in self._changes if change[0] > since]
                 if found and since < self.oldest:
@@ -342,8 +364,8 @@ class ApiServer:
             for revision, kind, node in found:
                 since = revision
                 yield _line(kind, node)
-            now = asyncio.get_running_loop().time()
-            if now - last > self.bookmarks_s:
+            now = time.monotonic()
+            if (now - last > self.bookmarks_s or now >= end) and since <= self.revision:
                 last = now
                 meta = {"resourceVersion": str(self.revision)}
                 yield _line("BOOKMARK", {"kind": "Node", "metadata": meta})

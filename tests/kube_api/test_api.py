@@ -118,7 +118,7 @@ async def test_a_token_that_expired(server: ApiServer) -> None:
     server.renew_token("second")
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
-        await until(lambda: "does not accept this pod's token" in copy.problem(), "refusal")
+        await until(lambda: "restart the DaemonSet weave-net" in copy.problem(), "refusal")
         (server.account / "token").write_text("second")
         await until(lambda: copy.own is not None and not copy.problem(), "the file is read again")
         tasks.cancel_scope.cancel()
@@ -134,6 +134,8 @@ async def test_a_server_restored_from_a_backup(server: ApiServer) -> None:
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(copy.run)
         await until(lambda: len(copy.nodes) == 8, "all nodes")
+        server.add_node("n9")
+        await until(lambda: "n9" in copy.nodes, "a watch")
         server.restore(backup, revision)
         await until(lambda: list(copy.nodes) == ["n1"], "the earlier state")
         tasks.cancel_scope.cancel()
@@ -241,7 +243,7 @@ async def test_an_ended_idle_connection_is_replaced_and_only_a_get_is_sent_twice
 
 
 @pytest.mark.fake_clock
-async def test_an_outage_leaves_the_access_intact_but_lost_rights_do_not(server: ApiServer) -> None:
+async def test_a_listed_node_stays_known_through_outages_and_refusals(server: ApiServer) -> None:
     server.add_node("n1")
     copy = node_cache(server)
     assert "has not arrived" in copy.access_problem()
@@ -255,9 +257,10 @@ async def test_an_outage_leaves_the_access_intact_but_lost_rights_do_not(server:
         await until(lambda: "(500)" in copy.problem(), "an outage")
         assert not copy.access_problem()
         server.refuses = 403
-        await until(lambda: "(403)" in copy.access_problem(), "a refusal")
+        await until(lambda: "(403)" in copy.problem(), "a refusal")
+        assert not copy.access_problem()
         server.refuses = 0
-        await until(lambda: not copy.access_problem(), "the rights are back")
+        await until(lambda: not copy.problem(), "the rights are back")
         tasks.cancel_scope.cancel()
 
 

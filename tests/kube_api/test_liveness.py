@@ -17,7 +17,7 @@ from weftnet.kube_api import api as client
 from weftnet.kube_api import backoff
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.store import Source, Store
-from weftnet.kube_api.watching import reflect
+from weftnet.kube_api.watching import list_once, reflect
 
 pytestmark = pytest.mark.anyio
 
@@ -91,9 +91,45 @@ async def test_a_watch_without_bookmarks_is_replaced(
         server.is_silent = False
         await until(lambda: not nodes.problem, "it is replaced")
         assert nodes.past_problem[0] >= 1
-    assert "watch" in server.queries[2]
+    assert server.queries[2]["resourceVersionMatch"] == "NotOlderThan"
     assert len(server.ports) == 2
     assert [each.message for each in caplog.records][:1] == ["API watch failed"]
+
+
+@pytest.mark.parametrize("sign", ["watch ends", "watch fails", "single list"])
+async def test_one_sign_of_a_restore_replaces_all_watches(server: ApiServer, sign: str) -> None:
+    policies, spaces = server.collections[POLICIES], server.collections[NAMESPACES]
+    async with watching(server, Source(POLICIES), Source(NAMESPACES)) as (api, stores):
+        saved = [(each, each.objects, each.revision) for each in (policies, spaces)]
+        for each in (policies, spaces):
+            each.put({"metadata": {"name": "lost"}})
+        await until(lambda: all("lost" in each.items for each in stores), "the changes")
+        for each, objects, revision in saved:  # a load balancer keeps the watches open
+            each.objects, each.revision, each.changes = objects, revision, []
+        if sign == "single list":
+            within = POLICIES.replace("/networkp", "/namespaces/x/networkp")
+            await list_once(api, Source(within), bytes, 10)
+        else:
+            policies.refuses = 500 * (sign == "watch fails")
+            policies.generation += 1
+        await until(lambda: all("lost" not in each.items for each in stores), "both are listed")
+
+
+async def test_a_restored_server_that_has_passed_its_old_version_is_noticed(
+    server: ApiServer,
+) -> None:
+    policies = server.collections[POLICIES]
+    async with watching(server, Source(POLICIES)) as (_, (store,)):
+        restore = server.back_up()
+        policies.put({"metadata": {"name": "lost"}})
+        await until(lambda: "lost" in store.items, "the change")
+        server.refuses = 503
+        restore()
+        await until(lambda: "503" in store.problem, "the outage")
+        for name in ("first", "second"):
+            policies.put({"metadata": {"name": name}})
+        server.refuses = 0
+        await until(lambda: set(store.items) == {"first", "second"}, "the new history")
 
 
 @pytest.mark.slow

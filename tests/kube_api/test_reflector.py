@@ -11,7 +11,7 @@ import pytest
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.nodes import Candidates, ClusterNode, contacts_of, peers_of, read_node
 from weftnet.kube_api.reflector import PAGE_ITEMS, ListParser, Reflector
-from weftnet.kube_api.store import NODES, Source, Store, pods
+from weftnet.kube_api.store import NODES, Source, Store, pods, pods_on
 
 
 def node(name: str, version: int = 1, address: str = "192.0.2.1") -> dict[str, object]:
@@ -114,8 +114,12 @@ def test_changes(watched: Copy) -> None:
     assert not watched.line(change("BOOKMARK", bookmark), 0)
     watched.ended(1)
     assert watched.wait_s(1) == 0
-    assert watched.next_request().query["resourceVersion"] == "20"
+    assert watched.next_request().query == {"limit": "1"}
+    assert not watched.page(page(25, "x", token="next")), "it only checks the version"
+    request = watched.next_request()
+    assert (request.watch, request.query) == (True, {"resourceVersion": "20"})
     assert set(watched.items) == {"a", "c"}
+    assert not watched.has_gone_back
 
 
 def test_a_version_that_is_too_old_costs_one_list(watched: Copy) -> None:
@@ -138,14 +142,76 @@ def test_all_pods_are_always_listed_in_pages() -> None:
     assert copy.next_request().query == {"limit": str(PAGE_ITEMS)}
 
 
+BOOKMARK = change("BOOKMARK", {"metadata": {"resourceVersion": "10"}})
+FROM_CACHE = {"resourceVersion": "10", "resourceVersionMatch": "NotOlderThan"}
+
+
 def test_a_quiet_collection_without_bookmarks_is_no_failure(watched: Copy) -> None:
-    watches = 0
-    while watched.next_request().watch:
+    watched.fell_silent("silent")
+    assert (watched.problem, watched.wait_s(0)) == ("", 0)
+    assert watched.next_request().query == {"limit": "1"}
+
+
+def test_a_watch_whose_bookmarks_stop_has_failed(watched: Copy) -> None:
+    watched.line(BOOKMARK, 0)
+    watched.fell_silent("silent")
+    assert (watched.problem, watched.next_request().query) == ("silent", FROM_CACHE)
+
+
+@pytest.mark.parametrize(
+    ("source", "query"),
+    [
+        (pods(), {}),
+        (pods_on("n1"), FROM_CACHE),
+        (Source("/maps", "metadata.name=keys"), {"fieldSelector": "metadata.name=keys"}),
+    ],
+)
+def test_the_version_check_makes_the_server_search_nothing(source: Source, query: dict) -> None:
+    copy = Copy(source)
+    copy.page(page(10, "a"))
+    copy.watching(0)
+    copy.ended(5)
+    assert copy.next_request().query == {"limit": "1", **query}
+
+
+def test_a_load_balancer_that_closes_idle_watches_costs_nothing(watched: Copy) -> None:
+    for _ in range(3):
+        watched.ended(35, "incomplete chunked read")
+        request = watched.next_request()
+        assert (request.watch, request.query["timeoutSeconds"]) == (True, "33")
         watched.watching(0)
-        watched.fell_silent("silent")
-        assert (watched.problem, watched.wait_s(0)) == ("", 0)
-        watches += 1
-    assert watches == 5, "then a list, since the server may have been restored from a backup"
+        watched.line(BOOKMARK, 31)
+        watched.ended(33)
+        assert watched.next_request().query == {"resourceVersion": "10"}
+        assert (watched.problem, watched.wait_s(33)) == ("", 0)
+        watched.watching(0)
+
+
+@pytest.mark.parametrize("error", ["", "reset"])
+def test_a_resumed_watch_that_stays_silent_is_checked(watched: Copy, error: str) -> None:
+    watched.ended(35, "incomplete chunked read")
+    watched.watching(0)
+    watched.ended(33, error)
+    assert watched.next_request().query == {"limit": "1"}
+
+
+def test_an_idle_watch_is_not_resumed_after_an_outage(watched: Copy) -> None:
+    watched.has_missed_outage = True
+    watched.ended(35, "incomplete chunked read")
+    assert watched.next_request().query == FROM_CACHE
+
+
+def test_a_cache_that_stays_behind_is_no_failure(watched: Copy) -> None:
+    watched.refresh()
+    assert watched.next_request().query == FROM_CACHE
+    watched.failed("Too large resource version", 504, 0)
+    assert (watched.problem, watched.wait_s(0)) == ("", 0)
+    assert watched.next_request().query == {"limit": str(PAGE_ITEMS)}
+    watched.failed("Gateway Timeout", 504, 0)
+    assert watched.problem == "Gateway Timeout"
+    watched.next_request()
+    watched.page(page(10, "a"))
+    assert not watched.has_gone_back
 
 
 @pytest.mark.parametrize(
@@ -176,16 +242,15 @@ def test_a_refresh_ends_a_pause_but_not_a_retry_after(watched: Copy) -> None:
         assert not watched.next_request().watch
 
 
-def test_lower_resource_version_forces_a_list(watched: Copy) -> None:
-    watched.line(change("MODIFIED", node("a", 3)), 0)
-    assert not watched.is_watching
-    assert not watched.next_request().watch
-
-
-def test_empty_watch_forces_a_list(watched: Copy) -> None:
+def test_a_server_that_has_gone_back_is_listed_as_at_the_start(watched: Copy) -> None:
     watched.ended(400)
-    assert not watched.next_request().watch
-    assert watched.wait_s(400) == 0
+    watched.next_request()
+    watched.page(page(9, "a"))
+    assert watched.has_gone_back
+    watched.reset()
+    assert watched.next_request().query == {"limit": str(PAGE_ITEMS)}
+    watched.page(page(9, "a"))
+    assert (set(watched.items), watched.has_gone_back) == ({"a"}, False)
 
 
 def test_watch_that_ends_at_once_backs_off(copy: Copy) -> None:
@@ -200,11 +265,11 @@ def test_watch_that_ends_at_once_backs_off(copy: Copy) -> None:
 
 
 @pytest.mark.parametrize("status", [0, 401, 403, 429, 500])
-def test_failures_of_the_server_keep_the_version(watched: Copy, status: int) -> None:
+def test_a_failure_is_followed_by_a_list_from_the_cache(watched: Copy, status: int) -> None:
     watched.failed("why", status, 0, 7.0)
     assert watched.problem == "why"
     assert watched.wait_s(0) >= 7
-    assert watched.next_request().query["resourceVersion"] == "10"
+    assert watched.next_request().query == FROM_CACHE
 
 
 @pytest.mark.parametrize(

@@ -261,6 +261,26 @@ def test_a_host_replaces_its_addresses_and_other_nodes_do_not() -> None:
     assert aliases.current() == {"10.32.0.8": "192.0.2.1"}
 
 
+@pytest.mark.parametrize("order", [("dead", "live"), ("live", "dead")])
+def test_a_node_with_the_address_of_a_dead_one_keeps_its_alias(order: tuple[str, str]) -> None:
+    shown, aliases = {"dead": ("10.32.0.1",), "live": ("10.32.0.2",)}, Aliases()
+    aliases.change_nodes({name: (("192.0.2.1",), shown[name]) for name in order})
+    assert aliases.current() == dict.fromkeys(("10.32.0.1", "10.32.0.2"), "192.0.2.1")
+    aliases.change_nodes({"dead": None})
+    assert aliases.current() == {"10.32.0.2": "192.0.2.1"}
+
+
+def test_an_alias_of_two_nodes_is_that_of_the_one_that_remains() -> None:
+    aliases, alias = Aliases(), ("10.32.0.1",)
+    aliases.change_nodes({"live": (("192.0.2.1",), alias), "dead": (("192.0.2.2",), alias)})
+    assert aliases.current() == {}
+    aliases.set_removed(frozenset({"dead"}))
+    assert aliases.current() == {"10.32.0.1": "192.0.2.1"}
+    aliases.change_nodes({"dead": None})
+    aliases.change_nodes({"live": (("192.0.2.1",), ())})  # it is about to repair its annotation
+    assert aliases.current() == {"10.32.0.1": "192.0.2.1"}
+
+
 def test_a_hosts_address_stands_for_its_nodes_of_the_same_family_if_there_is_one() -> None:
     hosts, aliases = ("10.32.0.9", "fd00::9"), Aliases()
     for node, wanted in (

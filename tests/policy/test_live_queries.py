@@ -13,6 +13,7 @@ from tests.policy.shop import CLOSED, cluster_of
 from weftnet.base.errors import ConfigError
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.nodes import ClusterNode
+from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.queries.live import Knowledge, LiveQueries
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Pod
@@ -52,6 +53,19 @@ async def test_nodes_are_known_and_services_are_listed_on_demand(tmp_path: Path)
         assert api.requests == [("GET", SERVICES)]
         with pytest.raises(ConfigError, match="there is no pod shop/done"):
             await queries.explain("shop/done")
+
+
+async def test_a_pod_that_the_api_does_not_show_gets_the_verdict_of_the_kernel(
+    tmp_path: Path,
+) -> None:
+    known = replace(KNOWN, unknown=[LocalPod("shop/static", ("10.32.0.8",))])
+    with ApiServer(tmp_path, listen()) as api:
+        queries = queries_of(api, known)
+        for target, port in (("shop/static", "80"), ("10.32.0.8", "")):
+            found = await queries.explain("shop/db", target, port)
+            assert found.result == "denied"
+            assert "the API server does not show it" in found.sides[1].reason
+        assert (await queries.explain("shop/static", "192.0.2.2", "80")).result == "allowed"
 
 
 async def test_what_the_node_cannot_know_is_said(tmp_path: Path) -> None:

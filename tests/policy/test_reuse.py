@@ -20,8 +20,9 @@ from weftnet.base.ip import Family, pack
 from weftnet.linux.packet_filter.conntrack import flow_addresses
 from weftnet.policy import stale_flows
 from weftnet.policy.knowledge.announcements import Kind, encode
+from weftnet.policy.knowledge.node_records import PodRanges
 from weftnet.policy.knowledge.pod_addresses import Attached
-from weftnet.policy.rules.addresses import range_of
+from weftnet.policy.rules.addresses import number_of, range_of
 
 pytestmark = pytest.mark.slow
 
@@ -124,6 +125,17 @@ async def test_a_new_pod_with_the_address_of_a_host_is_not_that_host() -> None:
             node.receive(encode([OTHER], kind=kind))
             await node.service.next_round()
             assert (OTHER.addresses[0] in node.service.rounds.rules.aliases) is (kind is Kind.STATE)
+
+
+@in_netns
+async def test_a_node_that_returns_takes_no_address_from_a_container() -> None:
+    async with connected() as node:
+        free, in_ring = "10.32.9.1", "10.32.9.2"
+        shown = (free, in_ring, *LOCAL.addresses, *WEB.addresses)
+        node.service.set_ranges(PodRanges(only_pods=((number_of(in_ring),) * 2,)))
+        node.service.change_nodes({"ghost": (("192.0.2.1",), shown)})
+        await node.service.next_round()
+        assert node.service.rounds.rules.aliases.keys() & shown == {free}
 
 
 @in_netns

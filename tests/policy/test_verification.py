@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
+from starlette.responses import JSONResponse
 
-from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, POLICIES
+from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
 from tests.host.netns_host import in_netns, ruleset
 from tests.policy.served import LOCAL, running, serving
 from tests.waiting import until
-from weftnet.policy import service
-from weftnet.policy.knowledge import snapshot
+from weftnet.kube_api.watching import Listed
+from weftnet.policy import own_pods, service
 from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.knowledge.verification import is_current
 from weftnet.policy.service import NotEnforcedError
 
 pytestmark = pytest.mark.slow
@@ -75,13 +77,12 @@ async def test_a_pod_costs_three_requests_and_its_start_none() -> None:
 
 
 @in_netns
-async def test_only_verified_pods_start_in_an_outage_also_after_a_restart() -> None:
-    async def check() -> None:
-        await node.service.wait_enforced([LOCAL])
+async def test_only_pods_that_this_run_has_verified_start_in_an_outage() -> None:
+    async def is_refused(pod: Attached) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(service, "ENFORCE_TIMEOUT_S", 1)
             with pytest.raises(NotEnforcedError, match="this new pod cannot be read"):
-                await node.service.wait_enforced([NEW])
+                await node.service.wait_enforced([pod])
 
     with serving() as api:
         async with running(api) as node:
@@ -90,9 +91,98 @@ async def test_only_verified_pods_start_in_an_outage_also_after_a_restart() -> N
             api.refuses = 503  # the watches go on
             node.pod("new", node="own")
             await until(lambda: NEW.pod in node.service.rounds.known_pods(), "it is seen")
-            await check()
-        assert snapshot.load(api.account.parent / snapshot.FILE).unverified == {NEW.ref}
+            await node.service.wait_enforced([LOCAL])
+            await is_refused(NEW)
+        node.policy("p", podSelector={})
         async with running(api) as node:
-            await check()
+            await is_refused(LOCAL)
             api.refuses = 0
-            await node.service.wait_enforced([NEW])
+            await node.service.wait_enforced([LOCAL])
+            assert ISOLATED in ruleset()
+
+
+@in_netns
+async def test_a_restart_verifies_no_running_pod() -> None:
+    with serving() as api:
+        async with running(api) as node:
+            node.pod("a", *LOCAL.addresses)
+            await node.service.established.wait()
+            await until(lambda: LOCAL.pod in node.service.rounds.known_pods(), "it is seen")
+            assert not node.service._cache.verifier.unverified()
+
+
+@in_netns
+async def test_a_new_pod_admits_no_address_that_its_peer_had_in_the_last_run() -> None:
+    peers = [{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}]
+    with serving() as api:
+        async with running(api) as node:
+            node.pod("a", app="db")
+            node.pod("web", "10.32.0.7", app="web")
+            node.policy("p", podSelector={"matchLabels": {"app": "db"}}, ingress=peers)
+            await until(lambda: "10.32.0.7" in ruleset(), "the peer is allowed")
+        pods = api.collections[PODS]
+        pods.remove("x/web")
+        serve, refusal = pods.serve, JSONResponse({}, 403)
+        pods.serve = lambda request: refusal if request.path_params else serve(request)
+        async with running(api) as node:
+            with pytest.raises(NotEnforcedError, match=r"\(403\)"):
+                await node.service.wait_enforced([LOCAL])
+            pods.serve = serve
+            await node.service.established.wait()
+            await node.service.wait_enforced([LOCAL])
+            assert "10.32.0.7" not in ruleset()
+
+
+@in_netns
+async def test_a_call_without_a_uid_gets_the_labels_of_the_present_pod() -> None:
+    without_uid = Attached(LOCAL.port, LOCAL.addresses, LOCAL.pod)
+    with serving() as api:
+        async with running(api, local=without_uid) as node:
+            node.pod("a")
+            await node.service.wait_enforced([without_uid])
+            pods = api.collections[PODS]
+            pods.lags = api.collections[POLICIES].lags = True
+            successor = pods.objects["x/a"]["metadata"] | {"uid": "2", "labels": {"app": "job"}}
+            pods.put(pods.objects["x/a"] | {"metadata": successor})
+            node.policy("p", podSelector={"matchLabels": {"app": "job"}})
+            await node.service.wait_enforced([without_uid])
+            assert ISOLATED in ruleset()
+
+
+@in_netns
+async def test_a_pod_that_the_api_does_not_show_is_named() -> None:
+    async def codes() -> list[str]:
+        return [each.code for each in (await node.service.view()).warnings if "x/a" in each.text]
+
+    with serving() as api, pytest.MonkeyPatch.context() as patch:
+        async with running(api) as node:
+            node.policy("p", podSelector={"matchLabels": {"app": "other"}})
+            await until(lambda: "pod not known yet" in ruleset(), "it is isolated")
+            await node.service.next_round()
+            assert not await codes()
+            patch.setattr(own_pods, "_UNKNOWN_S", 0)
+            assert await codes() == ["policy-pod-unknown"]
+            assert [each.key for each in node.service.known().unknown] == ["x/a"]
+            node.pod("a")
+            await until(lambda: "pod not known yet" not in ruleset(), "its mirror pod")
+            await node.service.next_round()
+            assert not await codes()
+
+
+@pytest.mark.parametrize(
+    ("watched", "revision", "is_expected"),
+    [
+        ({"a": "5", "b": "7"}, 7, True),
+        ({"a": "5", "b": "7", "later": "12"}, 12, True),
+        ({"a": "5", "b": "11"}, 11, True),
+        ({"a": "5"}, 11, True),
+        ({"a": "5"}, 6, False),
+        ({"a": "5", "b": "6"}, 6, False),
+        ({"a": "5", "b": "7", "deleted": "3"}, 7, False),
+        ({"a": "4", "b": "7"}, 12, False),
+    ],
+)
+def test_a_watch_that_is_ahead_of_a_list_is_current(
+    watched: dict[str, str], revision: int, is_expected: bool
+) -> None:
+    assert is_current(watched, revision, Listed({"a": "5", "b": "7"}, 10)) is is_expected

@@ -130,6 +130,7 @@ class WarningCode(StrEnum):
     API_UNREACHABLE = "api-unreachable", _WARNING
     SETTINGS_NOT_APPLIED = "settings-not-applied", _WARNING
     PODS_NOT_SERVED = "pods-not-served", _ERROR
+    PODS_NEED_RESTART = "pods-need-restart", _ERROR
     STATE_UNCONFIRMED = "state-unconfirmed", _ERROR
     CNI_FILES_MISSING = "cni-files-missing", _ERROR
     POD_CIDR_MISMATCH = "pod-cidr-mismatch", _WARNING
@@ -146,6 +147,7 @@ class WarningCode(StrEnum):
     POLICY_NOT_INSTALLED = "policy-not-installed", _WARNING
     POLICY_UNKNOWN = "policy-unknown", _ERROR
     POLICY_STALE = "policy-stale", _WARNING
+    POLICY_POD_UNKNOWN = "policy-pod-unknown", _ERROR
     POLICY_VERSION_UNKNOWN = "policy-version-unknown", _ERROR
     POLICY_DOMAIN_NAMES = "policy-domain-names", _ERROR
     POLICY_ISOLATES_PODS = "policy-isolates-pods", _ERROR

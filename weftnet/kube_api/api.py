@@ -241,6 +241,8 @@ class SharedWatch:
         self.is_listing = False
         #: True if a subscriber has asked for a new list.
         self.is_behind = False
+        #: True if the server has gone back to an earlier state since the last list.
+        self.is_ahead = False
 
 
 class Api:

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.kube_api.api import TIMEOUT_S, Api
+from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import CONFLICT, NOT_FOUND, ApiError, decode
 
 NAMESPACE: Final = "kube-public"
@@ -114,9 +114,8 @@ def _preconditions(lease: Lease) -> dict[str, str]:
 class Leases:
     """The requests for Leases. Each raises ApiError; a write may have succeeded all the same."""
 
-    def __init__(self, api: Api, timeout_s: float = TIMEOUT_S) -> None:
+    def __init__(self, api: Api) -> None:
         self._api = api
-        self._timeout_s = timeout_s
 
     async def get(self, name: str) -> Lease | None:
         """Return the Lease of a name; None if there is none."""
@@ -127,7 +126,7 @@ class Leases:
         """Yield the Leases that match a label selector, as they are now."""
         query = {"labelSelector": labels, "limit": str(_PAGE_ITEMS)}
         while True:
-            body = await self._api.request("GET", PATH, query=query, timeout_s=self._timeout_s)
+            body = await self._api.request("GET", PATH, query=query)
             page = decode(body, _List)
             yield [each.lease() for each in page.items or ()]
             if not page.metadata.token:
@@ -154,7 +153,7 @@ class Leases:
     async def _request(self, method: str, path: str, body: Any, *expected: int) -> bytes | None:
         """Send a request; return None if it fails with one of the ``expected`` statuses."""
         try:
-            return await self._api.request(method, path, body=body, timeout_s=self._timeout_s)
+            return await self._api.request(method, path, body=body)
         except ApiError as err:
             if err.status in expected:
                 return None

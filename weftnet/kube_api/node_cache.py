@@ -8,8 +8,8 @@ from urllib.parse import quote
 
 from weftnet.base.trigger import Trigger
 from weftnet.kube_api import store
-from weftnet.kube_api.api import TIMEOUT_S, Api
-from weftnet.kube_api.errors import DENIED, MALFORMED, NOT_FOUND, ApiError
+from weftnet.kube_api.api import Api
+from weftnet.kube_api.errors import MALFORMED, NOT_FOUND, ApiError
 from weftnet.kube_api.nodes import PATH, ClusterNode, read_node
 from weftnet.kube_api.store import Store
 from weftnet.kube_api.watching import reflect
@@ -19,11 +19,11 @@ _STORED_PER_S: Final = 50
 Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
 
 
-async def request_node(api: Api, name: str, timeout_s: float = TIMEOUT_S) -> ClusterNode | None:
+async def request_node(api: Api, name: str) -> ClusterNode | None:
     """Request a Node as it is now; return None if there is none. Raises ApiError."""
     path = f"{PATH}/{quote(name, safe='')}"
     try:
-        return read_node(await api.request("GET", path, timeout_s=timeout_s))
+        return read_node(await api.request("GET", path))
     except MALFORMED as err:
         raise ApiError(f"the Node {name} cannot be parsed: {err}") from err
     except ApiError as err:
@@ -109,10 +109,10 @@ class NodeCache:
         return self._store.problem
 
     def access_problem(self) -> str:
-        """Return why the pod has no API access; "" if it has, or had before an outage."""
-        if self.own is None:
-            return self.problem() or "the list of Nodes has not arrived from the API server"
-        return self._store.problem if self._store.failure_status in DENIED else ""
+        """Return why this host's Node is not known; "" if it is."""
+        if self.own is not None:
+            return ""
+        return self.problem() or "the list of Nodes has not arrived from the API server"
 
     async def run(self) -> None:
         """Keep the cache up to date until cancelled."""

@@ -4,14 +4,16 @@ A list is paginated and has a resourceVersion; a watch from that version deliver
 its own version. The shell calls :meth:`Reflector.next_request`, sends the request, and passes the
 response back:
 
-    list ──page──▶ list ──last page──▶ watch ──line──▶ watch … ends: watch again from there
-      ▲                                  │
-      └── 410 (version too old), versions that go back, a watch without any events ──◀┘
+    list ──last page──▶ watch ──ends──▶ version check ──▶ watch again from there
+      ▲                   │                  │
+      └──── any failure ◀─┘     the server is behind
 
 - Only a complete list replaces the records, which thus stay usable while the server is down.
-- A server that was restored from a backup continues from an earlier version. The reflector detects
-  this by a version lower than the last one, or by watches without a single line. In both cases the
-  next request is a list.
+- A server whose etcd was restored accepts a watch from a version that it has not reached, and later
+  continues with events of another history. So a list follows each failure, and a watch that has
+  merely ended is resumed only if the server has reached its version.
+- A watch that a load balancer has closed for being idle is resumed at once. It then asks the server
+  to end it before the balancer does, since the server sends a bookmark before that end.
 - If the continue token expires or is refused, the list restarts, again in pages.
 - A later list comes from the server's cache, but is not older than the last version.
 - While the server cannot serve, the shell waits for the back-off of the whole client. The reflector
@@ -31,25 +33,26 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.backoff import Backoff
-from weftnet.kube_api.errors import BACKOFF_S, ApiError, is_outage
-from weftnet.kube_api.store import Source, Store
+from weftnet.kube_api.errors import BACKOFF_S, MALFORMED, ApiError, is_outage
+from weftnet.kube_api.store import Source, Store, revision_of
 
 #: The stores whose records have changed, or that have got their first list.
 Changed = list[Store[Any]]
 
 PAGE_ITEMS: Final = 500
 _LIST_S: Final = 60.0
-#: A watch that lasted this long counts as a success, even without changes.
-_GOOD_S: Final = 10.0
-#: A server sends no bookmarks while its cache of a quiet collection stays at the watch's version.
-#: So only this many silent watches in a row cause a list.
-_SILENT_MAX: Final = 5
+#: A watch that ends sooner, and without any event, has failed.
+_SHORT_S: Final = 1.0
+#: The shortest idle time-out of a load balancer, and the margin by which a watch stays below one.
+_IDLE_MIN_S: Final = 10.0
+_IDLE_MARGIN_S: Final = 2
 #: Time that the API server needs to serve a collection after its definition has changed.
 _SERVED_S: Final = 0.3
 _GONE: Final = 410
+#: The response to a list if the server, or only its cache, has not reached the requested version.
+_TOO_LARGE: Final = 504
 #: Statuses that a resourceVersion or continue token may cause; all others are the server's fault.
-_OF_VERSION: Final = (400, _GONE, 422, 504)
-_MALFORMED: Final = (msgspec.DecodeError, RecursionError, UnicodeDecodeError)
+_OF_VERSION: Final = (400, _GONE, 422, _TOO_LARGE)
 #: etcd stores objects of up to 1.5 MiB, which may be several times as long in JSON.
 OBJECT_LEN_MAX: Final = 64 << 20
 _FIRST_ITEM: Final = re.compile(rb'"items"\s*:\s*\[\s*(\{\s*"\w+")')
@@ -165,7 +168,7 @@ class Reflector:
         #: The last failure; "" while the stores are kept up to date.
         self.problem = ""
         self._status = 0
-        #: When the watch's last line arrived, and since when the stores are, or last were, stale.
+        #: When the watch was last heard from, and since when the stores are, or last were, stale.
         self._line_at = self._stale_at = 0.0
         #: The first failure of that period; later ones may be those of a server that is starting.
         self._cause = ""
@@ -173,8 +176,20 @@ class Reflector:
         self.is_unavailable = False
         #: True if the last response said that the cluster lacks the collection.
         self.is_missing = False
+        #: True if a response was older than an earlier one; the shell then calls :meth:`reset`.
+        self.has_gone_back = False
+        #: The revision that the stores have reached; 0 if it is not known.
+        self.revision = 0
         #: Version to watch from; "": list first.
         self._version = ""
+        #: True if the version is to be checked before the next watch.
+        self._needs_check = False
+        #: False from an unchecked resumption until the server has sent something.
+        self._is_confirmed = True
+        #: True if another request has got no response since this watch was last heard from.
+        self.has_missed_outage = False
+        #: The ``timeoutSeconds`` of the watch; 0 leaves them to the server.
+        self._timeout_s = 0
         #: The oldest version that the next list may have; "0": any, "": the current one.
         self._oldest = "0" if source.cached else ""
         self._token = ""
@@ -182,8 +197,8 @@ class Reflector:
         self._not_before = self._retry_at = 0.0
         self._relisted = False
         self._watch_began: float | None = None
-        self._has_response = False
-        self._lines = self._bookmarks = self._silent = 0
+        self._has_response = self._asks_version = False
+        self._lines = self._bookmarks = 0
 
     def add(self, store: Store[Any]) -> None:
         """Update a store from now on. A new one needs a list, so no request may be under way."""
@@ -199,6 +214,12 @@ class Reflector:
         self._relist(self._version or self._oldest)
         self._watch_began, self.is_unavailable, self.is_missing = None, False, False
         self._not_before = self._retry_at
+
+    def reset(self) -> None:
+        """List next as at the start, since the versions so far are those of a lost history."""
+        self._version, self._oldest = "", "0" if self.source.cached else ""
+        self.revision, self.has_gone_back = 0, False
+        self.refresh()
 
     def remove(self, store: Store[Any]) -> None:
         """Stop updating a store."""
@@ -218,19 +239,34 @@ class Reflector:
     def next_request(self) -> ApiRequest:
         """Return the request to send now."""
         self._has_response = self.is_unavailable = self.is_missing = False
-        if not self._version:
-            if not self._token:
-                self._relist(self._oldest)  # an aborted response may have left records
-            self._parser = ListParser()
-            query = {"limit": str(PAGE_ITEMS)}
-            if self._token:
-                query["continue"] = self._token
-            elif self._oldest:
-                if self._oldest != "0":
-                    query = {}  # with a limit, older servers would read etcd
-                query |= {"resourceVersion": self._oldest, "resourceVersionMatch": "NotOlderThan"}
-            return ApiRequest(False, self._selectors | query, _LIST_S)
-        return ApiRequest(True, self._selectors | {"resourceVersion": self._version}, math.inf)
+        if self._version and not self._needs_check:
+            query = self._selectors | {"resourceVersion": self._version}
+            query |= {"timeoutSeconds": str(self._timeout_s)} if self._timeout_s else {}
+            self._asks_version = False
+            return ApiRequest(True, query, math.inf)
+        self._parser = ListParser()
+        query = self._check_query() if self._version else self._selectors | self._list_query()
+        self._asks_version = query.get("resourceVersion", "0") != "0"
+        return ApiRequest(False, query, _LIST_S)
+
+    def _list_query(self) -> dict[str, str]:
+        pages = {"limit": str(PAGE_ITEMS)}
+        if self._token:
+            return pages | {"continue": self._token}
+        self._relist(self._oldest)  # an aborted response may have left records
+        if self._oldest in ("", "0"):
+            return pages | (_not_older_than("0") if self._oldest else {})
+        return _not_older_than(self._oldest)  # with a limit, older servers would read etcd
+
+    def _check_query(self) -> dict[str, str]:
+        """Return the query of a list of one object, which has the server's version.
+
+        A selector would make the server search, but an account may be limited to one name.
+        """
+        query = {"limit": "1"}
+        if self.source.fields.startswith("metadata.name="):
+            query["fieldSelector"] = self.source.fields
+        return query | (_not_older_than(self._version) if self.source.cached else {})
 
     # --- responses -------------------------------------------------------------------------------
 
@@ -244,7 +280,7 @@ class Reflector:
         self._oldest = ""  # if the response is too long to arrive whole, pages are next
         try:
             self._collect(self._parser.feed(part))
-        except _MALFORMED as err:
+        except MALFORMED as err:
             raise _malformed_list(err) from err
 
     def page_ended(self, now: float) -> Changed:
@@ -253,19 +289,27 @@ class Reflector:
         try:
             items, meta = parser.finish()
             self._collect(items)
-        except _MALFORMED as err:
+        except MALFORMED as err:
             raise _malformed_list(err) from err
         if not meta.resource_version:
             raise ApiError("the API server's list has no version")
+        self.has_gone_back |= revision_of(meta.resource_version) < self.revision
+        self._is_confirmed, self.has_missed_outage = True, False
+        if self._needs_check:
+            self._needs_check = False
+            return []
         self._token = meta.token
         if self._token:
             return []
         changed = self._complete(now, is_unserved=False)
-        self._version = meta.resource_version
+        self._advance(meta.resource_version)
         return changed
 
+    def _advance(self, version: str) -> None:
+        self._version, self.revision = version, revision_of(version)
+
     def _collect(self, items: Iterable[msgspec.Raw]) -> None:
-        for raw in items:
+        for raw in () if self._needs_check else items:
             key = _key(msgspec.json.decode(raw, type=_Object).metadata)
             for store, listed in self._stores.items():
                 if (record := store.read(raw)) is not None:
@@ -284,7 +328,7 @@ class Reflector:
 
     def watching(self, now: float) -> None:
         """Record that the server has accepted the watch."""
-        self._watch_began, self._has_response = now, True
+        self._watch_began, self._line_at, self._has_response = now, now, True
         self._lines = self._bookmarks = 0
         self._report("", now)
 
@@ -302,59 +346,66 @@ class Reflector:
             meta = msgspec.json.decode(event.object, type=_Object).metadata
             exists = event.type not in ("BOOKMARK", "DELETED")
             records = {each: each.read(event.object) if exists else None for each in self._stores}
-        except _MALFORMED as err:
+        except MALFORMED as err:
             self.failed(f"a watch event from the API server cannot be parsed: {err}", 0, now)
-            self._relist()
-            return []
-        if _is_before(meta.resource_version, self._version):
-            self.failed("the API server went back to an earlier state", 0, now)
             self._relist()
             return []
         self._lines += 1
         self._pauses.reset()
-        self._relisted, self._silent, self._line_at = False, 0, now
-        self._version = meta.resource_version or self._version
+        self._relisted, self._line_at = False, now
+        self._is_confirmed, self.has_missed_outage = True, False
+        self._advance(meta.resource_version or self._version)
         if event.type == "BOOKMARK":
             self._bookmarks += 1
             return []
         return [each for each, record in records.items() if each.put(_key(meta), record)]
 
-    def ended(self, now: float) -> None:
-        """Record that the watch has ended without an error."""
-        began, self._watch_began = self._watch_began, None
-        if self._lines:
+    def ended(self, now: float, error: str = "") -> None:
+        """Record that the watch has ended, in order or with an ``error`` of its connection."""
+        assert self._watch_began is not None
+        lasted_s, idle_s = now - self._watch_began, now - self._line_at
+        if not self._lines and lasted_s < _SHORT_S:
+            self.failed(error or "the API server ended the watch at once", 0, now)
             return
-        self._relist(self._version)
-        if began is None or now - began < _GOOD_S:
-            self._not_before = now + self._pauses.next_delay()
+        is_as_asked = not error and 0 < self._timeout_s <= lasted_s + _SHORT_S
+        is_idle = idle_s >= _IDLE_MIN_S and not is_as_asked
+        self._timeout_s = int(idle_s) - _IDLE_MARGIN_S if is_idle else 0
+        is_expected = is_as_asked or (is_idle and bool(error))
+        self._resume(needs_check=not (is_expected and self._is_confirmed))
+        self._is_confirmed &= is_as_asked
 
     def fell_silent(self, reason: str) -> None:
-        """Record that the watch was closed for its silence; the next request follows at once."""
-        self._watch_began = None
+        """Record that the watch was closed for its silence; the next request follows at once.
+
+        A server sends no bookmarks while its cache of a quiet collection stays at one version, so
+        only a watch that has had some has failed.
+        """
         if self.is_missing:  # it was the watch of the definition
             return
-        self._silent += 1
+        self._resume(needs_check=True)
         if self._bookmarks:
             self._report(reason, self._line_at)
-        if self._silent >= _SILENT_MAX:
-            self._silent = 0
+            self._relist(self._version)
+
+    def _resume(self, *, needs_check: bool) -> None:
+        self._watch_began, self._relisted, self._needs_check = None, False, needs_check
+        self._pauses.reset()
+        if self.has_missed_outage:
             self._relist(self._version)
 
     def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> None:
-        """Record a failed request or an interrupted watch.
-
-        ``status`` is the HTTP status, 0 without a response.
-        """
-        began, self._watch_began, self.is_missing = self._watch_began, None, False
-        if status == _GONE:
+        """Record a failed request or watch. ``status`` is the HTTP status, 0 without a response."""
+        self._watch_began, self.is_missing = None, False
+        if status in _OF_VERSION and status != _GONE:
+            self._relist()  # the server may not have reached the version
+        elif self._version or status == _GONE:
             self._relist(self._version)
-            if not self._relisted:  # normal after a long interruption, so no failure at first
-                self._relisted = True
-                return
-        elif status in _OF_VERSION:
-            self._relist()  # the server may not have reached the version yet
-        if began is not None and now - began >= _GOOD_S:
-            self._pauses.reset()
+        # neither is a failure at first: versions expire, and a cache may stay behind etcd
+        if status == _TOO_LARGE and self._asks_version:
+            return
+        if status == _GONE and not self._relisted:
+            self._relisted = True
+            return
         self._report(reason, now, status)
         self.is_unavailable = is_outage(status) and not (
             self._has_response or status in _OF_VERSION
@@ -368,7 +419,7 @@ class Reflector:
 
         If it ``is_defined`` all the same, its objects exist in another API version, and stay.
         """
-        self.is_missing = True
+        self.is_missing, self.revision = True, 0
         self._not_before = now + self._pauses.next_delay()
         return self._complete(now, is_unserved=is_defined)
 
@@ -384,6 +435,7 @@ class Reflector:
 
     def _relist(self, oldest: str = "") -> None:
         self._version, self._token, self._oldest = "", "", "" if self.source.paged else oldest
+        self._needs_check, self._timeout_s = False, 0
         self._stores = {each: {} for each in self._stores}
 
     def _report(self, problem: str, at: float, status: int = 0) -> None:
@@ -404,6 +456,5 @@ def _key(meta: _Meta) -> str:
     return f"{meta.namespace}/{meta.name}" if meta.namespace else meta.name
 
 
-def _is_before(version: str, last: str) -> bool:
-    """Return whether a version is lower than the last one; false unless both are numbers."""
-    return version.isdecimal() and last.isdecimal() and int(version) < int(last)
+def _not_older_than(version: str) -> dict[str, str]:
+    return {"resourceVersion": version, "resourceVersionMatch": "NotOlderThan"}

@@ -49,6 +49,11 @@ def pods_on(node: str) -> Source:
     return pods(fields=f"spec.nodeName={node}")
 
 
+def revision_of(version: str) -> int:
+    """Return a resourceVersion as a number, by which versions compare; 0 if it is no number."""
+    return int(version) if version.isascii() and version.isdecimal() else 0
+
+
 class Store(Generic[T]):
     """The records of a source, which stay usable while the API server is unreachable.
 

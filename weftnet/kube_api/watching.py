@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import logging
 import random
+import re
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 from urllib.parse import quote
 
 import anyio
@@ -37,6 +38,7 @@ _NEEDLESS_MIN: Final = 10
 #: An event that is read within this time had arrived already.
 _BUFFERED_S: Final = 0.01
 
+_WITHIN_NAMESPACE: Final = re.compile(r"/namespaces/[^/]+(?=/)")
 _DEFINITIONS: Final = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 _WATCH_S: Final = 2
 #: Statuses that another attempt would get too, so they must not keep a node from starting.
@@ -87,9 +89,31 @@ async def refresh(api: Api, store: Store[Any]) -> None:
         shared.request.cancel()
 
 
+def refresh_all(api: Api, sign: str) -> None:
+    """Replace all watches by new lists, since the server has gone back to an earlier state."""
+    log.warning("the API server has gone back, as after a restore of etcd", extra=kv(reason=sign))
+    for shared in api.watches.values():
+        shared.reflector.revision, shared.is_ahead = 0, True
+        shared.request.cancel()
+
+
+def watched_revision(api: Api, source: Source) -> int:
+    """Return the highest revision that a watch of a source's resource has reached; 0 without."""
+    path = _WITHIN_NAMESPACE.sub("", source.path)
+    watches = (shared for each, shared in api.watches.items() if each.path in (path, source.path))
+    return max((each.reflector.revision for each in watches), default=0)
+
+
+class Listed(NamedTuple, Generic[T]):
+    """The records of a list by their objects' names, and the list's revision."""
+
+    items: dict[str, T]
+    revision: int
+
+
 async def list_once(
     api: Api, source: Source, read: Callable[[msgspec.Raw], T | None], timeout_s: float
-) -> dict[str, T]:
+) -> Listed[T]:
     """Return the records of a source without watching it.
 
     Raises:
@@ -97,10 +121,13 @@ async def list_once(
     """
     store, reflector = Store(source, read), Reflector(source, random.SystemRandom())
     reflector.add(store)
+    reached = 0 if source.cached else watched_revision(api, source)
     async with api.deadline(timeout_s):
         while not store.synced:
             await _list(api, reflector.next_request(), reflector)
-    return store.items
+    if reflector.revision < reached <= watched_revision(api, source):
+        refresh_all(api, f"a list of {source.path} is older than its watch")
+    return Listed(store.items, reflector.revision)
 
 
 async def _reflect(api: Api, shared: SharedWatch) -> None:
@@ -124,9 +151,11 @@ async def _reflect(api: Api, shared: SharedWatch) -> None:
     while True:
         for store in shared.subscribers:
             reflector.add(store)
-        if shared.is_behind:
-            shared.is_behind = False
+        if shared.is_ahead:
+            reflector.reset()
+        elif shared.is_behind:
             reflector.refresh()
+        shared.is_ahead = shared.is_behind = False
         with anyio.CancelScope() as shared.request:
             try:
                 if reflector.is_missing:
@@ -138,8 +167,18 @@ async def _reflect(api: Api, shared: SharedWatch) -> None:
             except SilentWatchError as err:
                 reflector.fell_silent(str(err))
             except ApiError as err:
-                reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
+                _record_failure(api, reflector, err)
+        if reflector.has_gone_back and not shared.is_ahead:
+            refresh_all(api, f"{path} has an earlier version than before")
         log_problem()
+
+
+def _record_failure(api: Api, reflector: Reflector, err: ApiError) -> None:
+    """Record a failed request. A load balancer may hide the same outage from open watches."""
+    reflector.failed(str(err), err.status, anyio.current_time(), err.retry_after_s)
+    if reflector.is_unavailable and not err.status:
+        for each in api.watches.values():
+            each.reflector.has_missed_outage = True
 
 
 async def _update(api: Api, shared: SharedWatch, notify: Callable[[Changed], None]) -> None:
@@ -154,6 +193,9 @@ async def _update(api: Api, shared: SharedWatch, notify: Callable[[Changed], Non
             else:
                 notify(await _list(api, request, reflector))
     except ApiError as err:
+        if reflector.is_watching and not isinstance(err, SilentWatchError):
+            reflector.ended(anyio.current_time(), str(err))
+            return
         if err.status != NOT_FOUND or not reflector.source.optional:
             raise
         defined = await is_defined(api, reflector.source.path, thorough=reflector.has_items)

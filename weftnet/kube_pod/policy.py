@@ -47,8 +47,6 @@ from weftnet.policy.status import PolicyView, audit_warnings
 from weftnet.policy.watch.service import ClusterWatch
 
 _RETRY_S: Final = 60.0
-#: The part of CNI_ARGS that only runtimes of Kubernetes send.
-_UID: Final = "K8S_POD_UID"
 
 
 class PolicyPart:
@@ -93,7 +91,9 @@ class PolicyPart:
         own = self.service.denials
         self.cluster_denials = ClusterWatch(mesh.node, kube.node_cache, own.recent)
         kube.denials_key = self.cluster_denials.key
-        self.queries = LiveQueries(kube.api, self.service.known, kube.nodes, pod_range, self._plan)
+        self.queries = LiveQueries(
+            kube.api, self.service.known, kube.nodes, pod_range, plan, kube.node
+        )
         self._ranges = RangeTracker(
             self.service,
             kube,
@@ -142,7 +142,7 @@ class PolicyPart:
         Raises:
             CniError: they cannot be; the runtime retries.
         """
-        if _UID in args and (pod := _pod_of(args)).pod:
+        if (pod := _pod_of(args)).pod:
             try:
                 await self.service.wait_verified(pod)
             except NotEnforcedError as err:
@@ -154,14 +154,14 @@ class PolicyPart:
         Raises:
             CniError: the rules are not enforced on this node; the runtime retries.
         """
-        if f"{_UID}=" not in request.variables.get("CNI_ARGS", ""):
-            return
         container = request.variables.get("CNI_CONTAINERID", "")
         new = [
             _attached(each)
             for each in self._attachments.registry.records
             if each.container == container
         ]
+        if not any(each.pod for each in new):
+            return
         try:
             await self.service.wait_enforced(new)
             await self.service.wait_confirmed(new)
@@ -236,9 +236,9 @@ def _host_of(node: ClusterNode) -> Host:
 
 
 def _pod_of(args: Mapping[str, str]) -> PodRef:
-    name = args.get("K8S_POD_NAME", "")
-    key = f"{args.get('K8S_POD_NAMESPACE', 'default')}/{name}" if name else ""
-    return PodRef(key, args.get(_UID, ""))
+    """Return the pod of CNI_ARGS. podman passes only a name, and cri-dockerd no UID."""
+    namespace, name = args.get("K8S_POD_NAMESPACE"), args.get("K8S_POD_NAME")
+    return PodRef(f"{namespace}/{name}" if namespace and name else "", args.get("K8S_POD_UID", ""))
 
 
 def _attached(record: Attachment) -> Attached:

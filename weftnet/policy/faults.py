@@ -40,6 +40,17 @@ def of_cache(cache: ApiCache) -> Iterator[NodeWarning]:
         )
 
 
+def of_unknown_pods(keys: Sequence[str]) -> Iterator[NodeWarning]:
+    """Yield a warning if pods of this host are isolated because the API does not show them."""
+    if keys:
+        yield NodeWarning(
+            WarningCode.POLICY_POD_UNKNOWN,
+            "the API server does not show these pods, so every policy that could select them "
+            f"denies all their connections: {list_some(keys, _NAMED_MAX)}",
+            "for a static pod, the kubelet's log says why its mirror pod is refused",
+        )
+
+
 def of_kernel(
     problem: str, closed: Mapping[str, Policy], bypassing: Sequence[Family]
 ) -> Iterator[NodeWarning]:

@@ -9,6 +9,7 @@ import anyio
 
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
+from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
 from weftnet.policy.knowledge.api_cache import ApiCache, ApiChanges
 from weftnet.policy.knowledge.channel import PodChannel
@@ -23,6 +24,8 @@ _REPEAT_S: Final = 60.0
 #: After a change of the mesh they are repeated sooner: once routes exist, later in a large one.
 _JOINED_S: Final = 2.0
 _JOINED_S_PER_PEER: Final = 0.01
+#: The API shows a new pod within this time, and a kubelet detaches a deleted one.
+_UNKNOWN_S: Final = scaled(60.0)
 
 
 class OwnPods:
@@ -51,6 +54,8 @@ class OwnPods:
         self.changed.connect(self._corrections.request)
         self._mesh_changed = Trigger()
         self._peers = 0
+        #: Since when each pod that the API does not show has been isolated.
+        self._unknown_since: dict[str, float] = {}
 
     def set_attached(self, attached: tuple[Attached, ...]) -> None:
         """Set the interfaces of this host's containers, and announce the pods among them."""
@@ -72,6 +77,12 @@ class OwnPods:
                 self._with_range_rule.add(key)
             if policy is not None and (names := unbound_ports(policy)):
                 self._unbound_ports[key] = names
+        now, enforces = anyio.current_time(), self._rounds.tables.enforces
+        self._unknown_since = {
+            each.key: self._unknown_since.get(each.key, now)
+            for each in self._rounds.unknown()
+            if any(map(enforces, each.ports))
+        }
         own, changed = self._cache.own, self._rounds.changed
         if (
             api.has_own
@@ -81,6 +92,12 @@ class OwnPods:
             or any(not changed.isdisjoint(each.pod.addresses) for each in own.values())
         ):
             self.changed.emit()
+
+    def long_unknown(self) -> list[str]:
+        """List the isolated pods that the API server has long lacked, although it responds."""
+        now, since = anyio.current_time(), self._unknown_since.items()
+        keys = {key.partition("@")[0] for key, at in since if now - at >= _UNKNOWN_S}
+        return sorted(keys) if keys and not self._cache.problem() else []
 
     @property
     def is_range_used(self) -> bool:
@@ -95,8 +112,8 @@ class OwnPods:
         # only the API knows the pods that Weave Net or another plugin has attached
         pods = {at for pod in filter(None, map(self._rounds.pod, own)) for at in pod.addresses}
         others: set[str] = set()
-        for each in self._attached:  # podman passes a pod's name too, but no UID
-            (pods if each.uid or each.pod in own else others).update(each.addresses)
+        for each in self._attached:
+            (pods if each.pod else others).update(each.addresses)
         names = {name for each in self._unbound_ports.values() for name in each}
         ports = {
             (port.name, each.pod.namespace)

@@ -26,7 +26,7 @@ from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.knowledge.api_cache import ApiChanges
 from weftnet.policy.knowledge.pod_addresses import Attached, Claims, Move, PodAddresses, PodRef
-from weftnet.policy.rules.addresses import Range
+from weftnet.policy.rules.addresses import Range, is_within, number_of
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Node, Pod, Policy
 from weftnet.policy.rules.modes import Modes
@@ -67,6 +67,8 @@ class Rounds:
         self._policies: dict[str, Policy] = {}
         self._nodes: dict[str, Node] = {}
         self._host = HostState()
+        #: The aliases of ``_host`` that no container has.
+        self._aliases: Mapping[str, str] = {}
         #: The policies as they were written.
         self.written = Rules((), {}, modes=modes)
         #: The policies as they are enforced: one that cannot be installed allows nothing.
@@ -92,6 +94,8 @@ class Rounds:
             versions = (each for key, pod in pods.items() for each in (known.get(key), pod) if each)
             addresses = frozenset(address for each in versions for address in each.addresses)
             self._index.change(pods, api.namespaces)
+            if failed or host != self._host or not host.aliases.keys().isdisjoint(addresses):
+                self._update_aliases(host)
             are_new = self._update_rules(api, host) or failed is not None
             is_same = not are_new and replace(host, attached=self._host.attached) == self._host
             self._host = host
@@ -123,6 +127,17 @@ class Rounds:
         )
         return whole, {**addresses.announced, **lost_claims, **announced}
 
+    def _update_aliases(self, host: HostState) -> None:
+        """Leave out the aliases that a Node still shows, although containers have them by now."""
+        here = {address for each in host.attached for address in each.addresses}
+        aliases = {
+            at: node
+            for at, node in host.aliases.items()
+            if not (at in here or self.pod_at(at) or is_within(number_of(at), host.only_pods))
+        }
+        if aliases != self._aliases:
+            self._aliases = aliases
+
     def _update_rules(self, api: ApiChanges, host: HostState) -> bool:
         before = self.written
         _apply(self._policies, api.policies)
@@ -130,9 +145,9 @@ class Rounds:
         if api.policies or api.nodes:
             policies = Rules.of(self._policies.values(), {}, nodes=self._nodes.values()).policies
             self.written = replace(self.written, policies=policies)
-        if api.namespaces or host.aliases is not before.aliases:
+        if api.namespaces or self._aliases is not before.aliases:
             self.written = replace(
-                self.written, namespaces=self._index.namespaces, aliases=host.aliases
+                self.written, namespaces=self._index.namespaces, aliases=self._aliases
             )
         if (host.pod_ranges, host.only_pods) != (before.pod_ranges, before.only_pods):
             self.written = replace(
@@ -169,6 +184,10 @@ class Rounds:
     def pods(self) -> dict[str, Pod]:
         """Return all pods that have a network of their own, with their current addresses."""
         return self._index.pods.copy()
+
+    def unknown(self) -> list[LocalPod]:
+        """List the pods of this host that the API does not show."""
+        return [each for each in self.local if each.key not in self._index.pods]
 
     def lacks_addresses(self) -> bool:
         """Return whether a known pod has no known address."""

@@ -250,19 +250,27 @@ class PolicyService:
         """Set what ring and peers say about the pods that are not watched."""
         has_all = ranges.coverage.unrecorded is not None and not ranges.outside_peers
         self._cache.set_coverage(ranges.coverage, denies_unwatched=has_all)
+        self._channel.aliases.set_removed(ranges.coverage.removed)
         if ranges != self.ranges:
             self.ranges = ranges
             self.on_knowledge()
 
-    async def wait_verified(self, pod: PodRef) -> None:
+    async def wait_verified(self, pod: PodRef) -> PodRef:
         """Wait until the node has the policies that existed when a pod was created.
+
+        Return the pod with its UID, unless neither the runtime nor the API has one.
 
         Raises:
             NotEnforcedError: this takes too long.
         """
+        cache = self._cache
         with anyio.move_on_after(ENFORCE_TIMEOUT_S):
-            return await self._cache.verifier.wait(pod)
-        problem = self._cache.verifier.problem or "no response yet"
+            pod = pod if pod.uid else await cache.verifier.identify(pod)
+            await cache.verifier.wait(pod)
+            while not cache.has_inputs:
+                await self._api_changed.wait()
+            return pod
+        problem = cache.verifier.problem or cache.problem() or "no response yet"
         raise self._not_enforced(f"the policies of this new pod cannot be read: {problem}")
 
     def _not_enforced(self, reason: str) -> NotEnforcedError:
@@ -276,20 +284,21 @@ class PolicyService:
 
         The API may report new pods later than the kubelet starts them. One whose labels do not
         arrive in time is isolated until they do. One whose peers are not listed in time denies
-        these until they are.
+        these until they are; while the peers of the last run stand in, it does not start.
 
         Raises:
             NotEnforcedError: this takes too long, or the kernel refuses the rules.
         """
-        cache, pods = self._cache, [each.ref for each in new if each.pod]
-        for pod in pods:
-            await self.wait_verified(pod)
+        cache = self._cache
+        pods = [await self.wait_verified(each.ref) for each in new if each.pod]
         with anyio.move_on_after(ENFORCE_TIMEOUT_S):
             with anyio.move_on_after(LABELS_TIMEOUT_S):
                 if cache.has_policies and not await self._wait_while(cache.lacks, pods, LAG_S):
                     await cache.refresh_own()
                     await self._wait_while(cache.lacks, pods, math.inf)
                 await self._wait_while(cache.awaits_list, pods, LIST_S)
+            if any(map(cache.needs_saved, pods)):
+                raise self._not_enforced(cache.problem() or "its peers are not listed yet")
             await self.next_round(urgent=True)
             return await self._require_parts(new)
         raise self._not_enforced(self._problem or "the kernel has not taken the rules yet")
@@ -369,7 +378,8 @@ class PolicyService:
         if not rounds.has_run:
             return None
         pods = rounds.pods(), rounds.known_pods()
-        return Knowledge(rounds.rules, *pods, rounds.nodes(), notes, self.domains.resolved())
+        resolved = self.domains.resolved()
+        return Knowledge(rounds.rules, *pods, rounds.nodes(), notes, resolved, rounds.unknown())
 
     async def view(self) -> PolicyView:
         """Return the current state of enforcement."""
@@ -401,6 +411,7 @@ class PolicyService:
             *faults.of_kernel(self._problem, closed, self._bypassing()),
             *(faults.of_missing(self._enforcer.missing) if self.rounds.tables.pods else ()),
             *faults.of_cache(self._cache),
+            *faults.of_unknown_pods(self.own.long_unknown()),
             *self.domains.warnings(),
             *faults.of_controllers(self._other_controllers.names),
         )

@@ -27,7 +27,7 @@ from weftnet.ipam.address import Range
 from weftnet.ipam.allocator.reservations import Reservations
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.kube_api import leases, store
-from weftnet.kube_api.api import SILENCE_S, Api
+from weftnet.kube_api.api import SILENCE_S, TIMEOUT_S, Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.node_cache import request_node
 from weftnet.kube_api.nodes import ClusterNode
@@ -49,8 +49,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FILE: Final = "annotations.state"
-#: How long a pod's start waits for the API server.
-TIMEOUT_S: Final = 3.0
+#: How long a pod that may have no annotations waits for the API server. The requests for an
+#: annotated pod have the time that its CNI ADD has left.
+BRIEF_S: Final = 3.0
 #: After a failed request, pods do not wait for the API server for this long, unless a watch works.
 _RETRY_S: Final = 30.0
 #: The pause in which further changes are collected, and what each reserved range adds to it.
@@ -259,7 +260,7 @@ class AnnotationCache:
             return known
         try:
             source = replace(store.NAMESPACES, fields=f"metadata.name={name}")
-            found = await self._list(source, read_namespace)
+            found = await self._list(source, read_namespace, is_needed=bool(self._annotated))
         except ApiError:
             if self._annotated:
                 raise
@@ -267,15 +268,15 @@ class AnnotationCache:
         return found.get(name, NONE)
 
     def watched_pod(self, key: str, uid: str) -> Pod | None:
-        """Return a pod of this node, if the watch has delivered the one with this UID."""
+        """Return a pod of this node, if the watch has the one with this UID; "" stands for any."""
         pod = self._own.items.get(key)
-        return pod if pod is not None and uid and uid in (pod.uid, pod.static_uid) else None
+        return pod if pod is not None and uid in ("", pod.uid, pod.static_uid) else None
 
-    async def request_pod(self, key: str, uid: str = "") -> Pod | None:
+    async def request_pod(self, key: str, uid: str = "", *, is_needed: bool = True) -> Pod | None:
         """Request a pod; return None if the API has none with this UID. Raises ApiError."""
         namespace, _, name = key.partition("/")
         source = store.pods(namespace, fields=f"metadata.name={name}")
-        pod = (await self._list(source, read_pod)).get(key)
+        pod = (await self._list(source, read_pod, is_needed=is_needed)).get(key)
         return pod if pod is not None and uid in ("", pod.uid, pod.static_uid) else None
 
     async def request_pods(self, source: Source) -> dict[str, Pod]:
@@ -284,16 +285,21 @@ class AnnotationCache:
 
     async def request_node(self, name: str) -> ClusterNode | None:
         """Request a Node, since the watch may lag. Raises ApiError."""
-        return await request_node(self._api, name, TIMEOUT_S)
+        return await request_node(self._api, name)
 
-    async def _list(self, source: Source, read: Callable[[msgspec.Raw], T | None]) -> dict[str, T]:
+    async def _list(
+        self, source: Source, read: Callable[[msgspec.Raw], T | None], *, is_needed: bool = True
+    ) -> dict[str, T]:
         """Request objects as they are now, which needs no right to ``get``."""
         if self._failure is not None and (self._own.problem or not self._own.synced):
             failed_at, error = self._failure
             if anyio.current_time() - failed_at < _RETRY_S:
                 raise error.with_traceback(None)
+        timeout_s = TIMEOUT_S if is_needed else BRIEF_S
         try:
-            return await list_once(self._api, replace(source, cached=False), read, TIMEOUT_S)
+            return (
+                await list_once(self._api, replace(source, cached=False), read, timeout_s)
+            ).items
         except ApiError as err:
             self._failure = anyio.current_time(), err
             raise

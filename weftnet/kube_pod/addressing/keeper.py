@@ -38,7 +38,7 @@ from weftnet.kube_api.store import Source, Store
 from weftnet.kube_api.watching import reflect
 from weftnet.kube_pod.addressing import claims
 from weftnet.kube_pod.addressing.annotations import asks_for, fixed_address
-from weftnet.kube_pod.addressing.cache import TIMEOUT_S, AnnotationCache, Holding
+from weftnet.kube_pod.addressing.cache import AnnotationCache, Holding
 from weftnet.kube_pod.addressing.claims import Claim
 from weftnet.kube_pod.addressing.owners import Owners
 
@@ -67,7 +67,7 @@ class LeaseKeeper:
     ) -> None:
         self._api, self._nodes, self._cache, self._owners = api, nodes, cache, owners
         self._ipam, self._attachments, self._plan = ipam, attachments, plan
-        self._leases = Leases(api, TIMEOUT_S)
+        self._leases = Leases(api)
         self._holdings = cache.holdings
         own = Source(PATH, labels=claims.of_peer(owners.peer), cached=True)
         self._own = Store(own, claims.read_claim)
@@ -124,7 +124,7 @@ class LeaseKeeper:
 
     async def select(self, labels: str) -> AsyncIterator[list[Claim]]:
         """Request the Leases that match a label selector, page by page."""
-        async for page in Leases(self._api).pages(labels):
+        async for page in self._leases.pages(labels):
             yield list(filter(None, map(Claim.of, page)))
 
     async def write(self, claim: Claim, before: Claim | None) -> Claim | None:

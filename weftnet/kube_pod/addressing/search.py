@@ -53,7 +53,7 @@ class Parts(NamedTuple):
     ipam: IpamService
     plan: AddressPlan
     #: The names of the Nodes by their addresses, those of their bridges included.
-    node_addresses: Mapping[str, str]
+    node_addresses: Mapping[str, Sequence[str]]
 
 
 class Search:
@@ -164,8 +164,8 @@ class Search:
         if (user := self._owners.state_of(addr).user) is not None:
             raise ClaimConflictError(f"{addresses[0]} is in use on {user or 'another host'}")
         for each in addresses:
-            if (node := self._node_addresses.get(each)) is not None:
-                raise ClaimConflictError(f"{each} is an address of the Node {node}")
+            if nodes := self._node_addresses.get(each):
+                raise ClaimConflictError(f"{each} is an address of the Node {nodes[-1]}")
 
     async def _take(self, addr: int, before: Claim | None) -> Attachment:
         """Take the Lease and attach the pod; after a failure, leave the Lease as it was."""

@@ -42,7 +42,7 @@ from weftnet.kube_api.events import PodEvents
 from weftnet.kube_api.node_cache import NodeCache
 from weftnet.kube_api.nodes import ClusterNode
 from weftnet.kube_pod.addressing.annotations import IPS, SUBNET, Annotations, Pod, Rules, spellings
-from weftnet.kube_pod.addressing.cache import TIMEOUT_S, AnnotationCache
+from weftnet.kube_pod.addressing.cache import BRIEF_S, AnnotationCache
 from weftnet.kube_pod.addressing.keeper import IFNAME, LeaseKeeper
 from weftnet.kube_pod.addressing.owners import Owners
 from weftnet.kube_pod.addressing.search import Parts, Search
@@ -76,7 +76,7 @@ class AnnotatedPods:
         )
         owners = self._owners = Owners(mesh.node, ipam, cache)
         keeper = self._keeper = LeaseKeeper(api, nodes, cache, owners, ipam, attachments, plan)
-        self._node_addresses: dict[str, str] = {}
+        self._node_addresses: dict[str, list[str]] = {}
         self._parts = Parts(nodes, cache, owners, keeper, ipam, plan, self._node_addresses)
         self._events = PodEvents(api, nodes.name)
         self._has_waited = False
@@ -93,16 +93,18 @@ class AnnotatedPods:
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if old is not None:
-            for each in (*old.addresses, *old.bridge_addresses):
-                if self._node_addresses.get(each) == old.name:
+            for each in {*old.addresses, *old.bridge_addresses}:
+                self._node_addresses[each].remove(old.name)
+                if not self._node_addresses[each]:
                     del self._node_addresses[each]
         if new is not None:
-            self._node_addresses |= dict.fromkeys((*new.addresses, *new.bridge_addresses), new.name)
+            for each in {*new.addresses, *new.bridge_addresses}:
+                self._node_addresses.setdefault(each, []).append(new.name)
 
     async def _await_watches(self) -> None:
         """Give the API server, or the holders, time to name what was leased before this start."""
         if not self._has_waited:
-            with anyio.move_on_after(TIMEOUT_S):
+            with anyio.move_on_after(BRIEF_S):
                 await self._cache.synced.wait()
             self._has_waited = True
 
@@ -153,21 +155,24 @@ class AnnotatedPods:
         """Find the pod of a call. One that the API does not show counts as not annotated.
 
         Raises:
-            ApiError: the runtime says that the pod is annotated, and the API does not show it.
+            ApiError: the pod seems to be annotated, and the API does not show it.
         """
         uid = call.environment.args.get("K8S_POD_UID", "")
-        if (pod := self._cache.watched_pod(key, uid)) is not None:
-            return pod
+        # without a UID, the watch may show an earlier pod of that name
+        if (watched := self._cache.watched_pod(key, uid)) is not None and uid:
+            return watched
         passed = fields.table(call.base.raw, "runtimeConfig").get(_CAPABILITY)
         is_annotated = isinstance(passed, dict) and bool(passed.get(IPS) or passed.get(SUBNET))
         if passed is not None and not is_annotated:
             return Pod(uid)
+        is_needed = is_annotated or bool(watched and watched.annotations)
         try:
-            pod = await self._cache.request_pod(key, uid)
+            pod = await self._cache.request_pod(key, uid, is_needed=is_needed)
         except ApiError as err:
-            if is_annotated:
+            if is_needed:
                 raise
             log.warning("pod starts with unknown annotations", extra=kv(pod=key, err=err))
+            return Pod(uid)
         if pod is None and is_annotated:
             raise ApiError("the API server does not have this pod")
         return pod or Pod(uid)
@@ -227,7 +232,7 @@ class AnnotatedPods:
         if isinstance(chosen, Cidr):
             nested = self._cache.reservations.skipped_in(chosen.range)
         await self._await_watches()
-        await self._ipam.prime(TIMEOUT_S)
+        await self._ipam.prime(BRIEF_S)
         try:
             return await Search(self._parts, key, pod, pool, attach_at).run(nested)
         except ApiError as err:

@@ -111,11 +111,20 @@ class WatchedPods:
         due = next(iter(self._moving.values()), math.inf)
         if not is_synced:
             return due
-        self._changed.update(self._saved)
-        self._saved = {}
+        self.drop_saved()
         for scope in [scope for scope, end in self._unused.items() if end <= now]:
             self._drop(scope)
         return min(due, next(iter(self._unused.values()), math.inf))
+
+    @property
+    def has_saved(self) -> bool:
+        """True while pods of the last run stand in for missing lists."""
+        return bool(self._saved)
+
+    def drop_saved(self) -> None:
+        """Forget the pods of the last run."""
+        self._changed.update(self._saved)
+        self._saved = {}
 
     def _drop(self, scope: Scope) -> None:
         del self._unused[scope]
@@ -209,7 +218,6 @@ class ApiCache:
         self._was_known = saved is not None
         self._has_given_nodes = False
         self._has_own_changes = False
-        verified: set[PodRef] = set()
         if saved is not None:
             self._namespaces.replace_items(saved.namespaces)
             self._policies.replace_items(saved.policies)
@@ -217,8 +225,7 @@ class ApiCache:
             self._nodes.replace_items(saved.nodes)
             if any(map(selects_nodes, self.cluster_policies)):
                 self._nodes_selected.set()
-            verified = {PodRef(key, each.uid) for key, each in self.own.items()} - saved.unverified
-        self.verifier = Verifier(api, self._pods.own, verified, on_change)
+        self.verifier = Verifier(api, self._pods.own)
         #: The stores that other parts of the node list too.
         self._shared: dict[Store[Any], Callable[[], None]] = {
             self._pods.own: partial(self._on_pods, self._pods.own),
@@ -339,6 +346,19 @@ class ApiCache:
         stores = self._pods.stores
         return any(stores.get(each, stores.get(CLUSTER)) in missing for each in scopes)
 
+    def needs_saved(self, pod: PodRef) -> bool:
+        """Return whether the rules of an own pod would still name pods of the last run.
+
+        Those may be gone, and others may have their addresses. Once they stand in for no list any
+        more, this call drops them.
+        """
+        known = self.own.get(pod.pod)
+        if not self._pods.has_saved or known is None or not self._needs([known]):
+            return False
+        if not self._missing():
+            self._pods.drop_saved()
+        return self._pods.has_saved
+
     @property
     def _inputs(self) -> tuple[Store[Any], ...]:
         always = self._pods.own, self._namespaces, self._policies, self._cluster_policies
@@ -347,12 +367,17 @@ class ApiCache:
     @property
     def synced(self) -> bool:
         """True if every collection that is needed was read from the API."""
-        return not self._is_partial and all(each.synced for each in self._inputs)
+        return not self._is_partial and self.has_inputs
+
+    @property
+    def has_inputs(self) -> bool:
+        """True if this run has read every collection from the API, except other Nodes' pods."""
+        return all(each.synced for each in self._inputs)
 
     @property
     def is_known(self) -> bool:
         """True if the policies of the cluster are known, from the API or from the last run."""
-        self._was_known = self._was_known or all(each.synced for each in self._inputs)
+        self._was_known = self._was_known or self.has_inputs
         return self._was_known
 
     def _failing(self) -> list[Store[Any]]:
@@ -447,7 +472,6 @@ class ApiCache:
             policies=dict(self._policies.items),
             cluster_policies=dict(self._cluster_policies.items),
             nodes=dict(self._nodes.items) if self._nodes_selected.is_set() else {},
-            unverified=frozenset(self.verifier.unverified()),
         )
 
     @property

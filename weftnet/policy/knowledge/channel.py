@@ -136,7 +136,7 @@ class PodChannel:
     def set_host(self, host: Host) -> None:
         """Set this host's addresses; call it every few seconds."""
         self._host = host
-        self.aliases.set_host(*host)
+        self.aliases.set_own(host)
         self.old_nodes.repeat_host(host, self._mesh.now())
         self._notify()
 

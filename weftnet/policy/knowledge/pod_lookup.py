@@ -36,7 +36,7 @@ class PodLookup:
         # the field has only the pod's first address, which may be of the other family
         for each in self._plan.addresses(IPv4Interface(self._plan.number(ip_address(address)))):
             source = store.pods(fields=f"status.podIP={each.ip}")
-            found = await list_once(self._api, source, read_pod, _TIMEOUT_S)
+            found, _ = await list_once(self._api, source, read_pod, _TIMEOUT_S)
             if running := [one for one in found.values() if address in one.pod.addresses]:
                 return max(running, key=lambda one: one.made_at)
         return None
@@ -44,4 +44,4 @@ class PodLookup:
     async def within(self, namespace: str) -> dict[str, KnownPod]:
         """Request the pods of a namespace; "" stands for all."""
         timeout_s = _TIMEOUT_S if namespace else _CLUSTER_TIMEOUT_S
-        return await list_once(self._api, store.pods(namespace), read_pod, timeout_s)
+        return (await list_once(self._api, store.pods(namespace), read_pod, timeout_s)).items

@@ -43,7 +43,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
 
     The API lacks the rest: the ``announced`` pod and the Node of ``hosts`` by address, the
     addresses of this host's Node, those that pods have left, the peers that are no Nodes, and the
-    ``records`` of those that are. The policies may be older than the ``unverified`` pods.
+    ``records`` of those that are.
     """
 
     pods: Mapping[str, KnownPod]
@@ -58,7 +58,6 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
     withdrawn: tuple[tuple[str, PodRef], ...] = ()
     outside_peers: frozenset[int] = frozenset()
     records: Mapping[int, NodeRecord] = msgspec.field(default_factory=dict)
-    unverified: frozenset[PodRef] = frozenset()
 
     def holders(self) -> dict[str, PodRef]:
         """Return the pod that had each address."""

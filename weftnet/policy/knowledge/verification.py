@@ -3,7 +3,8 @@
 No watch can give that proof, since each has its own lag and may be dead. So once a pod is seen, the
 node reads the versions of what decides about it from the API server's current state: the policies
 of its namespace, the ClusterNetworkPolicies, and the Namespace. The pod is *verified* when the
-watches have delivered the same versions. That usually happens before the kubelet starts the pod.
+watches have delivered these versions, or later ones. That usually happens before the kubelet starts
+the pod. The proof is not saved, since policies change while a node is down.
 
 Source of truth: docs/design/cluster.md#new-pods.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import logging
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote
 
@@ -26,11 +27,11 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.kube_api import store
 from weftnet.kube_api.api import TIMEOUT_S, Api
 from weftnet.kube_api.errors import BACKOFF_S, NOT_FOUND, ApiError
-from weftnet.kube_api.store import Source, Store
-from weftnet.kube_api.watching import list_once, refresh, share
+from weftnet.kube_api.store import Source, Store, revision_of
+from weftnet.kube_api.watching import Listed, list_once, refresh, refresh_all, share
 from weftnet.policy.knowledge.pod_addresses import PodRef
 from weftnet.policy.rules import cluster_policy, network_policy
-from weftnet.policy.rules.objects import KnownPod
+from weftnet.policy.rules.objects import KnownPod, read_pod
 
 log = logging.getLogger(__name__)
 
@@ -41,6 +42,8 @@ LAG_S: Final = 1.0
 #: While a pod's start waits: the first time-out of a request, and the pauses between attempts.
 _URGENT_TIMEOUT_S: Final = 2.0
 _URGENT_PAUSES_S: Final = (0.1, 2.0)
+#: The revision of a collection that is not served, which no watch passes.
+_NEVER: Final = 1 << 64
 
 
 class _Meta(msgspec.Struct, rename="camel"):
@@ -55,23 +58,26 @@ def _read_version(raw: msgspec.Raw) -> str:
     return msgspec.json.decode(raw, type=_Object).metadata.resource_version
 
 
+def is_current(watched: Mapping[str, str], revision: int, listed: Listed[str]) -> bool:
+    """Return whether a watch at ``revision`` has the versions of a list, or what came after it."""
+
+    def agrees(key: str) -> bool:
+        if (version := watched.get(key)) is None:
+            return revision > listed.revision  # the object has been deleted since
+        return version == listed.items.get(key) or revision_of(version) > listed.revision
+
+    return all(map(agrees, watched.keys() | listed.items.keys()))
+
+
 class Verifier:
-    """The verification of the pods in ``own``, except those that the last run has ``verified``.
+    """The verification of the pods in ``own``."""
 
-    ``on_verified`` is called when more pods are.
-    """
-
-    def __init__(
-        self,
-        api: Api,
-        own: Store[KnownPod],
-        verified: Iterable[PodRef],
-        on_verified: Callable[[], None],
-    ) -> None:
+    def __init__(self, api: Api, own: Store[KnownPod]) -> None:
         self._api = api
-        self._on_verified = on_verified
         self._own = own
-        self._verified = set(verified)
+        self._verified: set[PodRef] = set()
+        #: The pods whose start has given up waiting, and will be repeated.
+        self._refused: set[PodRef] = set()
         #: The pods whose start waits; the watch may not have reported them.
         self._starting = Counter[PodRef]()
         #: The namespaces that a start is comparing.
@@ -91,18 +97,24 @@ class Verifier:
         self._pods_changed.set()
 
     def unverified(self) -> set[PodRef]:
-        """Return the pods that may not start yet."""
-        return self._pods() - self._verified
+        """Return the pods that are about to start, and may not yet.
 
-    def _pods(self) -> set[PodRef]:
+        A pod that has an address is verified only if it needs a new sandbox, so that the restart of
+        a node costs no requests.
+        """
         own = self._own.items.items()
-        return {PodRef(key, each.uid) for key, each in own if each.has_network} | {*self._starting}
+        new = {
+            PodRef(key, one.uid) for key, one in own if one.has_network and not one.pod.addresses
+        }
+        return new.union(self._starting, self._refused) - self._verified
 
     async def run(self) -> None:
         """Verify each new pod until cancelled."""
         backoff = Backoff(*BACKOFF_S, random.SystemRandom())
         while True:
-            self._verified &= self._pods()
+            own = {PodRef(key, each.uid) for key, each in self._own.items.items()}
+            self._verified &= own.union(self._starting)
+            self._refused &= own
             if not (namespaces := {_namespace(each) for each in self.unverified()}):
                 backoff.reset()
                 await self._pods_changed.wait()
@@ -114,6 +126,23 @@ class Verifier:
                 await anyio.sleep(err.retry_after_s)
             if not all(results):
                 await self._api.backoff.sleep(backoff.next_delay())
+
+    async def identify(self, pod: PodRef) -> PodRef:
+        """Return a pod with its UID, which some runtimes do not pass; without if the API lacks it.
+
+        The watch may still show an earlier pod of that name, so the pod is requested.
+        """
+        namespace, _, name = pod.pod.partition("/")
+        source = Source(store.pods(namespace).path, f"metadata.name={name}")
+        pauses = Backoff(*_URGENT_PAUSES_S)
+        while True:
+            try:
+                found = (await list_once(self._api, source, read_pod, TIMEOUT_S)).items.get(pod.pod)
+            except ApiError as err:
+                self.problem = str(err)
+                await anyio.sleep(max(pauses.next_delay(), err.retry_after_s))
+            else:
+                return pod if found is None else PodRef(pod.pod, found.uid)
 
     async def wait(self, pod: PodRef) -> None:
         """Return once a pod is verified; try for that at once, whatever has failed before."""
@@ -138,6 +167,9 @@ class Verifier:
             self._starting -= Counter([pod])
             if not pod.uid:  # the next pod of that name would look the same
                 self._verified.discard(pod)
+            elif pod not in self._verified:  # a slow server may need longer than a start waits
+                self._refused.add(pod)
+                self._pods_changed.set()
 
     async def _attempt(self, namespace: str, timeout_s: float) -> bool:
         """Verify the present pods of a namespace; return False if a watch is behind.
@@ -151,7 +183,7 @@ class Verifier:
         policies = Source(f"{group}/namespaces/{quote(namespace, safe='')}/{plural}")
         labels = Source(store.NAMESPACES.path, f"metadata.name={namespace}")
         try:
-            is_current = (
+            has_all = (
                 await self._compare(self._policies, policies, namespace, timeout_s)
                 and await self._compare(self._cluster_policies, CLUSTER_POLICIES, "", timeout_s)
                 and (
@@ -162,12 +194,11 @@ class Verifier:
         except ApiError as err:
             self.problem = str(err)
             raise
-        if is_current:
+        if has_all:
             self._verified |= pods
             self.problem = ""
             self._changed.notify_all()
-            self._on_verified()
-        return is_current
+        return has_all
 
     async def _compare(
         self, watched: Store[str], part: Source, namespace: str, timeout_s: float
@@ -177,30 +208,32 @@ class Verifier:
         The part has the objects of a ``namespace``, or with "" all.
         """
         try:
-            current = await list_once(self._api, part, _read_version, timeout_s)
+            listed = await list_once(self._api, part, _read_version, timeout_s)
         except ApiError as err:
             if err.status != NOT_FOUND or not part.optional:
                 raise
-            current = dict(watched.items) if watched.is_unserved else {}
+            listed = Listed(dict(watched.items) if watched.is_unserved else {}, _NEVER)
+        reflector = self._api.watches[watched.source].reflector
 
-        def differs() -> bool:
+        def is_behind() -> bool:
             items = watched.items.items()
-            return not watched.synced or current != {
-                key: each for key, each in items if namespace in ("", key.partition("/")[0])
-            }
+            versions = {key: one for key, one in items if namespace in ("", key.partition("/")[0])}
+            return not (watched.synced and is_current(versions, reflector.revision, listed))
 
         with anyio.move_on_after(0 if watched.problem else LAG_S):
-            while differs():
+            while is_behind():
                 await self._changed.wait()
-        if not differs():
+        if not is_behind():
             return True
         path = watched.source.path
         self.problem = watched.problem or f"the watch of {path} is behind the API server"
-        if not watched.problem:
-            if not watched.synced:
-                return False
+        if watched.problem:
+            await refresh(self._api, watched)
+        elif 0 < listed.revision <= reflector.revision:
+            refresh_all(self._api, f"the watch of {path} contradicts a list of its version")
+        elif watched.synced:
             log.warning("API watch is behind, and is replaced", extra=kv(path=path))
-        await refresh(self._api, watched)
+            await refresh(self._api, watched)
         return False
 
 

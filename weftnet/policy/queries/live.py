@@ -7,7 +7,7 @@ query concerns are requested for it, since the node watches only some.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import anyio
@@ -24,6 +24,7 @@ from weftnet.policy.files.documents import FieldError
 from weftnet.policy.files.metadata import Object
 from weftnet.policy.files.records import Service
 from weftnet.policy.files.workloads import read_service
+from weftnet.policy.kernel.selection import LocalPod
 from weftnet.policy.knowledge.pod_lookup import PodLookup
 from weftnet.policy.queries.cluster import Cluster, Member, encode_cluster
 from weftnet.policy.queries.explain import explain
@@ -36,7 +37,7 @@ from weftnet.policy.queries.parties import (
 )
 from weftnet.policy.rules.addresses import canonical_addresses
 from weftnet.policy.rules.evaluator import Rules
-from weftnet.policy.rules.model import Node, Pod, Resolved
+from weftnet.policy.rules.model import Node, Pod, Resolved, UnknownPod
 from weftnet.policy.rules.objects import KnownPod
 
 SERVICES: Final = "/api/v1/services"
@@ -50,7 +51,7 @@ _WATCHED: Final = "the part of the cluster that this node watches"
 class Knowledge(msgspec.Struct, frozen=True):
     """What the enforcement works with; ``pods`` have their current addresses.
 
-    ``nodes`` is empty unless a policy selects some.
+    ``nodes`` is empty unless a policy selects some. ``unknown`` are local pods that the API lacks.
     """
 
     rules: Rules
@@ -59,6 +60,7 @@ class Knowledge(msgspec.Struct, frozen=True):
     nodes: Mapping[str, Node]
     notes: tuple[str, ...] = ()
     resolved: Resolved = {}
+    unknown: Sequence[LocalPod] = ()
 
 
 class _ServiceList(msgspec.Struct):
@@ -66,7 +68,7 @@ class _ServiceList(msgspec.Struct):
 
 
 class LiveQueries:
-    """The queries about the cluster as this node knows it."""
+    """The queries about the cluster as this node knows it; ``node`` is the name of its Node."""
 
     def __init__(
         self,
@@ -75,7 +77,9 @@ class LiveQueries:
         nodes: Callable[[], Iterable[ClusterNode]],
         pod_range: str,
         plan: AddressPlan = IPV4_ONLY,
+        node: str = "",
     ) -> None:
+        self._node = node
         self._api = api
         self._lookup = PodLookup(api, pod_range, plan)
         self._known = known
@@ -147,7 +151,13 @@ class LiveQueries:
         else:
             # watched pods first and as they are enforced, since an address may have moved to them
             known = replace(known, api_pods={**known.api_pods, **pods, **known.api_pods})
-        return await run_in_thread(_filled, empty, known, list(self._nodes()))
+        cluster = await run_in_thread(_filled, empty, known, list(self._nodes()))
+        unknown = () if query is None else map(self._as_member, known.unknown)
+        return replace(cluster, members=(*unknown, *cluster.members))
+
+    def _as_member(self, pod: LocalPod) -> Member:
+        name = pod.key.partition("/")[2]
+        return Member(UnknownPod(pod.namespace, name, addresses=pod.addresses), self._node)
 
     async def _pods_of(
         self, known: Knowledge, services: tuple[Service, ...], *query: str

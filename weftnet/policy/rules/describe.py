@@ -89,6 +89,8 @@ def describe_verdict(verdict: Verdict) -> str:
             return "a pod and its own node always reach each other"
         case Reason.ITSELF:
             return "a pod always reaches itself"
+        case Reason.UNKNOWN_POD:
+            return f"the API server does not show it, and {_join(verdict.policies)} may select it"
         case Reason.NO_RULE:
             one = len(verdict.policies) == 1
             verb, rules = ("isolates", "its rules") if one else ("isolate", "their rules")

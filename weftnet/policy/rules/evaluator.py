@@ -47,6 +47,7 @@ from weftnet.policy.rules.model import (
     PortRange,
     Rule,
     Tier,
+    UnknownPod,
 )
 from weftnet.policy.rules.modes import Modes
 from weftnet.policy.rules.nodes import (
@@ -72,6 +73,11 @@ class End(msgspec.Struct, frozen=True):
     is_node: bool = False
     node_address: str = ""
     names: tuple[str, ...] = ()
+
+    @property
+    def known_pod(self) -> Pod | None:
+        """The pod, unless its labels are not known."""
+        return None if isinstance(self.pod, UnknownPod) else self.pod
 
 
 class Connection(msgspec.Struct, frozen=True):
@@ -100,6 +106,8 @@ class Reason(Enum):
     NO_RULE = auto()
     #: The other end is unattributed, and a rule may be meant for it.
     UNATTRIBUTED = auto()
+    #: The pod's labels are not known, and policies may select it.
+    UNKNOWN_POD = auto()
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -169,18 +177,19 @@ class Rules(msgspec.Struct, frozen=True):
         return self.modes.audited_tiers(self.namespaces.get(namespace, {}))
 
     def selecting(self, pod: Pod, direction: Direction) -> tuple[Policy, ...]:
-        """Return the policies that select a pod for this direction."""
-        return tuple(
-            policy
-            for policy in self.policies
-            if direction in policy.rules and policy.subject.matches(pod, self.namespaces)
-        )
+        """Return the policies that select a pod for this direction, or may, if it is unknown."""
+        found = (policy for policy in self.policies if direction in policy.rules)
+        if isinstance(pod, UnknownPod):
+            return tuple(
+                one for one in found if one.subject.has_namespace(pod.namespace, self.namespaces)
+            )
+        return tuple(one for one in found if one.subject.matches(pod, self.namespaces))
 
     def is_unattributed(self, end: End) -> bool:
         """Return whether an end may be a pod whose labels, or whose namespace's, are not known."""
         if end.is_node or not end.address or end.address in self.aliases:
             return False
-        is_known = end.pod is not None and end.pod.namespace in self.namespaces
+        is_known = (pod := end.known_pod) is not None and pod.namespace in self.namespaces
         return not is_known and is_within(number_of(end.address), self.pod_ranges)
 
 
@@ -239,6 +248,9 @@ def _verdict(rules: Rules, connection: Connection, direction: Direction) -> Verd
         policies = tuple(map(denying_only_nodes, applicable))
         if not policies:
             return Verdict(direction, allowed=True, reason=Reason.OWN_NODE)
+    if policies and own.known_pod is None:
+        is_audited = all(each.tier in audited for each in policies)
+        return Verdict(direction, False, Reason.UNKNOWN_POD, policies=policies, audited=is_audited)
     tiers = {tier: [each for each in policies if each.tier is tier] for tier in Tier}
     for tier, found in tiers.items():
         if tier is Tier.NETWORK:
@@ -293,8 +305,8 @@ def _is_peer(peer: Peer, rules: Rules, other: End, port: int) -> bool:
         return any(map(peer.matches, other.names))
     if isinstance(peer, Block):
         return _is_in_block(peer, rules, other, port)
-    if other.pod is not None:
-        return peer.matches(other.pod, rules.namespaces)
+    if (pod := other.known_pod) is not None:
+        return peer.matches(pod, rules.namespaces)
     if peer != ALL_PODS or other.is_node or not other.address:
         return False
     return is_within(number_of(other.address), rules.only_pods)

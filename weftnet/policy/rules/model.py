@@ -79,6 +79,10 @@ class Pod(msgspec.Struct, frozen=True):
         return f"{self.namespace}/{self.name}"
 
 
+class UnknownPod(Pod, frozen=True):
+    """A pod that a runtime has attached, and that the API does not show; it may have any labels."""
+
+
 class Node(msgspec.Struct, frozen=True):
     """A Node of the cluster with all its addresses, IPv4 first."""
 
