@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
@@ -24,7 +25,9 @@ class Model:
     def __init__(self, *, large: bool = False) -> None:
         self.nodes: dict[str, ClusterNode] = {}
         self.running: dict[str, Peer] = {}
-        self.owners: set[str] = set()
+        #: The owners in each ring, by its name.
+        self.rings: dict[str, set[str]] = defaultdict(set)
+        self.owners = self.rings[peer_name(1)]
         self.annotations: dict[str, str] = {}
         self.listed = PeerList("1")
         for number in range(LISTED_MAX if large else 0):
@@ -56,18 +59,23 @@ class Model:
 
     def add_legacy(self, node: str, peer: str, mtu: int = 0, *, is_weave: bool = False) -> None:
         """Leave the traces of a node of an earlier release."""
-        self.set_node(node, is_legacy=True, has_ring=False)
+        self.set_node(node, is_legacy=True, has_ring=False, ring="")
         entry = Member(peer, node, "" if is_weave else self.nodes[node].uid, mtu)
         self.write(replace(self.listed, entries={**self.listed.entries, peer: entry}))
 
 
 class Peer:
-    """A process that starts on a Node, in place of any other."""
+    """A process that starts on a Node, in place of any other.
+
+    ``ring`` is the name of its ring; True stands for the ring of the first seed.
+    """
 
     def __init__(
-        self, model: Model, node: str, peer: str, *, ring: bool, stored: Iterable[Member] = ()
+        self, model: Model, node: str, peer: str, *, ring: bool | str, stored: Iterable[Member] = ()
     ) -> None:
-        self.model, self.node, self.peer, self.ring, self.mtu = model, node, peer, ring, 1438
+        self.model, self.node, self.peer, self.mtu = model, node, peer, 1438
+        self.ring_name = peer_name(1) if ring is True else ring or ""
+        self.runs_pods = False
         self.cut_off: set[str] = set()
         self.members = Members(peer, node, model.nodes, stored)
         self.planner = Planner(self.members, self)
@@ -77,19 +85,29 @@ class Peer:
         self.annotate()
 
     def annotate(self) -> None:
-        self.model.owners |= {self.peer} if self.ring else set()
-        self.model.set_node(
-            self.node, peer=self.peer, mtu=self.mtu, has_ring=self.ring, is_legacy=False
-        )
+        if self.ring_name:
+            self.model.rings[self.ring_name].add(self.peer)
+        shown = {"has_ring": self.has_ring(), "ring": self.ring_name, "is_legacy": False}
+        self.model.set_node(self.node, peer=self.peer, mtu=self.mtu, **shown)
 
     def has_ring(self) -> bool:
-        return self.ring
+        return bool(self.ring_name)
+
+    def ring(self) -> str:
+        return self.ring_name
+
+    def has_pods(self) -> bool:
+        return self.runs_pods
 
     def owners(self) -> frozenset[str]:
-        return frozenset(self.model.owners)
+        return frozenset(self.model.rings[self.ring_name])
 
     def reaches(self, peer: str) -> bool:
-        return peer in {each.peer for each in self.model.running.values()} - self.cut_off
+        running = self.model.running.values()
+        joined = (
+            each for each in running if self.ring_name in ("", each.ring_name or self.ring_name)
+        )
+        return peer in {each.peer for each in joined} - self.cut_off
 
     def decide(self, now: float) -> Step | None:
         self.members.set_list(self.model.listed)
@@ -100,10 +118,11 @@ class Peer:
             case Write(content):
                 self.model.write(content)
             case SeedRing():
-                self.ring = True
+                self.ring_name = self.peer
+                self.model.rings[self.peer].clear()
                 self.annotate()
             case TakeOver(member):
-                self.model.owners.discard(member.peer)
+                self.model.rings[self.ring_name].discard(member.peer)
                 self.execute(self.planner.taken(member.peer))
 
     def settle(self, *moments: float) -> None:

@@ -43,7 +43,7 @@ def test_first_writer_seeds_although_a_node_is_down(model: Model) -> None:
     other.execute(late)
     other.settle(0, LONG_S)
     one.settle(0)
-    assert (one.ring, other.ring) == (True, False)
+    assert (one.has_ring(), other.has_ring()) == (True, False)
     assert json.loads(model.annotations[PEERS]) == {"Peers": [{"PeerName": A, "NodeName": "n1"}]}
 
 
@@ -60,7 +60,7 @@ def test_a_seed_that_lost_its_state_waits_while_a_node_has_the_ring(
     remove(model, "n2")
     remove(model, "n3")
     again.settle(3 * LONG_S)
-    assert not again.ring
+    assert not again.has_ring()
     again.settle(3 * LONG_S + GONE_S)
     assert again.has_ring()
 
@@ -73,7 +73,7 @@ def test_seeding_next_to_an_earlier_release(model: Model, kind: str) -> None:
     model.write(replace(model.listed, seed=B if kind == "seed" else ""))
     one = Peer(model, "n1", A, ring=False)
     one.settle(0, UNKNOWN_S - 1)
-    assert not one.ring
+    assert not one.has_ring()
     one.settle(UNKNOWN_S)
     assert one.has_ring() == (kind == "without a ring")
 

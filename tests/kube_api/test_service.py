@@ -30,7 +30,8 @@ class FakeNode:
 
     def __init__(self, peer: str = OWN) -> None:
         self.peer = peer
-        self.is_seeded = False
+        self.is_seeded = self.runs_pods = False
+        self.ring_name, self.prescribed = OWN, ""
         self.peers: list[str] | None = None
         self.taken: list[str] = []
         self.reachable: set[str] = set()
@@ -43,9 +44,17 @@ class FakeNode:
 
     def facts(self) -> own_node.Facts:
         bridge = ("fd00:32::1", "10.32.0.1")
-        return own_node.Facts(
-            self.peer, self.mtu, bridge, self.is_seeded, "r2", serves=True, was_ready=self.was_ready
-        )
+        shown = {"serves": True, "was_ready": self.was_ready, "ring": self.ring()}
+        return own_node.Facts(self.peer, self.mtu, bridge, self.is_seeded, "r2", **shown)
+
+    def ring(self) -> str:
+        return self.ring_name if self.is_seeded else ""
+
+    def has_pods(self) -> bool:
+        return self.runs_pods
+
+    def prescribe_ring(self, name: str) -> None:
+        self.prescribed = name
 
     def has_ring(self) -> bool:
         return self.is_seeded
@@ -66,7 +75,7 @@ class FakeNode:
         self.stored = members
 
     def seed_ring(self) -> None:
-        self.is_seeded = True
+        self.is_seeded, self.ring_name = True, self.peer
 
     def is_thin_with(self, nodes: int) -> bool:
         return nodes > self.full_mesh_limit
@@ -145,16 +154,13 @@ async def test_peers_condition_and_ring(server: ApiServer) -> None:
         server.add_node("n4", "192.0.2.4")
         server.delete_node("n2")
         await until(lambda: node.peers == ["192.0.2.3", "192.0.2.4"], "others")
-        await until(lambda: not server.collections[LEASES].objects, "the Lease is deleted")
     asked = {(method, path.rpartition("/")[2]) for method, path in server.requests}
     assert asked == {
         ("GET", "nodes"),
         ("GET", "weave-net"),
         ("POST", "configmaps"),
         ("PATCH", "status"),
-        ("POST", "leases"),
-        *((method, "weft-ring") for method in ("GET", "PUT", "DELETE")),
-    }, "what the manifest has to allow"
+    }, "seeding writes nothing outside of kube-system and the Nodes"
     assert len(server.ports) <= 4 < len(server.requests), "connections are reused"
 
 
@@ -167,6 +173,7 @@ async def test_annotations_are_written_and_repaired(server: ApiServer) -> None:
         "weft/mtu": "1438",
         "weft/bridge-addresses": "10.32.0.1,fd00:32::1",
         "weft/has-ring": "true",
+        "weft/ring": OWN,
     }
 
     def is_written() -> bool:
@@ -201,7 +208,8 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
     one, other = FakeNode(), FakeNode(OTHER)
     async with part(server, other, "n2"):
         await until(lambda: OTHER in str(server.annotations()), "it is listed")
-    one.is_seeded = True
+    one.is_seeded, one.ring_name = True, OTHER
+    server.forbids_leases = True  # the lock in the ConfigMap suffices
     async with part(server, one) as made:
         await until(lambda: OWN in str(server.annotations()), "it is listed")
         server.refuses = 500
@@ -213,7 +221,7 @@ async def test_a_removed_node_is_taken_over_whatever_happens_to_the_server(
         await anyio.sleep(0.3)
         server.refuses = 0
         await until(lambda: one.taken == [OTHER], "its addresses are taken over")
-        await until(lambda: OTHER not in str(server.annotations()), "it is forgotten")
+        await until(lambda: OTHER not in server.annotations()["weft/nodes"], "it is forgotten")
         await until(lambda: bool(server.events), "an event")
         await until(lambda: made.problem() == "", "all is well again")
     (event,) = server.events
@@ -267,8 +275,9 @@ async def test_warnings_are_events_once(server: ApiServer) -> None:
 async def test_the_lease_of_a_node_that_is_down_expires(server: ApiServer) -> None:
     await Leases(Api(Server.of(server.environ))).write(Lease("weft-ring", OTHER, renewed=4e9))
     node, began = FakeNode(), anyio.current_time()
+    node.is_seeded, node.stored = True, [Member(OTHER, "gone", "uid-of-gone")]
     async with part(server, node):
-        await until(lambda: node.is_seeded, "a ring")
+        await until(lambda: node.taken == [OTHER], "the take-over of a peer that is not listed")
         assert anyio.current_time() - began >= reconciler.LEASE_S
         await until(lambda: not server.collections[LEASES].objects, "the Lease is deleted")
 
@@ -279,11 +288,31 @@ async def test_the_chosen_seed_of_a_large_mesh_does_not_wait_for_a_turn(server: 
     async with part(server, first):
         await until(lambda: first.is_seeded, "it is chosen")
     node.reachable = set(map(str, range(5000)))
-    server.forbids_leases = True
+    server.refuses = 500
     async with part(server, node) as made:
-        await until(lambda: "(403)" in made.problem(), "the first attempt fails")
-        server.forbids_leases = False
+        await until(lambda: "(500)" in made.problem(), "the first attempt fails")
+        server.refuses = 0
         await until(lambda: node.is_seeded, "a ring")
+
+
+@pytest.mark.fake_clock
+async def test_a_stored_ring_counts_once_the_api_server_confirms_it(server: ApiServer) -> None:
+    seed, returning = FakeNode(OTHER), FakeNode()
+    returning.is_seeded = True
+    async with part(server, seed, "n2") as seeding:
+        await until(lambda: server.annotation("n2", "weft/ring") == OTHER, "a new ring")
+        server.refuses = 503
+        async with part(server, returning) as made:
+            await until(lambda: "(503)" in made.ring_problem(), "it waits for the API server")
+            returning.runs_pods = True
+            assert not made.ring_problem(), "a node that has served since its boot goes on"
+            server.refuses = 0
+            await until(lambda: returning.prescribed == OTHER, "it has to give its ring up")
+            assert "once it reaches the Node n2" in made.ring_problem()
+            assert OWN not in str(server.annotations())
+            returning.ring_name = OTHER
+            assert made.ring_problem() == seeding.ring_problem() == ""
+            await until(lambda: OWN in str(server.annotations()), "it is listed")
 
 
 @pytest.mark.fake_clock

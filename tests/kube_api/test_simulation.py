@@ -2,7 +2,7 @@
 
 Whatever happens, a ring is seeded only while no live node has one, no live peer is taken over, and
 in the end no removed peer is left in the list or the ring. There is no Lease here, as if somebody
-deleted it all the time.
+deleted it all the time. If hosts return with old rings and etcd is restored, all end with one ring.
 """
 
 from __future__ import annotations
@@ -22,7 +22,11 @@ STEP_S = 5.0
 class Life:
     """One cluster."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, has_bad_days: bool = False) -> None:
+        self.has_bad_days = has_bad_days
+        #: The hosts that have left, and the backups of the ConfigMap.
+        self.stopped: list[Peer] = []
+        self.backups: list[dict[str, str]] = [{}]
         self.rng = random.Random(seed)
         self.model = Model(large=seed % 2 == 1)
         #: The writes that are on their way to the server.
@@ -48,8 +52,25 @@ class Life:
     def leave(self) -> None:
         """Remove a host for good."""
         name = self.rng.choice(self.peers).node
-        del self.model.running[name]
+        self.stopped.append(self.model.running.pop(name))
         self.model.delete_node(name)
+
+    def replace_all(self) -> None:
+        """Stop all hosts with their disks, and add a new one."""
+        self.backups.append(self.model.annotations)
+        while self.peers:
+            self.leave()
+        self.join()
+
+    def come_back(self) -> None:
+        """Start a stopped host again."""
+        if gone := [each for each in self.stopped if each.node not in self.model.nodes]:
+            self.stopped.remove(old := self.rng.choice(gone))
+            self.register(old.node)
+            Peer(self.model, old.node, old.peer, ring=old.ring(), stored=old.members.seen.values())
+
+    def restore(self) -> None:
+        self.model.set_annotations(self.rng.choice(self.backups))
 
     def restart(self) -> None:
         """Restart a control process, perhaps with an empty disk or a new Node object."""
@@ -59,7 +80,7 @@ class Life:
             self.model.delete_node(old.node)
             self.register(old.node)
         stored = old.members.seen.values() if keeps else ()
-        Peer(self.model, old.node, old.peer, ring=old.ring and keeps, stored=stored)
+        Peer(self.model, old.node, old.peer, ring=keeps and old.ring(), stored=stored)
 
     def empty_list(self) -> None:
         self.model.set_annotations({})
@@ -72,18 +93,22 @@ class Life:
                 self.pending[one] = step
                 return
             case SeedRing():
-                assert not any(each.ring for each in self.peers), "a second ring"
-                self.model.owners.clear()
+                assert not any(each.has_ring() for each in self.peers), "a second ring"
             case TakeOver(member):
                 assert all(each.peer != member.peer for each in self.peers)
         one.execute(step)
 
     def gossip(self) -> None:
-        """Give all peers the ring if one of them has it."""
-        if any(one.ring for one in self.peers):
-            for one in self.peers:
-                one.ring = True
-                one.annotate()
+        """Give any ring to the peers without one, and the cluster's to those with another."""
+        if not (rings := sorted({one.ring() for one in self.peers} - {""})):
+            return
+        for one in self.peers:
+            if not one.has_ring():
+                one.ring_name = self.rng.choice(rings) if len(rings) > 1 else rings[0]
+            elif (wanted := one.planner.rings.cluster_ring()) in rings:
+                one.ring_name = wanted
+            one.runs_pods |= not one.planner.rings.is_foreign()
+            one.annotate()
 
     def run(self, seconds: float, *, events: bool) -> None:
         """Let time pass."""
@@ -92,6 +117,8 @@ class Life:
             self.now += STEP_S
             if events and self.rng.random() < 0.15:
                 what = [self.join, self.join, self.restart, self.restart, self.empty_list]
+                bad = [self.replace_all, self.restore, *[self.come_back] * 3]
+                what += bad if self.has_bad_days else ()
                 self.rng.choice(what + [self.leave] * 2 * (len(self.peers) > 1))()
             is_down = events and self.rng.random() < 0.3
             for _ in range(0 if is_down else 2 * len(self.peers)):
@@ -109,6 +136,19 @@ def test_one_ring_and_no_stale_peer(seed: int) -> None:
     life.run(1800.0, events=True)
     life.run(300.0, events=False)
     live, listed = {one.peer for one in life.peers}, life.model.listed
-    assert all(one.ring for one in life.peers)
-    assert {listed.seed} <= set(listed.entries) <= live == life.model.owners
+    assert {one.ring() for one in life.peers} == {listed.ring.name} != {""}
+    assert {listed.seed} <= set(listed.entries) <= live == life.model.rings[listed.ring.name]
     assert not listed.locks
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(LIVES))
+def test_returning_hosts_and_restores_end_in_one_ring(seed: int) -> None:
+    life = Life(seed, has_bad_days=True)
+    life.join()
+    life.run(1800.0, events=True)
+    life.run(300.0, events=False)
+    recorded = life.model.annotations
+    life.run(60.0, events=False)
+    assert {one.ring() for one in life.peers} == {life.model.listed.ring.name} != {""}
+    assert life.model.annotations == recorded, "the contest has ended"

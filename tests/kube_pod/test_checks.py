@@ -15,7 +15,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute
 from weftnet.kube_api.nodes import ClusterNode, read_node
 from weftnet.kube_pod.checks import RangeCheck, find_overlaps, other_pod_ranges, unusable_address
-from weftnet.kube_pod.service import EventFilter
+from weftnet.kube_pod.cluster_member import EventFilter
 from weftnet.options.variables import SETTINGS, in_pod_terms
 
 RANGE = IPv4Network("10.32.0.0/12")

@@ -37,6 +37,8 @@ class Members:
         self._by_peer: Groups[str] = Groups()
         self._by_mtu: Groups[int] = Groups()
         self._with_ring: Groups[bool] = Groups()
+        #: The other Nodes that are up, by the name of the ring that they show.
+        self.by_ring: Groups[str] = Groups()
         #: These two group the other Nodes by whether they are up.
         self._routers: Groups[bool] = Groups()
         self._legacy: Groups[bool] = Groups()
@@ -54,7 +56,13 @@ class Members:
         for peer in filter(None, {before, *self._seen_on[name], *listed}):
             self._review_peer(peer)
         if node is None:
-            for groups in (self._by_mtu, self._with_ring, self._routers, self._legacy):
+            for groups in (
+                self._by_mtu,
+                self._with_ring,
+                self.by_ring,
+                self._routers,
+                self._legacy,
+            ):
                 groups.put(name, None)
             return
         entries = [self.listed.entries[peer] for peer in listed if peer not in self.gone]
@@ -63,6 +71,7 @@ class Members:
         self._by_mtu.put(name, mtu or node.mtu or None)
         if name != self.node:
             self._with_ring.put(name, node.has_ring or None)
+            self.by_ring.put(name, None if node.is_down else node.ring or None)
             self._routers.put(name, not node.is_down if entries or node.peer else None)
             self._legacy.put(name, not node.is_down if is_legacy else None)
 

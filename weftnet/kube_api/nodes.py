@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import zlib
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
@@ -27,9 +28,10 @@ PEER: Final = "weft/peer"
 MTU: Final = "weft/mtu"
 BRIDGE_ADDRESSES: Final = "weft/bridge-addresses"
 HAS_RING: Final = "weft/has-ring"
+RING: Final = "weft/ring"
 REVISION: Final = "weft/revision"
 #: All annotations that a node writes on its Node.
-ANNOTATIONS: Final = (DENIALS_KEY, HOST_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, REVISION)
+ANNOTATIONS: Final = (DENIALS_KEY, HOST_KEY, PEER, MTU, BRIDGE_ADDRESSES, HAS_RING, RING, REVISION)
 #: The message of our condition. Weave Net and Weftnet 0.3 write their own at each start, which
 #: shows that a Node was rolled back, and that its annotations are stale.
 MESSAGE: Final = "Weftnet provides the pod network of this node"
@@ -40,6 +42,7 @@ MTUS: Final = range(576, 1 << 16)
 PEER_NAME: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 _BRIDGE_ADDRESSES_MAX: Final = 64
 _HOST_KEY_LEN_MAX: Final = 128
+_RING_LEN_MAX: Final = 64
 #: Maximum number of peers that a node dials by itself; it finds the others by discovery.
 PEERS_MAX: Final = 64
 #: Number of working peers that a node of a thin mesh dials, in each of its families.
@@ -78,6 +81,8 @@ class ClusterNode(msgspec.Struct, frozen=True):
     revision: str = ""
     is_legacy: bool = False
     is_ready: bool = False
+    #: The annotation with the name of the router's ring, which releases up to 0.5 do not write.
+    ring: str = ""
 
     def address_in(self, family: Family) -> str:
         """Return the address that peers dial in a family; "" if the Node has none of it."""
@@ -156,6 +161,7 @@ def read_node(raw: msgspec.Raw | bytes) -> ClusterNode:
         revision=current.get(REVISION, ""),
         is_legacy=is_legacy,
         is_ready=ready == "True",
+        ring=sys.intern(current.get(RING, "")[:_RING_LEN_MAX]) if HAS_RING in current else "",
     )
 
 

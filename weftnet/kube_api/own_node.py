@@ -52,6 +52,7 @@ class Facts(msgspec.Struct, frozen=True):
     was_ready: bool = False
     host_key: str = ""
     denials_key: str = ""
+    ring: str = ""
 
 
 async def patch_node(
@@ -79,6 +80,7 @@ def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
         nodes.MTU: str(of.mtu) if of.mtu else None,
         nodes.BRIDGE_ADDRESSES: ",".join(nodes.bridge_addresses(of.bridge_addresses)) or None,
         nodes.HAS_RING: "true" if of.has_ring else None,
+        nodes.RING: of.ring or None,
         nodes.REVISION: of.revision or None,
     }
 

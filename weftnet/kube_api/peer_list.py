@@ -12,6 +12,7 @@ list:
     weft/nodes   {"ce:…": "<UID of the Node>"}: distinguishes Nodes that reuse a name
     weft/mtus    {"ce:…": 1438}: the MTU of each node's bridge
     weft/seed    name of a peer that has the IPAM ring, or is about to seed it
+    weft/ring    {"name":"ce:…","nodes":0}: the cluster's ring
 
 Each patch carries the resourceVersion that it is based on. If another node has written since, the
 server rejects it (409); the node then reads the ConfigMap and decides again.
@@ -36,6 +37,7 @@ _PEERS: Final = f"{_PREFIX}peers"
 _NODES: Final = "weft/nodes"
 _MTUS: Final = "weft/mtus"
 _SEED: Final = "weft/seed"
+_RING: Final = "weft/ring"
 
 
 class _Peer(msgspec.Struct, rename="pascal"):
@@ -68,6 +70,13 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     mtu: int = 0
 
 
+class RingRecord(msgspec.Struct, frozen=True):
+    """The cluster's ring. ``nodes`` had it when it was recorded; 0 if that was its seeding."""
+
+    name: str = ""
+    nodes: int = 0
+
+
 class PeerList(msgspec.Struct, frozen=True):
     """The content of the ConfigMap; ``version`` is "" if there is none.
 
@@ -80,6 +89,7 @@ class PeerList(msgspec.Struct, frozen=True):
     locks: Mapping[str, str] = msgspec.field(default_factory=dict)
     seed: str = ""
     lowest_mtu: int = MTUS.stop
+    ring: RingRecord = RingRecord()
 
     @classmethod
     def read(cls, body: bytes) -> Self:
@@ -105,12 +115,15 @@ class PeerList(msgspec.Struct, frozen=True):
             if PEER_NAME.fullmatch(name := one.peer_name)
         }
         lowest = min((each.mtu for each in entries.values() if each.mtu), default=MTUS.stop)
-        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""), lowest)
+        ring = _decoded(stored.get(_RING), RingRecord, RingRecord())
+        return cls(meta.resource_version, entries, locks, stored.get(_SEED, ""), lowest, ring)
 
     def body(self, before: PeerList) -> dict[str, Any]:
         """Return a merge patch from ``before`` to this content; a new ConfigMap if none exists."""
         locks = {_lock(peer): self.locks.get(peer) for peer in (*before.locks, *self.locks)}
         annotations = {**_listed(self.entries.values()), **locks, _SEED: self.seed}
+        if self.ring.name:
+            annotations[_RING] = msgspec.json.encode(self.ring).decode()
         which = {"resourceVersion": self.version} if self.version else {"name": NAME}
         metadata = {**which, "annotations": annotations}
         return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata}

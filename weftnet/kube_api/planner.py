@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from weftnet.base.timer_scale import scaled
 from weftnet.kube_api.members import Members
-from weftnet.kube_api.peer_list import Member, PeerList
+from weftnet.kube_api.peer_list import Member, PeerList, RingRecord
+from weftnet.kube_api.ring_choice import LocalRing, RingChoice
 
 GONE_S: Final = scaled(30.0)
 #: How long to wait for a ring that a node of an earlier release may have.
@@ -25,7 +26,7 @@ UNKNOWN_S: Final = 180.0
 LISTED_MAX: Final = 100
 
 
-class LocalPeer(Protocol):
+class LocalPeer(LocalRing, Protocol):
     """This host's peer, and its view of the ring."""
 
     @property
@@ -35,18 +36,11 @@ class LocalPeer(Protocol):
     def has_ring(self) -> bool:
         """Return whether this peer has an IPAM ring."""
 
-    def owners(self) -> frozenset[str]:
-        """Return the peers that own a part of the ring."""
-
-    def reaches(self, peer: str) -> bool:
-        """Return whether a peer is in the mesh."""
-
 
 class Write(msgspec.Struct, frozen=True):
     """The step to write the ConfigMap, unless another node has written since."""
 
     content: PeerList
-    needs_lease: bool = False
 
 
 class SeedRing(msgspec.Struct, frozen=True):
@@ -73,6 +67,7 @@ class Planner:
         self._peer = members.peer
         self._local = local
         self._may_seed = may_seed
+        self.rings = RingChoice(members, local)
         #: Peer that is gone → time from which on its addresses may be taken over.
         self._due: dict[str, float] = {}
         self._unknown_since: float | None = None
@@ -87,6 +82,10 @@ class Planner:
         self._due = {peer: self._due.get(peer, now + GONE_S) for peer in members.gone}
         if not self._local.has_ring():
             return self._seeding(now)
+        if self.rings.is_foreign():
+            return None  # what it does to that ring would be lost
+        if (record := self.rings.new_record()) is not None:
+            return self._write(replace(listed, seed=self._peer, ring=record))
         if members.seed is None:  # or an earlier release without the ring would seed another
             return self._write(replace(listed, seed=self._peer))
         own = self._own_entry()
@@ -100,7 +99,10 @@ class Planner:
         return self._removal(now)
 
     def is_exclusive(self, step: Step | None) -> bool:
-        """Return whether the ConfigMap assigns a step to this peer, so that all others wait."""
+        """Return whether the ConfigMap assigns a step to this peer, so that all others wait.
+
+        Any other take-over needs the Lease.
+        """
         if isinstance(step, TakeOver):
             return self._members.listed.locks.get(step.member.peer) == self._peer
         return isinstance(step, SeedRing)
@@ -112,10 +114,11 @@ class Planner:
             return None
         if not (seed and self._is_chosen) and self._may_have_ring(now):
             return None
-        if seed is not None and seed.uid == self._own_entry().uid:
+        is_recorded = members.listed.ring.name == self._peer
+        if seed is not None and seed.uid == self._own_entry().uid and is_recorded:
             return SeedRing()
         self._is_chosen = True
-        return self._write(replace(members.listed, seed=self._peer), needs_lease=True)
+        return self._write(replace(members.listed, seed=self._peer, ring=RingRecord(self._peer)))
 
     def _may_have_ring(self, now: float) -> bool:
         """Return whether another peer may have a ring, although no Node shows one."""
@@ -155,7 +158,7 @@ class Planner:
                 return TakeOver(members.gone[peer])
             elif remover not in listed.entries or remover in members.gone:
                 locks = {**listed.locks, peer: self._peer}
-                return self._write(replace(listed, locks=locks), needs_lease=True)
+                return self._write(replace(listed, locks=locks))
             self._due[peer] = now + GONE_S
         return None
 
@@ -184,7 +187,7 @@ class Planner:
         mtu = self._local.mtu or (listed.mtu if listed else 0)
         return Member(self._peer, members.node, members.nodes[members.node].uid, mtu)
 
-    def _write(self, content: PeerList, *, needs_lease: bool = False) -> Write:
+    def _write(self, content: PeerList) -> Write:
         """Add this peer's entry. In a large cluster, drop those that no earlier release needs."""
         entries: Mapping[str, Member] = {**content.entries, self._peer: self._own_entry()}
         if len(self._members.nodes) > LISTED_MAX:
@@ -195,4 +198,4 @@ class Planner:
                 for peer, each in entries.items()
                 if peer in needed or not self._members.is_annotated(each)
             }
-        return Write(replace(content, entries=entries), needs_lease)
+        return Write(replace(content, entries=entries))

@@ -1,8 +1,8 @@
-"""The I/O shell of the planner, with the Lease of the node that seeds or takes over.
+"""The I/O shell of the planner.
 
-The Lease exists only during that work, so an idle cluster makes no request for it. All nodes see
-the same work at once. Each waits a random time that grows with the mesh, and most then find that
-the work is done.
+A write of the ConfigMap decides who seeds, and who takes over a peer that it lists. Only the
+take-over of other peers needs a Lease, which exists during that work. All nodes see the same work
+at once. Each waits a random time that grows with the mesh, and most then find that it is done.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ LEASE_S: Final = scaled(30.0)
 _TURN_S: Final = 0.2
 #: Interval at which the ConfigMap is read while others may change it; longer in a large cluster.
 _RESYNC_S: Final = scaled(60.0)
+#: The same while two rings exist.
+_SPLIT_RESYNC_S: Final = scaled(5.0)
 _NODES_PER_RESYNC: Final = 200
 #: Interval of the checks, without any request, while the node has no ring or a peer is gone.
 _WAITING_S: Final = 1.0
@@ -65,6 +67,9 @@ class LocalNode(LocalPeer, Protocol):
 
     def seed_ring(self) -> None:
         """Initialise the ring with this peer as the owner of the whole range."""
+
+    def prescribe_ring(self, name: str) -> None:
+        """Give up any other ring for the one with this name; "" prescribes none."""
 
     def is_thin_with(self, nodes: int) -> bool:
         """Return whether the mesh is thin, or will be with so many nodes."""
@@ -125,6 +130,7 @@ class RingKeeper:
         #: When the ConfigMap was read; None before the first time.
         self.read_at: float | None = None
         self._is_stale = True
+        self._may_act = False
         #: The last failure; "" after a success.
         self.problem = ""
         node_cache.follow(self._node_changed)
@@ -137,11 +143,34 @@ class RingKeeper:
         is_listed = len(members.nodes) <= LISTED_MAX or members.listed.seed == members.peer
         self._is_stale |= node.is_legacy or (is_listed and not (old and new))
 
-    async def run(self) -> None:
-        """Do what is due until cancelled."""
+    def ring_problem(self) -> str:
+        """Return why this peer's ring is, or may be, another than the cluster's; else "".
+
+        A node with pods has served since its boot, and goes on while the API server fails.
+        """
+        if not self._local.ring():
+            return ""
+        if self.read_at is None:
+            problem = self._node_cache.problem() or self.problem
+            if problem and self._local.has_pods():
+                return ""
+            return f"the API server has not confirmed the IPAM ring: {problem or 'no response yet'}"
+        if not self._planner.rings.is_foreign():
+            return ""
+        return (
+            "this node has another IPAM ring than the cluster, and gives it up once it reaches the "
+            f"Node {self._planner.rings.holder()}; check that its pod runs and can be reached, or "
+            "delete that Node if it is gone"
+        )
+
+    async def run(self, connected: anyio.Event) -> None:
+        """Read the ConfigMap; once the peers are ``connected``, do what is due until cancelled."""
         backoff = Backoff(*BACKOFF_S, self._rng)
+        while self._node_cache.own is None:
+            await self._changed.wait()
         while True:
             is_done, retry_after_s = False, 0.0
+            self._may_act = connected.is_set()  # one of the peers may already have a ring
             try:
                 is_done = await self._take_steps()
                 self.problem = ""
@@ -155,17 +184,21 @@ class RingKeeper:
             else:
                 await anyio.sleep(retry_after_s)
                 await self._api.backoff.sleep(backoff.next_delay())
-            if self.read_at is not None:
+            if not self._may_act:
+                await connected.wait()
+            elif self.read_at is not None:
                 await self._wait_for_turn(self.read_at)
 
     async def _wait_for_turn(self, read_at: float) -> None:
         """Wait until there is work, and no other node has done it during this node's delay."""
         members, has_waited = self.members, False
-        resync_s = _RESYNC_S * max(1.0, len(members.nodes) / _NODES_PER_RESYNC)
+        factor = max(1.0, len(members.nodes) / _NODES_PER_RESYNC)
         while True:
-            is_waiting = bool(members.gone) or not self._local.has_ring()
+            lacks_ring, is_split = not self._local.has_ring(), self._planner.rings.is_split()
+            is_waiting = bool(members.gone) or lacks_ring
+            resync_s = factor * (_SPLIT_RESYNC_S if is_split else _RESYNC_S)
             left_s = read_at + resync_s - anyio.current_time()
-            resyncs = members.is_mixed or bool(members.listed.locks) or not self._local.has_ring()
+            resyncs = members.is_mixed or bool(members.listed.locks) or lacks_ring or is_split
             if (step := self._next_step()) or self._is_stale or (resyncs and left_s <= 0):
                 if has_waited or self._planner.is_exclusive(step):
                     return
@@ -180,7 +213,9 @@ class RingKeeper:
 
     def _next_step(self) -> Step | None:
         """Return the next step; None while the Nodes may be stale."""
-        return None if self._node_cache.problem() else self._planner.next_step(anyio.current_time())
+        if not self._may_act or self._node_cache.problem():
+            return None
+        return self._planner.next_step(anyio.current_time())
 
     async def _take_steps(self) -> bool:
         """Execute the steps that are due; return False if some have to be tried again.
@@ -192,6 +227,8 @@ class RingKeeper:
             self._is_stale = False
             self.members.set_list(await self._read())
             self.read_at = anyio.current_time()
+            if self._node_cache.own is not None:
+                self._local.prescribe_ring(self._planner.rings.cluster_ring())
             if (step := self._next_step()) is None or not await self._execute(step):
                 break
         if self._lease.holder == self._local.peer:
@@ -200,7 +237,7 @@ class RingKeeper:
         return step is None
 
     async def _execute(self, step: Step) -> bool:
-        needs_lease = not isinstance(step, Write) or step.needs_lease
+        needs_lease = isinstance(step, TakeOver) and not self._planner.is_exclusive(step)
         if needs_lease and not (await self._acquire() and step == self._next_step()):
             return False
         match step:

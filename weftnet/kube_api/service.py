@@ -88,11 +88,18 @@ class ClusterService:
 
     def problem(self) -> str:
         """Return the current problem with the API; "" if there is none."""
-        return self._node_cache.problem() or self._reconciler.problem or self._own_node.problem
+        for what, problem in (
+            ("the API server cannot be watched", self._node_cache.problem()),
+            ("the cluster's peers cannot be reconciled", self._reconciler.problem),
+            ("this Node cannot be updated", self._own_node.problem),
+        ):
+            if problem:
+                return f"{what}: {problem}"
+        return ""
 
-    def access_problem(self) -> str:
-        """Return why the pod has no API access; "" if it has, or had before an outage."""
-        return self._node_cache.access_problem()
+    def ring_problem(self) -> str:
+        """Return why this peer's ring is, or may be, another than the cluster's; else ""."""
+        return self._reconciler.ring_problem()
 
     def other_routers(self) -> Sequence[str] | None:
         """List the other Nodes that have a router and are not down; None while that is unknown."""
@@ -156,8 +163,8 @@ class ClusterService:
             tasks.start_soon(keep_running, "update its Node", self._own_node.run)
             tasks.start_soon(partial(members.run, at_once=True))
             tasks.start_soon(warnings.run)
-            await self._connected.wait()  # one of the peers may already have a ring
-            await keep_running("reclaim the addresses of removed Nodes", self._reconciler.run)
+            ring = partial(self._reconciler.run, self._connected)
+            await keep_running("reclaim the addresses of removed Nodes", ring)
 
     async def _sync_peers(self) -> None:
         """Connect to the other nodes, if they have changed."""

@@ -29,6 +29,7 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.control import Part
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.mesh_control import MeshControl
+from weftnet.control.password import GENERATOR
 from weftnet.ipam.status import IpamStatus, WaitReason
 from weftnet.kube_pod.addressing.service import AnnotatedPods
 from weftnet.kube_pod.host_keys import SETTING, ClusterKeys
@@ -65,6 +66,19 @@ _REMEDIES: Final = {
     WarningCode.OWNER_UNREACHABLE: "if it never comes back, delete its Node",
     WarningCode.CONNECTION_LIMIT: "raise CONN_LIMIT",
     WarningCode.ADDRESSES_LOW: "delete pods and Nodes that are not needed",
+    WarningCode.RING_REJECTED: (
+        "give all nodes the same IPALLOC_RANGE; a node with other seeds gives its ring up by "
+        "itself, once it has been updated and reaches the API server"
+    ),
+    WarningCode.ADDRESS_CONFLICT: "delete one of the two pods, so that it gets another address",
+    WarningCode.GATEWAY_MISSING: "delete this node's pod of weave-net, or the pods of that gateway",
+    WarningCode.NO_IPV4_RELAY: "give an updated Node an address of each family",
+    WarningCode.OPEN_FILES_LOW: (
+        "raise LimitNOFILE of the container runtime, and delete this node's pod of weave-net"
+    ),
+    WarningCode.WEAK_PASSWORD: (
+        f"put one from '{GENERATOR}' into the Secret weave-passwd, and mount that with mode 0400"
+    ),
 }
 #: Why a pod waits for an address without an end, and the remedy.
 _BLOCKED: Final = {
@@ -122,6 +136,7 @@ class KubeControl(MeshControl):
             self.ipam,
             self.plan,
             host,
+            self.containers.attachments,
             self.cni_problem,
             self.bridge_mtu,
             self.observe,

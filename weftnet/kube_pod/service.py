@@ -1,7 +1,7 @@
 """The tasks that a node has only in a pod of Kubernetes, with the pod's readiness and Events.
 
-Control reports the readiness to the supervisor. The API server and a peer have to be reached once,
-which proves the pod's settings. Their later absence is not this pod's fault, and leaves it ready.
+Control reports the readiness to the supervisor. Once, the node has to serve pods and reach the API
+server and a peer, which proves the pod's settings. No later fault counts while the router forwards.
 
 Source of truth: docs/design/cluster.md#readiness.
 """
@@ -10,19 +10,16 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Final
 
 import anyio
-import msgspec
 
 from weftnet.api.node_view import Observe
-from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.backoff import Backoff
-from weftnet.base.errors import CniError, ConfigError, WeftError
+from weftnet.base.errors import CniError, WeftError
 from weftnet.base.log import kv
-from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.sdnotify import Notifier
 from weftnet.base.standby import report_unready
@@ -32,7 +29,8 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cni.codes import Code
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
-from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
+from weftnet.containers.attachments import Attachments
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
 from weftnet.host.address_spec import AddressSpec, parse_specs
@@ -42,38 +40,22 @@ from weftnet.ipam.service import IpamService
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.nodes import ClusterNode, Groups
 from weftnet.kube_api.own_node import Facts
-from weftnet.kube_api.peer_list import Member
 from weftnet.kube_api.service import ClusterService
 from weftnet.kube_pod.checks import RangeCheck, other_pod_ranges, unusable_address
+from weftnet.kube_pod.cluster_member import ClusterMember
 from weftnet.kube_pod.cni_files import CniFiles
+from weftnet.kube_pod.ring_change import RingChange
 from weftnet.kube_pod.settings import KubeSettings
-from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import ControlOptions
 from weftnet.options.variables import in_pod_terms
 from weftnet.state.store import StateStore
 
-#: Polling interval for the host's CNI files and routes, and for the readiness of a ready pod.
+#: Polling interval for the host's CNI files and routes.
 _POLL_S: Final = scaled(5.0)
-
-#: Time for neighbours to gossip the ring, before the API server is consulted.
-_RING_WAIT_S: Final = 0.5
-_RING_POLL_S: Final = 0.02
-
-_MEMBERS: Final = "kube_members"
 
 log = logging.getLogger(__name__)
 _UNREADY_POLL_S: Final = (0.05, 1.0)
-
-#: No Events: the cluster knows of a dead Node, which all others would report, or cannot be reached.
-#: A stale view has an Event of its own, which is sent when that is possible.
-_NO_EVENT: Final = (
-    WarningCode.OWNER_UNREACHABLE,
-    WarningCode.API_UNREACHABLE,
-    WarningCode.POLICY_STALE,
-)
-#: These also appear for a moment while a peer's pod starts or is replaced.
-_TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE, WarningCode.KEY_REFUSED)
 
 _RETRY_FIRST_S: Final = 0.1
 _RETRY_MAX_S: Final = 2.0
@@ -103,6 +85,7 @@ class KubeService:
         ipam: IpamService | None,
         plan: AddressPlan,
         host: HostService,
+        attachments: Attachments,
         problem: Readiness,
         mtu: Callable[[], int],
         observe: Observe,
@@ -134,12 +117,13 @@ class KubeService:
         self._setup = PodNetworkSetup(
             settings, self._files, expose, self._ring_wait, self._obstacle
         )
+        self._change = None if ipam is None else RingChange(ipam, mesh.node, attachments)
         self.api = Api(settings.server)
         self._cluster = ClusterService(
             self.api,
             settings.namespace,
             settings.node,
-            ClusterMember(mesh, ipam, observe, store, mtu),
+            ClusterMember(mesh, ipam, attachments, observe, store, mtu),
             self._facts,
             sync_targets=not options.peers,
             may_seed=not options.ipalloc_init,
@@ -162,8 +146,30 @@ class KubeService:
         await self._range_check.refresh()
 
     async def admit(self) -> None:
-        """Raise CniError unless the node has begun to serve pods, or does so in a moment."""
-        await self._setup.admit()
+        """Hold back a pod that a runtime adds, maybe by the network list of an earlier run.
+
+        Raises:
+            CniError: the node does not serve pods, nor does it in a moment; the runtime retries.
+        """
+        with anyio.move_on_after(_ADMIT_S):
+            await self._setup.has_gateway.wait()
+            while self._ring_problem(or_refused=True):  # noqa: ASYNC110  rare
+                await anyio.sleep(_NO_RING_POLL_S)
+            return
+        raise CniError(Code.TRY_AGAIN, self._not_served())
+
+    def _not_served(self) -> str:
+        """Return why the node does not serve pods; "" if it does."""
+        reason = self._setup.waits_for or self._ring_problem(or_refused=True)
+        return reason and f"pods are not served yet: {reason}"
+
+    def _ring_problem(self, *, or_refused: bool) -> str:
+        """Return why the addresses of this node may be another's; "" if they are its own."""
+        if problem := self._cluster.ring_problem():
+            return problem
+        if self._change is not None and self._change.awaits_gateway(or_refused=or_refused):
+            return "the address of the bridge belongs to another node, which has not granted it"
+        return ""
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if (old and old.addresses) != (new and new.addresses) and (node := new or old):
@@ -181,12 +187,13 @@ class KubeService:
             was_ready=self._readiness.reached.is_set(),
             host_key=self._host_key(),
             denials_key=self.denials_key,
+            ring="" if self._ipam is None else self._ipam.allocator.ring_name,
         )
 
     def _local_fault(self) -> str:
         """Return why no pod can start on this node; "" if one can."""
-        if self._setup.waits_for:
-            return f"pods are not served yet: {self._setup.waits_for}"
+        if reason := self._not_served():
+            return reason
         if self._files.warning is not None:
             return str(self._files.warning)
         return "" if (problem := self._problem()) is None else problem.reason
@@ -203,9 +210,9 @@ class KubeService:
         return "" if (problem := self._problem()) is None else problem.reason
 
     def _ring_wait(self) -> str:
-        """Return for whom the node waits to get the IPAM ring; "" if it does not wait."""
+        """Return why the node waits for the cluster's IPAM ring; "" if it does not wait."""
         if self._ipam is None or self._ipam.allocator.has_ring or not self._awaits_ring:
-            return ""
+            return self._ring_problem(or_refused=False)  # the next step replaces a refused address
         if not self._cluster.nodes:
             return "the list of Nodes has not arrived from the API server"
         if not (seed := self._cluster.seed_node):
@@ -246,9 +253,9 @@ class KubeService:
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield the warnings about this node's part in the cluster."""
-        if self._setup.waits_for:
-            text = f"pods are not served yet: {self._setup.waits_for}"
+        if text := self._not_served():
             yield NodeWarning(WarningCode.PODS_NOT_SERVED, text)
+        yield from () if self._change is None else self._change.warnings()
         yield from self._cluster_warnings()
         if self._files.warning is not None:
             yield self._files.warning
@@ -259,8 +266,7 @@ class KubeService:
         if self.node_cache.is_deleted:
             yield NodeWarning(WarningCode.NOT_A_MEMBER, self.node_cache.problem())
         elif problem := self._cluster.problem():
-            text = f"the API server cannot be watched: {problem}"
-            yield NodeWarning(WarningCode.API_UNREACHABLE, text)
+            yield NodeWarning(WarningCode.API_UNREACHABLE, problem)
         if (mtu := self.pod_mtu()) and (narrowest := self._cluster.lowest_mtu) is not None:
             yield NodeWarning(
                 WarningCode.POD_MTU_REDUCED,
@@ -307,7 +313,7 @@ class PodNetworkSetup:
         self._problem = problem
         #: Why pods are not served yet; "" once they are.
         self.waits_for = "the node is starting"
-        self._has_gateway = anyio.Event()
+        self.has_gateway = anyio.Event()
         self.done = anyio.Event()
 
     async def run(self) -> None:
@@ -316,23 +322,11 @@ class PodNetworkSetup:
         # only the ring says whether the cluster uses the range already
         for step in (self._problem, self._expose_bridge, self._problem):
             await self._retry(step)
-        self._has_gateway.set()
+        self.has_gateway.set()
         await self._retry(self._write)
         self.waits_for = ""
         self.done.set()
         log.info("pods are served", extra=kv(node=self._settings.node))
-
-    async def admit(self) -> None:
-        """Hold back a pod that a runtime adds by the list of an earlier run.
-
-        Raises:
-            CniError: the node does not serve pods yet; the runtime retries.
-        """
-        if not self._has_gateway.is_set():
-            with anyio.move_on_after(_ADMIT_S):
-                await self._has_gateway.wait()
-        if not self._has_gateway.is_set():
-            raise CniError(Code.TRY_AGAIN, f"pods are not served yet: {self.waits_for}")
 
     async def _retry(self, step: Callable[[], Awaitable[str]], max_s: float = _RETRY_MAX_S) -> None:
         """Repeat a step until it returns no reason for another attempt."""
@@ -368,101 +362,6 @@ class PodNetworkSetup:
         return ""
 
 
-class ClusterMember:
-    """This node as a :class:`weftnet.kube_api.reconciler.LocalNode`.
-
-    ``ipam`` is None if addresses are not allocated.
-    """
-
-    def __init__(
-        self,
-        mesh: MeshService,
-        ipam: IpamService | None,
-        observe: Observe,
-        store: StateStore,
-        mtu: Callable[[], int],
-    ) -> None:
-        self._mtu = mtu
-        self._mesh = mesh
-        self._ipam = ipam
-        self._observe = observe
-        self._store = store
-        self._event_filter = EventFilter()
-        self.peer = str(mesh.node.options.name)
-
-    @property
-    def mtu(self) -> int:
-        """The bridge's MTU, 0 while there is no router."""
-        return self._mtu()
-
-    async def warnings(self) -> list[NodeWarning]:
-        """Return the warnings that are worth an Event."""
-        return self._event_filter.select(warnings(await self._observe(0)))
-
-    def has_ring(self) -> bool:
-        """Return whether the node has a ring, or needs none."""
-        return self._ipam is None or self._ipam.allocator.has_ring
-
-    def owners(self) -> frozenset[str]:
-        """Return the peers that own a part of the ring."""
-        ring = () if self._ipam is None else self._ipam.allocator.durable_ring
-        return frozenset(str(PeerName.from_int(peer)) for peer in {each.peer for each in ring})
-
-    def reaches(self, peer: str) -> bool:
-        """Return whether a peer is in the mesh."""
-        return PeerName.parse(peer) in self._mesh.node.peers.reachable()
-
-    def count_peers(self) -> int:
-        """Return the number of peers in the mesh."""
-        return len(self._mesh.node.peers.reachable())
-
-    def load_members(self) -> list[Member]:
-        """Return the members that the last run has stored."""
-        try:
-            return msgspec.json.decode(self._store.setting(_MEMBERS) or "[]", type=list[Member])
-        except msgspec.DecodeError:
-            return []
-
-    async def store_members(self, members: list[Member]) -> None:
-        """Store the members for the next run."""
-        text = msgspec.json.encode(members).decode()
-        await run_in_thread(self._store.set_or_defer, _MEMBERS, text)
-
-    def seed_ring(self) -> None:
-        """Initialise the ring with this peer as the owner of the whole range."""
-        if self._ipam is not None:
-            self._ipam.seed_ring()
-
-    def is_thin_with(self, nodes: int) -> bool:
-        """Return whether the mesh is thin, or will be with so many nodes."""
-        mesh = self._mesh.node
-        return mesh.is_thin or (mesh.options.may_be_thin and nodes > mesh.options.full_mesh_limit)
-
-    def failing_peers(self) -> frozenset[str]:
-        """Return the IP addresses whose last connection attempt has failed."""
-        targets = self._mesh.node.targets()
-        return frozenset(host_of(each.addr) for each in targets if each.last_error)
-
-    async def connect(self, peers: list[str]) -> None:
-        """Connect to these peers instead of others, and wait briefly for each first attempt.
-
-        Then wait a moment more for neighbours to gossip the ring.
-        """
-        errors = await self._mesh.connect(peers, replace=True)
-        if errors:
-            raise ConfigError(errors[0])
-        await self._mesh.wait_for_first_attempts()
-        with anyio.move_on_after(_RING_WAIT_S):
-            while True:
-                await anyio.sleep(_RING_POLL_S)
-                if not self._mesh.node.connection_count or self.has_ring():
-                    return
-
-    async def take_over(self, peer: str) -> int:
-        """Take over the addresses of a removed peer; return their number."""
-        return 0 if self._ipam is None else await self._ipam.take_over(peer)
-
-
 class PodReadiness:
     """The readiness of one control process. ``local_fault`` returns why no pod can start here."""
 
@@ -480,18 +379,17 @@ class PodReadiness:
         self.reached = anyio.Event()
 
     async def run(self) -> None:
-        """Report each change of the readiness until cancelled."""
+        """Report why the pod is not ready, until it is."""
         notifier, backoff = Notifier(), Backoff(*_UNREADY_POLL_S)
         reported = None
-        while True:
-            reason = self._local_fault() or self._cluster.access_problem() or self._isolation()
+        while reported != "":
+            cache = self._cluster.node_cache
+            reason = self._local_fault() or cache.access_problem() or self._isolation()
             if reason != reported and report_unready(notifier, reason):
-                if reason and self.reached.is_set():
-                    log.warning("the pod is not ready", extra=kv(reason=reason))
                 reported = reason
             if not reason:
                 self.reached.set()
-            await anyio.sleep(backoff.next_delay() if reason else _POLL_S)
+            await anyio.sleep(backoff.next_delay())
 
     def _isolation(self) -> str:
         """Return which nodes should have been reached, if none has been since the start."""
@@ -514,21 +412,3 @@ class PodReadiness:
         if is_refused:
             remedy = "put their password into the Secret weave-passwd, and delete this pod"
         return f"none of the other nodes is connected ({list_some(others)}); {remedy}"
-
-
-class EventFilter:
-    """A filter for the node's warnings, which are polled at a fixed interval."""
-
-    def __init__(self) -> None:
-        self._previous: set[tuple[WarningCode, str]] = set()
-
-    def select(self, found: Sequence[NodeWarning]) -> list[NodeWarning]:
-        """Return the warnings that are worth an Event; transient ones from their second poll on."""
-        previous, self._previous = self._previous, {(each.code, each.subject) for each in found}
-        return [
-            each
-            for each in found
-            if each.code.severity is not Severity.INFO
-            and each.code not in _NO_EVENT
-            and (each.code not in _TRANSIENT or (each.code, each.subject) in previous)
-        ]

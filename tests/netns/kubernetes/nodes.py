@@ -73,6 +73,10 @@ class NodePod:
         assert host.weft is not None
         self.process = host.weft
 
+    @property
+    def is_ready(self) -> bool:
+        return self._path.exists()
+
     async def ready(self) -> None:
         await self._until(self._path.exists, "ready")
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
-from tests.netns.kubernetes.nodes import NodePod
+from tests.netns.kubernetes.nodes import NodePod, event
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.cni.codes import Code
@@ -87,7 +87,8 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
             assert "have only the old password" in status
             assert "remove the key weave-passwd-old" in status
             (plugins / "tuning").unlink()
-            await pod.unready("tuning")
+            await event(cluster, host, "tuning", "[cni-files-missing]")
+            assert pod.is_ready, "all nodes may lack the plugin"
 
             for each in (pod, running[1]):  # all at once, so that no router is left to compare with
                 await each.delete()

@@ -84,8 +84,10 @@ log = logging.getLogger(__name__)
 class ReadyFile:
     """The file for a pod's readiness probe: ``path``, if given, exists while the node is ready.
 
-    With ``serves_pods`` a router that forwards is not enough: control has to report that there is
-    no fault. The last fault is then in a second file, ``path`` with the suffix ``.reason``.
+    With ``serves_pods`` a router that forwards is not enough: control has to report once that there
+    is no fault. Later faults do not count, also those of a restarted control: if all nodes share
+    one, Kubernetes would replace all pods at once. The reason for which the pod is not ready is in
+    a second file, ``path`` with the suffix ``.reason``.
     A write that fails is repeated at the next keep-alive of a child.
     """
 
@@ -94,6 +96,7 @@ class ReadyFile:
         self._serves_pods = serves_pods
         self._stands_by = self._forwards = False
         self._fault = _STARTING if serves_pods else ""
+        self._has_served = False
         self._hung: set[str] = set()
         self._is_stale = False
 
@@ -122,13 +125,15 @@ class ReadyFile:
 
     def set_fault(self, fault: str) -> None:
         """Record why pods are not served; "" if they are."""
-        self._fault = fault
+        self._has_served |= not fault
+        self._fault = "" if self._has_served else fault
         self._write()
 
     def control_died(self) -> None:
         """Record that no pod can start until control is back."""
         if self._serves_pods:
-            self.set_fault(_STARTING)
+            self._fault = _STARTING
+            self._write()
 
     def hangs(self, child: str) -> None:
         """Record that a child hangs. That lasts until it responds, or its replacement does."""

@@ -43,7 +43,7 @@ from weftnet.ipam.events import Broadcast, Event, SendUnicast
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.report import make_status, state_of
 from weftnet.ipam.ring.delta import DIGEST_LEN, Delta, encode_digest
-from weftnet.ipam.ring.ring import Ring
+from weftnet.ipam.ring.ring import Ring, ring_name
 from weftnet.ipam.status import IpamStatus, State, Waiting, WaitReason
 from weftnet.ipam.store import Allocation, Change, Entry, Stored
 from weftnet.ipam.wire import GossipState, RingState
@@ -73,6 +73,7 @@ class Allocator:
         self.outside = OutsideLists(
             state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
         )
+        self.outside.names_remedy = not options.in_cluster
         self._context = Context(
             options,
             rng,
@@ -206,6 +207,15 @@ class Allocator:
     def has_ring(self) -> bool:
         """True once the ring is initialised."""
         return bool(self._context.state.ring)
+
+    @property
+    def ring_name(self) -> str:
+        """The name of the ring; "" without one."""
+        return ring_name(self._context.state.ring.seeds)
+
+    def prescribe_ring(self, name: str) -> None:
+        """Name the ring for which this node gives up any other; "" leaves that to the peers."""
+        self._peer_states.separate_rings.prescribed = name
 
     def lookup(self, request: int, ident: str, subnet: Cidr | None, now: float) -> None:
         """Respond with the Cidrs of ``ident`` inside ``subnet`` (None: the default subnet)."""

@@ -159,6 +159,8 @@ class OutsideLists:
         self._on_lists = on_lists
         #: The result of :meth:`lists` may have changed.
         self.changed = Signal[[]]()
+        #: False in a pod, whose warnings have remedies of their own.
+        self.names_remedy = True
         #: Returns the name of a peer's container at an address, or "".
         self.container_at: Callable[[PeerName, int], str] = lambda _peer, _addr: ""
 
@@ -320,7 +322,8 @@ class OutsideLists:
         if ":" in holder:  # an ident such as docker:ID, which no runtime shows
             holder = self.container_at(PeerName.from_int(self._state.peer), addr) or holder
         who = format_peer(PeerName.from_int(peer), self._peers.nick(peer))
-        return f"{address} of {holder} is in use at {who}, too; detach one of the two"
+        remedy = "; detach one of the two" if self.names_remedy else ""
+        return f"{address} of {holder} is in use at {who}, too{remedy}"
 
     def conflicts(self, refused: Iterable[tuple[int, int]] = ()) -> list[str]:
         """Return a line for each address in use both here and elsewhere.

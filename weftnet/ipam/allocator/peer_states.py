@@ -9,6 +9,7 @@ Source of truth: docs/protocol/addresses.md#reactions, docs/protocol/addresses.m
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
 from enum import Enum
@@ -32,7 +33,7 @@ from weftnet.ipam.ring.merge import (
     merge_foreign,
     seed_mismatch,
 )
-from weftnet.ipam.ring.ring import Ring, RingError, check_entries
+from weftnet.ipam.ring.ring import Ring, RingError, check_entries, ring_name
 from weftnet.ipam.store import Entry
 from weftnet.ipam.wire import GossipState, RingState
 
@@ -109,12 +110,15 @@ class SeparateRings:
 
     Between two clusters neither node yields: that would join their containers into one network with
     many duplicate addresses. An operator decides, as docs/protocol/addresses.md#design describes.
+    On Kubernetes the API says which ring is the cluster's, and every other ring yields to that.
     """
 
     def __init__(self, peer: int) -> None:
         self._peer = peer
         #: Peers that have such a ring, with the first and the last time that their ring was seen.
         self._met: dict[int, tuple[float, float]] = {}
+        #: The name of the ring to which all others yield; "" if nothing prescribes one.
+        self.prescribed = ""
 
     def agreed(self, peer: int) -> None:
         """Record that a peer's ring has the same seeds as ours."""
@@ -127,8 +131,14 @@ class SeparateRings:
             first = now
         self._met[theirs.peer] = first, now
         is_late = first + YIELD_S < now
-        we_can = ours.peers() <= {self._peer, *self._met}
-        they_can = {entry.peer for entry in theirs.entries} <= {theirs.peer}
+        if self.prescribed:
+            we_can = ring_name(theirs.seeds) == self.prescribed
+            they_can = ring_name(ours.seeds) == self.prescribed
+            if is_late:  # the peer needs our ring to yield, so its next connection gets it again
+                del self._met[theirs.peer]
+        else:
+            we_can = ours.peers() <= {self._peer, *self._met}
+            they_can = {entry.peer for entry in theirs.entries} <= {theirs.peer}
         if we_can and (
             not they_can
             or is_late
@@ -214,7 +224,8 @@ class PeerStates:
             outcome = self._outcome(theirs)
         except RingError as err:
             self._counters["rings refused"] += 1
-            remedy = _REMEDY if self._has_other_seeds(theirs) else ""
+            needs_operator = self._has_other_seeds(theirs) and not context.options.in_cluster
+            remedy = _REMEDY if needs_operator else ""
             self.refusals.record(theirs.peer, f"a peer's ring is refused: {err}{remedy}", now)
             raise
         self.refusals.clear(theirs.peer)
@@ -276,7 +287,7 @@ class PeerStates:
         who = format_peer(peer, context.peers.nick(theirs.peer))
         text = f"this node's ring was seeded separately; it has adopted the ring of {who}"
         context.out.notice(text)
-        self.refusals.clear(theirs.peer)
+        self.refusals.expire(math.inf)  # they were comparisons with the ring that is gone
         context.out.broadcast()
         return True
 

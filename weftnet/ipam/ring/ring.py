@@ -9,6 +9,7 @@ Source of truth: docs/protocol/addresses.md#the-ring; vectors ``ipam_ring.json``
 
 from __future__ import annotations
 
+import hashlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress
@@ -16,6 +17,7 @@ from operator import eq, gt, itemgetter, sub
 from typing import Final
 
 from weftnet.base.errors import LocalProtocolError, RemoteProtocolError
+from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address, merge_adjacent
 from weftnet.ipam.store import Entry
 
@@ -37,6 +39,14 @@ class RingError(RemoteProtocolError):
 def raised(version: int, by: int = 1) -> int:
     """Return the next version, which stays below the limit."""
     return min(version + by, VERSION_MAX - 1)
+
+
+def ring_name(seeds: Sequence[int]) -> str:
+    """Return the name of the ring with these seeds: its first seed, with a hash if it has more."""
+    names = [str(PeerName.from_int(each)) for each in seeds]
+    if len(names) <= 1:
+        return "".join(names)
+    return f"{names[0]}+{hashlib.sha256(','.join(names).encode()).hexdigest()[:12]}"
 
 
 def distance(universe: Range, start: int, end: int) -> int:

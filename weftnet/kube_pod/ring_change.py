@@ -1,0 +1,86 @@
+"""What remains on a host after its ring has changed under it: addresses that others own by now.
+
+That happens when a node gives up its ring for the cluster's, or returns after its ranges were taken
+over. The allocator claims each address in use from its new owner, which refuses those that it has
+allocated too. The bridge then gets another address, but a pod keeps its own until it is restarted.
+
+Source of truth: docs/design/cluster.md#one-ring.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from ipaddress import IPv4Address, ip_address
+from typing import Final
+
+from weftnet.base.names import PeerName
+from weftnet.cni.cni_record import CniRecord
+from weftnet.cni.config import BUILT_IN_IPAM
+from weftnet.containers.attachments import Attachments
+from weftnet.containers.records import Attachment
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.ipam.idents import EXPOSE_IDENT
+from weftnet.ipam.service import IpamService
+from weftnet.kube_pod.addressing.keeper import IFNAME
+from weftnet.mesh.interface import Mesh
+
+#: The length of the pods' names in one warning, which has to fit into an Event.
+_NAMES_LEN: Final = 700
+
+
+class RingChange:
+    """The addresses of this host's bridge and pods that the ring gives to other peers."""
+
+    def __init__(self, ipam: IpamService, mesh: Mesh, attachments: Attachments) -> None:
+        self._ipam = ipam
+        self._mesh = mesh
+        self._attachments = attachments
+
+    def awaits_gateway(self, *, or_refused: bool) -> bool:
+        """Return whether a reachable peer has still to grant an address of the bridge.
+
+        New pods would get that address as their gateway, and might lose it a moment later.
+        """
+        allocator = self._ipam.allocator
+        refused = () if or_refused else allocator.refused(EXPOSE_IDENT)
+        owners = (
+            PeerName.from_int(allocator.address_state(each.addr, time.monotonic()).owner)
+            for each in allocator.held(EXPOSE_IDENT)
+            if allocator.has_ring and each not in refused and self._is_of_peer(each.addr)
+        )
+        return any(each in self._mesh.peers.reachable() for each in owners)
+
+    def warnings(self) -> Iterator[NodeWarning]:
+        """Yield warnings that name all pods that have to be restarted."""
+        records = self._attachments.registry.records if self._ipam.allocator.has_ring else ()
+        groups: list[list[str]] = []
+        for name in sorted({each.label for each in records if self._needs_restart(each)}):
+            if not groups or len(", ".join((*groups[-1], name))) > _NAMES_LEN:
+                groups.append([])
+            groups[-1].append(name)
+        for names in groups:
+            yield NodeWarning(
+                WarningCode.PODS_NEED_RESTART,
+                "these pods have to be restarted, since their address or their gateway belongs "
+                f"to another node: {', '.join(names)}",
+                "delete them with 'kubectl -n NAMESPACE delete pod NAME'",
+                names[0],
+            )
+
+    def _needs_restart(self, record: Attachment) -> bool:
+        cni = CniRecord.of(record)
+        if "K8S_POD_NAMESPACE" not in cni.pod or cni.ipam_type not in BUILT_IN_IPAM:
+            return False
+        if self._ipam.refused(record.ident):
+            return True
+        gateway = (cni.gateway or cni.gateway6) if record.ifname == IFNAME else ""
+        number = self._ipam.plan.number(ip_address(gateway)) if gateway else None
+        return (
+            number is not None
+            and self._is_of_peer(int(number))
+            and self._ipam.allocator.holder(int(number)) != EXPOSE_IDENT
+        )
+
+    def _is_of_peer(self, number: int) -> bool:
+        return IPv4Address(number) in self._ipam.universe and not self._ipam.allocator.owns(number)
