@@ -208,6 +208,7 @@ class PolicyPart:
         changes: dict[str, Host | None] = {}
 
         async def apply() -> None:
+            self._ranges.update()  # a restore brings back Nodes whose addresses were taken over
             self.service.change_nodes(changes)
             self._nodes_listed.set()
             changes.clear()
@@ -215,8 +216,9 @@ class PolicyPart:
         updates = Reconciler("follow the addresses of Nodes", apply)
 
         def note(old: ClusterNode | None, new: ClusterNode | None) -> None:
-            if node := new or old:
-                changes[node.name] = None if new is None else _host_of(new)
+            before, host = (None if each is None else _host_of(each) for each in (old, new))
+            if (node := new or old) and host != before:
+                changes[node.name] = host
                 updates.request()
 
         self._kube.node_cache.follow(note)

@@ -39,7 +39,10 @@ _READERS = {
 
 @dataclass(frozen=True)
 class Container:
-    """A pod, or without a ``key`` another container. ``born`` is a version of the API."""
+    """A pod, or without a ``key`` another container; without a ``sandbox`` too, the host itself.
+
+    ``born`` is a version of the API.
+    """
 
     key: str
     host: Host
@@ -48,6 +51,8 @@ class Container:
     sandbox: Sandbox | None = None
     #: The pod that had the address before.
     former: str = ""
+    #: False if its runtime passes no UID, as cri-dockerd.
+    has_uid: bool = True
 
     def __repr__(self) -> str:
         return f"{self.key or 'no pod'}@{self.host.name}({self.address})"
@@ -68,8 +73,12 @@ class Changing:
         self._chance = Chance(rng)
         self._numbers = itertools.count()
         self.running: list[Container] = []
+        #: The hosts, with the addresses of their bridges.
+        self._hosts: list[Container] = []
         #: The pods whose start was refused.
         self.waiting: list[Container] = []
+        #: The containers of a host that is down.
+        self._ended: list[Container] = []
         #: The content of the API after each change, by collection.
         self.versions: list[dict[str, dict[str, Any]]] = []
         self.log: list[str] = []
@@ -81,6 +90,8 @@ class Changing:
     def populate(self) -> None:
         """Start pods under some policies, and a container that is no pod on each host."""
         for host in self._cluster.lab.hosts:
+            bridge = self._cluster.api.annotation(host.name, "weft/bridge-addresses")
+            self._hosts.append(Container("", host, address=bridge))
             self._start(Container("", host))
             self.protected_pod(host)
             self._start(self._create(host))
@@ -89,31 +100,79 @@ class Changing:
     def change(self) -> None:
         """Change something."""
         pod = self._rng.choice([each for each in self.running if each.key])
+        if self._rng.random() < 2 / 3:
+            self.change_object(pod)
+        else:
+            self._rng.choice((self._new_sandbox, self._reuse_address))(pod)
+
+    def change_object(self, pod: Container) -> None:
+        """Change a policy, or the labels of a namespace or of this pod."""
         self._rng.choice(
             (
                 self._add_policy,
                 self._delete_policy,
                 lambda: self._label_namespace(self._rng.choice(SPACES)),
                 lambda: self._edit(pod.key, metadata={"labels": self._labels()}),
-                lambda: self._new_sandbox(pod),
-                lambda: self._reuse_address(pod),
             )
         )()
 
-    def protected_pod(self, host: Host | None = None) -> None:
+    def restored(self) -> None:
+        """Take note of a restore of etcd, and stop the pods that it has lost, as a kubelet does."""
+        self._record("restored")
+        for each in [one for one in self.running if one.key]:
+            if each.key not in self._api[PODS].objects:
+                self._stop(each)
+
+    def power_off(self, host: Host) -> None:
+        """End the containers of a host, and give some of its pods new policies meanwhile."""
+        for each in [one for one in self.running if one.host is host]:
+            self.running.remove(each)
+            self._ended.append(each)
+            each.sandbox.run("ip", "link", "delete", "eth0")
+        for pod in [one for one in self._ended if one.key][:2]:
+            self._isolate(pod.key.partition("/")[0], name := f"n{next(self._numbers)}")
+            self._edit(pod.key, metadata={"labels": self._labels() | {"policy": name}})
+            self.change_object(pod)
+
+    def boot(self) -> None:
+        """Start the ended containers again, which the present policies have to hold for."""
+        ended, self._ended = self._ended, []
+        for each in ended:
+            self._cluster.call(each.host, "DEL", each.sandbox).nothing()
+        for each in reversed(ended):
+            self._start(replace(each, born=len(self.versions) - 1, former=""))
+
+    def add_ghosts(self) -> list[str]:
+        """Add dead Nodes with the hosts' addresses, whose bridges had those of containers."""
+        api, names = self._cluster.api, []
+        for number, each in enumerate(self._rng.sample(self.running, 3)):
+            names.append(name := f"{self._rng.choice('az')}-ghost-{next(self._numbers)}")
+            api.add_node(name, self._rng.choice(self._hosts).host.address)
+            shown = {"weft/peer": f"ce:ff:00:00:00:0{number}", "weft/has-ring": "true"}
+            api.annotate(name, shown | {"weft/bridge-addresses": each.address})
+            self.log.append(f"{name} shows the address of {each}")
+        return names
+
+    def protected_pod(self, host: Host | None = None, *, admits_hosts: bool = False) -> None:
         """Apply a policy and then start its pod, as a pipeline does."""
         if len(pods := [each for each in self.running if each.key]) >= _PODS_MAX:
             self._stop(pods[0])
             self._remove(PODS, pods[0].key)
         name, space = f"n{next(self._numbers)}", self._rng.choice(SPACES)
+        self._isolate(space, name, admits_hosts=admits_hosts)
+        self._start(self._create(host or self._rng.choice(self._cluster.lab.hosts), space, name))
+
+    def _isolate(self, space: str, name: str, *, admits_hosts: bool = False) -> None:
+        """Apply a policy for the pods with the label ``policy=name``."""
         every, some = {"namespaceSelector": {}}, {"podSelector": {"matchLabels": {"app": "a"}}}
+        hosts = [{"ipBlock": {"cidr": f"{each.host.address}/32"}} for each in self._hosts]
+        peers = hosts if admits_hosts else [self._rng.choice((every, some, every | some))]
         spec = {
             "podSelector": {"matchLabels": {"policy": name}},
-            "ingress": [{"from": [self._rng.choice((every, some, every | some))]}],
+            "ingress": [{"from": peers}],
             **self._rng.choice(({}, {"egress": [{"ports": [{"port": "web"}]}]})),
         }
         self._put(POLICIES, {"metadata": {"name": name, "namespace": space}, "spec": spec})
-        self._start(self._create(host or self._rng.choice(self._cluster.lab.hosts), space, name))
 
     def retry(self) -> None:
         """Repeat the refused starts, as the kubelet does."""
@@ -143,7 +202,7 @@ class Changing:
 
     def _new_sandbox(self, pod: Container) -> None:
         self._stop(pod)
-        assert self._start(pod), f"the node knows {pod}, and has refused it"
+        assert self._start(pod) or not pod.has_uid, f"the node knows {pod}, and has refused it"
 
     def _reuse_address(self, pod: Container) -> None:
         """Give a pod's address to a new one, while the API goes on showing it for the old one."""
@@ -159,13 +218,16 @@ class Changing:
         meta = {"name": name, "namespace": space, "uid": f"uid-{name}", "labels": labels}
         spec = {"nodeName": host.name, "containers": [{"ports": ports}]}
         self._put(PODS, {"metadata": meta, "spec": spec})
-        return Container(f"{space}/{name}", host, len(self.versions) - 1)
+        return Container(
+            f"{space}/{name}", host, len(self.versions) - 1, has_uid=self._rng.random() < 0.7
+        )
 
     def _start(self, each: Container, more: str = "") -> bool:
         sandbox = Sandbox(f"s{next(self._numbers)}")
         self._held.callback(sandbox.close)
         space, _, name = each.key.partition("/")
-        args = f"K8S_POD_NAMESPACE={space};K8S_POD_NAME={name};K8S_POD_UID=uid-{name}{more}"
+        args = f"K8S_POD_NAMESPACE={space};K8S_POD_NAME={name}{more}"
+        args += f";K8S_POD_UID=uid-{name}" if each.has_uid else ""
         outcome = self._cluster.call(each.host, "ADD", sandbox, args=args if each.key else "")
         if outcome.status:
             assert outcome.code == Code.TRY_AGAIN, outcome.error
@@ -176,7 +238,7 @@ class Changing:
         self.running.append(replace(each, address=address, sandbox=sandbox))
         self.log.append(f"started {self.running[-1]}")
         for port in PORTS:
-            server = self._held.enter_context(_sockets(sandbox, 1)[0])
+            server = self._held.enter_context(_sockets(self.running[-1], 1)[0])
             server.bind(("", port))
             server.listen(4096)
         if each.key and self._rng.random() < 0.7:
@@ -213,13 +275,16 @@ class Changing:
     # --- verdicts --------------------------------------------------------------------------------
 
     def probe(self, wait_s: float = 0.5) -> dict[Probe, bool]:
-        """Send a SYN from each container to each port of the others; return which are answered."""
+        """Send a SYN from each container and host to the containers' ports; return which pass."""
         pending: dict[socket.socket, Probe] = {}
         with ExitStack() as held:
-            for source in self.running:
-                others = (each for each in self.running if each is not source)
+            up = [one for one in self._hosts if all(one.host is not at.host for at in self._ended)]
+            for source in (*self.running, *up):
+                others = [each for each in self.running if each is not source]
+                if source.sandbox is None:
+                    others = [each for each in others if each.host is not source.host]
                 probes = [Probe(source, each, port) for each in others for port in PORTS]
-                for each, probe in zip(_sockets(source.sandbox, len(probes)), probes, strict=True):
+                for each, probe in zip(_sockets(source, len(probes)), probes, strict=True):
                     held.enter_context(each).setblocking(False)
                     each.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                     assert each.connect_ex((probe.target.address, probe.port)) == errno.EINPROGRESS
@@ -255,6 +320,7 @@ class Changing:
             return [each for each, _ in itertools.groupby(found)] or [None]
 
         space = own.key.partition("/")[0]
+        aliases = {each.address: each.host.address for each in self._hosts}
         recent = [each[space] for each in states(NAMESPACES)]
         for network, admin, namespaces, pod, peer in itertools.product(
             *map(states, (POLICIES, CLUSTER_POLICIES)),
@@ -263,7 +329,7 @@ class Changing:
             pods(other.key, *([other.former] if as_former else ())),
         ):
             rules = Rules.of([*network.values(), *admin.values()], namespaces)
-            rules = Rules(rules.policies, namespaces, pod_ranges=POD_RANGES)
+            rules = Rules(rules.policies, namespaces, aliases, pod_ranges=POD_RANGES)
             ends = End(own.address, pod), End(other.address, peer)
             if own is probe.source:
                 verdict = decide(rules, Connection(*ends, TCP, probe.port)).egress
@@ -274,6 +340,7 @@ class Changing:
         return False
 
 
-def _sockets(sandbox: Sandbox, count: int) -> list[socket.socket]:
-    with Netns.open(sandbox.netns) as netns:
+def _sockets(where: Container, count: int) -> list[socket.socket]:
+    path = where.host.namespace.net_path if where.sandbox is None else where.sandbox.netns
+    with Netns.open(path) as netns:
         return netns.run(lambda: [socket.socket() for _ in range(count)])

@@ -1,13 +1,16 @@
-"""Network policy is never late: whole nodes against an oracle, while API server and gossip fail."""
+"""Network policy is never late: whole nodes against an oracle, on a cluster's bad days."""
 
 from __future__ import annotations
 
 import os
 import random
+import threading
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, POLICIES
@@ -65,22 +68,88 @@ async def test_no_packet_passes_that_the_oracle_denies(tmp_path: Path, seed: int
         with Cluster(lab, tmp_path) as cluster, ExitStack() as held:
             world = Changing(cluster, rng, held)
             await cluster.start_all()
+            for host in lab.hosts:
+                shown = partial(cluster.api.annotation, host.name, "weft/bridge-addresses")
+                await until(shown, "its Node shows the address of its bridge")
             try:
                 world.populate()
                 await _agrees(world)
-                for fault in rng.sample(FAULTS, len(FAULTS)):
+                days = {"restore": _restore, "reboot": _reboot, "ghosts": _ghosts}
+                for fault in rng.sample([*FAULTS, *days], len(FAULTS) + len(days)):
                     world.log.append(f"--- {fault}")
-                    since = len(world.versions) - 1
-                    async with failing(cluster, fault):
-                        for step in (world.change, world.change, world.protected_pod):
-                            step()
-                            await _is_safe(world, since, has_gossip="gossip" not in fault)
+                    if fault in days:
+                        await days[fault](cluster, world, rng)
+                    else:
+                        async with failing(cluster, fault):
+                            await _changes(world, has_gossip="gossip" not in fault)
                     assert fault in ("stop", "hang") or not world.waiting
                     world.retry()
                     assert not world.waiting
                     await _agrees(world)
             finally:
                 print(*world.log, sep="\n")
+
+
+async def _changes(world: Changing, *, has_gossip: bool = True) -> None:
+    since = len(world.versions) - 1
+    for step in (world.change, world.change, world.protected_pod):
+        step()
+        await _is_safe(world, since, has_gossip=has_gossip)
+
+
+async def _restore(cluster: Cluster, world: Changing, rng: random.Random) -> None:
+    """Restore etcd: at once, or after an outage in which it passes its former revisions."""
+    api, since = cluster.api, len(world.versions) - 1
+    restore = api.back_up()
+    await _changes(world)
+    await _agrees(world)
+    if catches_up := rng.random() < 0.5:
+        api.refuses, begun = 503, len(api.requests)
+    restore()
+    if catches_up:
+        paths = (POLICIES, CLUSTER_POLICIES, NAMESPACES, PODS)
+        await until(lambda: all(api.requests[begun:].count(("GET", at)) > 1 for at in paths), "503")
+        await anyio.sleep(1)
+        for each in api.collections.values():
+            each.revision += 1000
+        api.refuses = 0
+    world.restored()
+    world.protected_pod()
+    await _is_safe(world, since, has_gossip=True)
+
+
+async def _reboot(cluster: Cluster, world: Changing, _rng: random.Random) -> None:
+    """Reboot the second host, while the lists of pods and policies take long."""
+    host, since = cluster.lab.hosts[1], len(world.versions) - 1
+    await cluster.kill(host)
+    world.power_off(host)
+    await host.run("sh", "-c", "nft flush ruleset; ip link delete weave")
+    slow = [cluster.api.collections[each] for each in (POLICIES, PODS)]
+
+    def set_slow(is_slow: bool) -> None:
+        for each in slow:
+            each.is_slow = is_slow
+
+    set_slow(True)
+    cluster.start(host)
+    await until(lambda: "pods are served" in host.weft.stderr(), "the node has started")
+    await host.wait_established(1)
+    threading.Timer(1, set_slow, (False,)).start()
+    world.boot()
+    await _is_safe(world, since, has_gossip=True)
+
+
+async def _ghosts(cluster: Cluster, world: Changing, _rng: random.Random) -> None:
+    """Bring dead Nodes back, whose addresses and whose bridges' addresses are in use again."""
+    for host in cluster.lab.hosts:
+        world.protected_pod(host, admits_hosts=True)
+    await _agrees(world)
+    names = world.add_ghosts()
+    for _ in range(3):
+        await _is_safe(world, len(world.versions) - 1, has_gossip=True)
+    await _agrees(world)
+    for name in names:
+        cluster.api.delete_node(name)
 
 
 async def _is_safe(world: Changing, since: int, *, has_gossip: bool) -> None:
