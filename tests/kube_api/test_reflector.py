@@ -272,6 +272,19 @@ def test_a_failure_is_followed_by_a_list_from_the_cache(watched: Copy, status: i
     assert watched.next_request().query == FROM_CACHE
 
 
+@pytest.mark.parametrize("status", [0, 403, 429, 502])
+def test_a_server_that_serves_no_watch_is_not_flooded_with_lists(copy: Copy, status: int) -> None:
+    lists, now = 0, 0.0
+    while now < 300:
+        if copy.next_request().watch:
+            copy.failed("why", status, now)
+            now += copy.wait_s(now) + copy.is_unavailable
+        else:
+            copy.page(page(10, "a"))
+            lists += 1
+    assert lists == 1 if status in (403, 429) else lists < 25
+
+
 @pytest.mark.parametrize(
     "line", [b"", b"{", b"[]", b'{"type":"ADDED"}', b'{"type":"ADDED","object":{}}', b"\xff"]
 )

@@ -304,8 +304,11 @@ async def test_a_stored_ring_counts_once_the_api_server_confirms_it(server: ApiS
         server.refuses = 503
         async with part(server, returning) as made:
             await until(lambda: "(503)" in made.ring_problem(), "it waits for the API server")
-            returning.runs_pods = True
-            assert not made.ring_problem(), "a node that has served since its boot goes on"
+        returning.runs_pods = True
+        async with part(server, returning) as made:
+            await until(
+                lambda: not made.ring_problem(), "it has served since its boot, and goes on"
+            )
             server.refuses = 0
             await until(lambda: returning.prescribed == OTHER, "it has to give its ring up")
             assert "once it reaches the Node n2" in made.ring_problem()

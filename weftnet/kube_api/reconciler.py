@@ -8,6 +8,7 @@ at once. Each waits a random time that grows with the mesh, and most then find t
 from __future__ import annotations
 
 import logging
+import math
 import random
 import time
 from collections.abc import Awaitable
@@ -45,6 +46,8 @@ _SPLIT_RESYNC_S: Final = scaled(5.0)
 _NODES_PER_RESYNC: Final = 200
 #: Interval of the checks, without any request, while the node has no ring or a peer is gone.
 _WAITING_S: Final = 1.0
+#: How long a node with pods holds new ones back for the first response.
+_HANG_S: Final = 2.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
 
@@ -130,7 +133,8 @@ class RingKeeper:
         #: When the ConfigMap was read; None before the first time.
         self.read_at: float | None = None
         self._is_stale = True
-        self._may_act = False
+        self._may_act = self._had_pods = False
+        self._hangs_at = math.inf
         #: The last failure; "" after a success.
         self.problem = ""
         node_cache.follow(self._node_changed)
@@ -146,13 +150,15 @@ class RingKeeper:
     def ring_problem(self) -> str:
         """Return why this peer's ring is, or may be, another than the cluster's; else "".
 
-        A node with pods has served since its boot, and goes on while the API server fails.
+        A node that starts next to pods has served since the boot, and goes on while the API fails.
         """
-        if not self._local.ring():
+        ours, cache = self._local.ring(), self._node_cache
+        if ours in ("", self.members.listed.ring.name):
             return ""
-        if self.read_at is None:
-            problem = self._node_cache.problem() or self.problem
-            if problem and self._local.has_pods():
+        if self.read_at is None or not cache.is_synced:
+            problem = cache.problem() or self.problem
+            hangs = self.read_at is None and anyio.current_time() > self._hangs_at
+            if self._had_pods and (problem or hangs):
                 return ""
             return f"the API server has not confirmed the IPAM ring: {problem or 'no response yet'}"
         if not self._planner.rings.is_foreign():
@@ -166,8 +172,7 @@ class RingKeeper:
     async def run(self, connected: anyio.Event) -> None:
         """Read the ConfigMap; once the peers are ``connected``, do what is due until cancelled."""
         backoff = Backoff(*BACKOFF_S, self._rng)
-        while self._node_cache.own is None:
-            await self._changed.wait()
+        self._had_pods, self._hangs_at = self._local.has_pods(), anyio.current_time() + _HANG_S
         while True:
             is_done, retry_after_s = False, 0.0
             self._may_act = connected.is_set()  # one of the peers may already have a ring

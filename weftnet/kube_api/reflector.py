@@ -53,6 +53,8 @@ _GONE: Final = 410
 _TOO_LARGE: Final = 504
 #: Statuses that a resourceVersion or continue token may cause; all others are the server's fault.
 _OF_VERSION: Final = (400, _GONE, 422, _TOO_LARGE)
+#: Statuses by which a server that is up refuses a request.
+_REFUSALS: Final = (401, 403, 429)
 #: etcd stores objects of up to 1.5 MiB, which may be several times as long in JSON.
 OBJECT_LEN_MAX: Final = 64 << 20
 _FIRST_ITEM: Final = re.compile(rb'"items"\s*:\s*\[\s*(\{\s*"\w+")')
@@ -188,6 +190,8 @@ class Reflector:
         self._is_confirmed = True
         #: True if another request has got no response since this watch was last heard from.
         self.has_missed_outage = False
+        #: True once a watch has been accepted since the last list.
+        self._has_watched = False
         #: The ``timeoutSeconds`` of the watch; 0 leaves them to the server.
         self._timeout_s = 0
         #: The oldest version that the next list may have; "0": any, "": the current one.
@@ -330,6 +334,7 @@ class Reflector:
         """Record that the server has accepted the watch."""
         self._watch_began, self._line_at, self._has_response = now, now, True
         self._lines = self._bookmarks = 0
+        self._has_watched = True
         self._report("", now)
 
     def line(self, line: bytes, now: float) -> Changed:
@@ -396,9 +401,12 @@ class Reflector:
     def failed(self, reason: str, status: int, now: float, retry_after_s: float = 0.0) -> None:
         """Record a failed request or watch. ``status`` is the HTTP status, 0 without a response."""
         self._watch_began, self.is_missing = None, False
+        # a server that serves lists but no watches must not get a list for each attempt
+        follows_list = bool(self._version) and not self._has_watched
+        is_refused_again = follows_list and status in _REFUSALS
         if status in _OF_VERSION and status != _GONE:
             self._relist()  # the server may not have reached the version
-        elif self._version or status == _GONE:
+        elif status == _GONE or (self._version and not is_refused_again):
             self._relist(self._version)
         # neither is a failure at first: versions expire, and a cache may stay behind etcd
         if status == _TOO_LARGE and self._asks_version:
@@ -407,9 +415,8 @@ class Reflector:
             self._relisted = True
             return
         self._report(reason, now, status)
-        self.is_unavailable = is_outage(status) and not (
-            self._has_response or status in _OF_VERSION
-        )
+        is_served = self._has_response or (follows_list and not is_refused_again)
+        self.is_unavailable = is_outage(status) and not (is_served or status in _OF_VERSION)
         self._retry_at = now + retry_after_s
         pause_s = 0.0 if self.is_unavailable else self._pauses.next_delay()
         self._not_before = max(now + pause_s, self._retry_at)
@@ -435,7 +442,7 @@ class Reflector:
 
     def _relist(self, oldest: str = "") -> None:
         self._version, self._token, self._oldest = "", "", "" if self.source.paged else oldest
-        self._needs_check, self._timeout_s = False, 0
+        self._needs_check, self._has_watched, self._timeout_s = False, False, 0
         self._stores = {each: {} for each in self._stores}
 
     def _report(self, problem: str, at: float, status: int = 0) -> None:

@@ -383,8 +383,10 @@ class PodReadiness:
         notifier, backoff = Notifier(), Backoff(*_UNREADY_POLL_S)
         reported = None
         while reported != "":
-            cache = self._cluster.node_cache
-            reason = self._local_fault() or cache.access_problem() or self._isolation()
+            if no_access := self._cluster.node_cache.access_problem():
+                reason = self._local_fault() or no_access
+            else:  # the lack of peers may be the cause of the fault
+                reason = "; ".join(filter(None, (self._local_fault(), self._isolation())))
             if reason != reported and report_unready(notifier, reason):
                 reported = reason
             if not reason:

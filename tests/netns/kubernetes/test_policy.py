@@ -276,17 +276,17 @@ async def _check(cluster: Cluster, shop: Shop, first: Host, second: Host) -> Non
     cluster.start(second)
     await until(lambda: bool(second.pids("router")), "a router", timeout_s=90)
     await second.wait_established(1)
-    # a pod that the node knows gets a new sandbox, and no other pod starts
+    # no pod starts under the saved policies, not even one that the last run has verified
     name = f"other-{second.name}"
     cluster.call(second, "DEL", strangers[1]).nothing()
-    again = shop.start(second, name, "other")
-    assert not reaches(again, address)
-    assert not reaches(client, shop.addresses[name])
+    for each in (name, "late"):
+        with pytest.raises(AssertionError, match="the policies of this new pod cannot be read"):
+            shop.start(second, each, "other")
     assert reaches(client, address)
-    with pytest.raises(AssertionError, match="the policies of this new pod cannot be read"):
-        shop.start(second, "late", "other")
     assert "changes of network policy do not arrive" in await http_get(second, "/status")
     stale = re.search(r"\nweft_policy_stale_seconds (.*)", await http_get(second, "/metrics"))
     assert float(stale[1]) > 0
     cluster.api.is_silent = False
-    shop.start(second, "late", "other")
+    for each in (name, "late"):
+        assert not reaches(shop.start(second, each, "other"), address)
+        assert not reaches(client, shop.addresses[each])
