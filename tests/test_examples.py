@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from tests.control.processes import weft
+from tests.docs.pages import Page
 from tests.tree import ROOT
 from weftnet.cni.config import parse_base, parse_weave_ipam, parse_weave_net
 from weftnet.cni.hostlocal.config import parse_host_local
@@ -66,6 +67,14 @@ def test_the_override_needs_no_replacement_of_the_network() -> None:
     """Compose connects running containers to a new network at once."""
     override = yaml.safe_load((ROOT / "deploy/compose/compose.yaml").read_text())
     assert override == {"networks": {"default": {"driver": "weave", "ipam": {"driver": "weave"}}}}
+
+
+def test_a_node_as_a_container_outweighs_the_others() -> None:
+    """Under cgroup v2 they have the weight 100, and runc before 1.3.2 converts shares linearly."""
+    service = yaml.safe_load((ROOT / "deploy/docker/compose.yaml").read_text())["services"]["weft"]
+    assert 1 + (service["cpu_shares"] - 2) * 9999 // 262142 > 3 * 100
+    (command,) = Page("start/install.md", "A node as a container").listings("sh")
+    assert f"--cpu-shares={service['cpu_shares']}" in command.split()
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,8 @@ services:
     volumes:
       - /:/host:rslave
     restart: always
+    # Others have 1024. Encrypted traffic, DNS and container starts need CPU time on a busy host too.
+    cpu_shares: 10240
     # When Docker shuts down, the node stops after the containers on its networks.
     stop_grace_period: 60s
     healthcheck:

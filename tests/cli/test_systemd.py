@@ -38,6 +38,7 @@ def test_service(path: Path) -> None:
     assert settings["NoNewPrivileges"] == ["yes"]
     assert settings["LimitCORE"] == ["0"], "keys must not reach a core file"
     assert settings["LimitNOFILE"] == ["65536"]
+    assert settings["CPUWeight"] == ["1000"], "each container has 100"
     assert (settings["WatchdogSec"], settings["WatchdogSignal"]) == (["30"], [HANG_SIGNAL.name])
     (start,) = settings["ExecStart"]
     program, verb, *options = shlex.split(start)

@@ -126,6 +126,7 @@ def test_dns_is_served(hosts: tuple[Machine, Machine], units: str) -> None:
     assert "cannot listen" not in host.run("weft", "status")
     for unit in units.split():
         assert host.run("systemctl", "show", "-P", "LimitNOFILESoft", unit) == "65536\n"
+        assert host.run("systemctl", "show", "-P", "CPUWeight", unit) == "1000\n"
     ends(host)
 
 
