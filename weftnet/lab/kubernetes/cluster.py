@@ -14,6 +14,7 @@ one. Every host has its own /run, /var and /etc (machine.sh), and nothing is lef
 from __future__ import annotations
 
 import json
+import secrets
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -46,7 +47,8 @@ class Cluster:
     """A cluster that runs for the length of an ``async with``.
 
     ``images`` are OCI archives that every node has from the start. ``families`` are those of Nodes,
-    Services and pods, as ``--ip-families`` names them; with both, IPv4 is the first.
+    Services and pods, as ``--ip-families`` names them; with both, IPv4 is the first. With
+    ``pod_cgroups``, the kubelets share out CPU time by QoS class and pod, as on a real node.
 
     Raises:
         ConfigError: a program is missing, or the user is not root.
@@ -54,12 +56,18 @@ class Cluster:
     """
 
     def __init__(
-        self, nodes: int = 3, images: Sequence[Path] = (programs.IMAGE,), families: str = "ipv4"
+        self,
+        nodes: int = 3,
+        images: Sequence[Path] = (programs.IMAGE,),
+        families: str = "ipv4",
+        *,
+        pod_cgroups: bool = False,
     ) -> None:
         self.lab = Lab(nodes, containers=0, underlay=families)
         self.families = FAMILIES[families]
         self.nodes: list[KubeNode] = []
         self._images = list(images)
+        self._pod_cgroups = pod_cgroups
         self._accounts = settings.Accounts(())
 
     async def __aenter__(self) -> Self:
@@ -81,7 +89,7 @@ class Cluster:
         await self.lab.__aexit__(kind, error, trace)
 
     async def _start(self) -> None:
-        self.nodes = [KubeNode(host) for host in self.lab.hosts]
+        self.nodes = [KubeNode(host, self._pod_cgroups) for host in self.lab.hosts]
         pause = await to_thread.run_sync(self._pause_image)
         async with anyio.create_task_group() as group:
             for node in self.nodes:
@@ -257,6 +265,15 @@ class Cluster:
             CommandError: the command is refused.
         """
         return await self.kubectl("apply", "--filename=-", stdin=manifest)
+
+    async def set_password(self) -> None:
+        """Create the Secret by which the manifest encrypts, with a random password.
+
+        Raises:
+            CommandError: the Secret exists.
+        """
+        secret = ("secret", "generic", "weave-passwd", "--from-file=weave-passwd=/dev/stdin")
+        await self.kubectl("create", DAEMON_SET[0], *secret, stdin=secrets.token_hex(16))
 
     async def install(self) -> None:
         """Apply Weftnet's manifest and wait until every node is Ready.

@@ -10,6 +10,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.ip import Family
+from weftnet.lab import cgroups
 from weftnet.lab.host import Host
 from weftnet.lab.kubernetes import programs, settings
 from weftnet.lab.process import CommandError, Process
@@ -27,8 +28,10 @@ rm -rf /var/lib/weave/* /run/weave/* /etc/cni/net.d/*
 class KubeNode:
     """The node on a host, at first of the same name. ``logs`` has the running programs by name."""
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, pod_cgroups: bool = False) -> None:
         self.host = host
+        # the host's own group, as machine.sh mounts it
+        self._cgroup_root = ("/" if cgroups.is_v2() else "/k8s.io") if pod_cgroups else ""
         self.name = host.name
         self.logs: dict[str, Process] = {}
 
@@ -113,7 +116,7 @@ class KubeNode:
     def start_kubelet(self, max_pods: int = 110) -> None:
         """Start the kubelet and kube-proxy."""
         underlay = self.host.underlay
-        config = settings.kubelet(max_pods, Family.of(self.host.address))
+        config = settings.kubelet(max_pods, Family.of(self.host.address), self._cgroup_root)
         self.write("/run/kubernetes/kubelet.json", config)
         self.start(
             "kubelet",

@@ -101,8 +101,11 @@ class Accounts:
         )
 
 
-def kubelet(max_pods: int, family: Family) -> str:
-    """Return the content of a kubelet's ``--config``; ``family`` is the cluster's first."""
+def kubelet(max_pods: int, family: Family, cgroup_root: str = "") -> str:
+    """Return the content of a kubelet's ``--config``; ``family`` is the cluster's first.
+
+    Below a ``cgroup_root``, the kubelet makes a cgroup for each QoS class and each pod.
+    """
     return _json(
         {
             "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -111,7 +114,8 @@ def kubelet(max_pods: int, family: Family) -> str:
             "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
             "authorization": {"mode": "AlwaysAllow"},
             "cgroupDriver": "cgroupfs",
-            "cgroupsPerQOS": False,
+            "cgroupRoot": cgroup_root,
+            "cgroupsPerQOS": bool(cgroup_root),
             "clusterDNS": [DNS[family]],
             "clusterDomain": "cluster.local",
             "containerRuntimeEndpoint": f"unix://{CRI_SOCKET}",

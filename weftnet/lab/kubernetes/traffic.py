@@ -1,4 +1,4 @@
-"""Steady traffic between the pods of all nodes, and its longest outage."""
+"""Traffic between pods: its longest outage, and its rate."""
 
 from __future__ import annotations
 
@@ -16,11 +16,13 @@ import msgspec
 from weftnet.lab.kubernetes.cluster import Cluster
 from weftnet.lab.kubernetes.node import KubeNode
 from weftnet.lab.kubernetes.web import Web
+from weftnet.lab.measure import parse_iperf
 from weftnet.lab.process import CommandError, Process
 
 _LONGEST_S: Final = "1800"
 _REPLY: Final = re.compile(r"^\[([\d.]+)\] \d+ bytes .* icmp_seq=(\d+)", re.MULTILINE)
 _START_S: Final = 30.0
+_STREAM_TIMEOUT_S: Final = 60.0
 
 
 class Silence(msgspec.Struct):
@@ -53,12 +55,7 @@ async def flowing(cluster: Cluster, web: Web) -> AsyncIterator[Silence]:
 
         async def start(node: KubeNode, sign: str, *argv: str) -> Process:
             process = node.host.spawn("nsenter", f"--net={spaces[node]}", *argv)
-            running.enter_context(closing(process))
-            limit = time.monotonic() + _START_S
-            while sign not in process.stdout():
-                if process.returncode is not None or time.monotonic() > limit:
-                    raise CommandError(f"no traffic: {process.describe()}")
-                await anyio.sleep(0.05)
+            await _until_printed(running.enter_context(closing(process)), sign)
             return process
 
         for node in cluster.nodes:
@@ -78,6 +75,36 @@ async def flowing(cluster: Cluster, web: Web) -> AsyncIterator[Silence]:
         for each in streams:
             if each.returncode is not None:
                 raise CommandError(f"a TCP connection broke: {each.describe()}")
+
+
+async def tcp_mbps(
+    web: Web, sender: KubeNode, receiver: KubeNode, *, megabytes: int | None = None
+) -> float:
+    """Return the goodput of one TCP stream between the pods of two nodes.
+
+    The stream lasts three seconds, or until it has sent ``megabytes``.
+
+    Raises:
+        CommandError: the stream does not begin or end.
+        MeasureError: iperf3 reports an error.
+    """
+    source, target = (web.addresses[node.name] for node in (sender, receiver))
+    here = ("nsenter", f"--net={await pod_namespace(sender, source)}")
+    there = ("nsenter", f"--net={await pod_namespace(receiver, target)}")
+    with closing(receiver.host.spawn(*there, "iperf3", "--server", "--forceflush")) as server:
+        await _until_printed(server, "listening")
+        end = "--time=3" if megabytes is None else f"--bytes={megabytes}M"
+        client = ("iperf3", "--json", "--congestion=cubic", f"--client={target}", end)
+        done = await sender.host.run(*here, *client, timeout_s=_STREAM_TIMEOUT_S)
+    return parse_iperf(done.stdout).gbps * 1e3
+
+
+async def _until_printed(process: Process, sign: str) -> None:
+    limit = time.monotonic() + _START_S
+    while sign not in process.stdout():
+        if process.returncode is not None or time.monotonic() > limit:
+            raise CommandError(f"no traffic: {process.describe()}")
+        await anyio.sleep(0.05)
 
 
 async def pod_namespace(node: KubeNode, address: str) -> str:
