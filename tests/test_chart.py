@@ -191,7 +191,34 @@ def test_the_placeholder_requests_what_the_pod_does() -> None:
         assert common.items() <= pod.items()
 
 
-@pytest.mark.parametrize("update", [{"strategy": "replace", "reserve": True}, {}], ids=str)
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, {"requests": {"cpu": "100m"}}),
+        ({"requests": {"cpu": None}, "limits": {"cpu": None}}, {"requests": {"cpu": "100m"}}),
+        ({"requests": {"memory": "1Gi"}}, {"requests": {"cpu": "100m", "memory": "1Gi"}}),
+        ({"limits": {"memory": "1Gi"}}, {"requests": {"cpu": "100m"}, "limits": {"memory": "1Gi"}}),
+        ({"requests": {"cpu": 1}}, {"requests": {"cpu": 1}}),
+        ({"requests": {"cpu": 0}}, {"requests": {"cpu": 0}}),
+        # Kubernetes requests the limit, and refuses a request above it
+        ({"limits": {"cpu": "50m"}}, {"limits": {"cpu": "50m"}}),
+    ],
+    ids=str,
+)
+def test_the_pod_requests_cpu_unless_the_user_decides(
+    given: dict[str, Any], expected: dict[str, Any]
+) -> None:
+    objects = render({"resources": given} | RESERVE)
+    pod, placeholder = pod_of(objects), pod_of(objects, "weave-net-reserve")
+    for container in (pod["initContainers"][0], pod["containers"][0], *placeholder["containers"]):
+        assert {key: each for key, each in container["resources"].items() if each} == expected
+
+
+@pytest.mark.parametrize(
+    "update",
+    [{"strategy": "replace", "reserve": True}, {"strategy": "onDelete", "reserve": True}, {}],
+    ids=str,
+)
 def test_without_a_placeholder_nothing_waits_for_one(update: dict[str, Any]) -> None:
     objects = render({"update": update})
     assert "DaemonSet/weave-net-reserve" not in objects

@@ -224,7 +224,9 @@ spec:
         - name: WEFT_SYSCTL_ROOT # the container's own /proc/sys is read-only
           value: /host/proc/sys
         terminationMessagePolicy: FallbackToLogsOnError
-        resources: {}
+        resources:
+          requests:
+            cpu: 100m
         securityContext:
           privileged: false
           readOnlyRootFilesystem: true
@@ -280,7 +282,9 @@ spec:
           periodSeconds: 5
           timeoutSeconds: 10
         terminationMessagePolicy: FallbackToLogsOnError
-        resources: {}
+        resources:
+          requests:
+            cpu: 100m
         securityContext:
           privileged: false
           readOnlyRootFilesystem: true
@@ -397,8 +401,13 @@ spec:
   selector:
     matchLabels:
       name: weave-net-reserve
+  # A running placeholder stays until the update of its node evicts it, since its successor finds no place.
+  # One that does not run, as after a wrong image and a rollback, is replaced at once.
   updateStrategy:
-    type: OnDelete # each update of the network replaces it
+    type: RollingUpdate
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
   template:
     metadata:
       labels:
@@ -427,7 +436,9 @@ spec:
       - name: reserve
         image: localhost/weftnet:0.6.0.dev0
         command: [sh, -c, "trap exit TERM; sleep infinity & wait"]
-        resources: {}
+        resources:
+          requests:
+            cpu: 100m
         securityContext:
           runAsNonRoot: true
           runAsUser: 65534

@@ -6,8 +6,9 @@ import json
 
 import anyio
 
+from tests.waiting import until
 from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import Cluster
+from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from weftnet.lab.kubernetes.node import KubeNode
 
 
@@ -27,3 +28,22 @@ async def owners(node: KubeNode) -> list[tuple[str, int]]:
     """Return the peers that own addresses, each with their number, as a node knows them."""
     status = json.loads(await node.host.weft_command("status", "ipam", "--json"))
     return sorted((peer["NickName"], peer["NumIPs"]) for peer in status["Peers"])
+
+
+async def is_encrypted(cluster: Cluster) -> bool:
+    """Return whether a node has an encrypted connection."""
+    done = await cluster.ask("exec", *DAEMON_SET, "--", "weft", "status", "connections")
+    return "established encrypted" in done.stdout
+
+
+async def until_placeholders_request(cluster: Cluster, requests: dict[str, str] | None) -> None:
+    """Wait until each node has one placeholder, which runs and has these requests."""
+
+    async def are_there() -> bool:
+        found = await cluster.get("pods", DAEMON_SET[0], "--selector=name=weave-net-reserve")
+        return [
+            (pod["status"]["phase"], pod["spec"]["containers"][0]["resources"].get("requests"))
+            for pod in found["items"]
+        ] == [("Running", requests)] * len(cluster.nodes)
+
+    await until(are_there, f"the placeholders request {requests}", timeout_s=120, poll_s=1)

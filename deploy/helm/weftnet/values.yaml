@@ -115,13 +115,14 @@ metrics:
       grafana_dashboard: "1"
 
 # Of the containers weave and weave-init, and of weave-spare. No limits are advised: a node that is
-# killed for its memory interrupts the traffic.
+# killed for its memory interrupts the traffic. Unless resources has a CPU request or limit, the pod requests
+# 100m. With {requests: {cpu: 0}} it requests none, and one busy pod can stop the node's encrypted traffic.
 resources: {}
 spareResources: {}
 
 update:
   # surge: the new pod stands by next to the old one. replace: the old pod ends first, and its node's
-  # traffic pauses. onDelete: a node changes when you delete its pod.
+  # traffic pauses. onDelete: a node changes when you delete its pod, so do not use helm --wait.
   strategy: surge
   # How many nodes are updated at a time, as a number or a percentage: with surge, and with replace.
   maxSurge: 10%

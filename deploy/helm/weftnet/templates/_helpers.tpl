@@ -6,6 +6,10 @@ Complete .Values; each template begins with this. Helm drops the default of a va
 {{- $_ := include "weftnet.dropNulls" .Values }}
 {{- if not .Values.host }}{{ $_ := set .Values "host" (dict "machineId" "/etc/machine-id") }}{{ end }}
 {{- $_ := include "weftnet.fill" (list .Values (include "weftnet.defaults" . | fromYaml)) }}
+{{- /* Not in values.yaml, where it would be merged with a user's limit: that limit is the request too, and may be below 100m. */}}
+{{- if not (hasKey (.Values.resources.limits | default dict) "cpu") }}
+{{- $_ := include "weftnet.fill" (list .Values.resources (dict "requests" (dict "cpu" "100m"))) }}
+{{- end }}
 {{- end }}
 
 {{- define "weftnet.defaults" -}}
@@ -18,6 +22,7 @@ privileged: false
 extraCapabilities: []
 env: {}
 metrics: {enabled: true, port: 6782, podMonitor: {interval: 30s}, rules: {}, dashboard: {}}
+resources: {}
 update: {strategy: surge, maxSurge: 10%, maxUnavailable: 1}
 {{- end }}
 
@@ -101,7 +106,7 @@ topologySpreadConstraints: # at most two of our pods on a node: an update preemp
 {{- end }}
 
 {{- define "weftnet.reserves" -}}
-{{- if and .Values.update.reserve (ne .Values.update.strategy "replace") }}true{{ end }}
+{{- if and .Values.update.reserve (eq .Values.update.strategy "surge") }}true{{ end }}
 {{- end }}
 
 {{/* A container's securityContext: (list . CAPABILITIES) */}}

@@ -100,6 +100,7 @@ spec:
         - name: WEFT_SPARE_SOCKET
           value: /run/pod/spare.sock
         terminationMessagePolicy: FallbackToLogsOnError
+        {{- /* It needs no request: CPU time is shared out by pod first. */}}
         {{- include "weftnet.resources" .Values.spareResources | nindent 8 }}
         {{- include "weftnet.securityContext" (list . $node) | nindent 8 }}
         {{- include "weftnet.mounts" . | nindent 8 }}

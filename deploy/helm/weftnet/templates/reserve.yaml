@@ -24,8 +24,13 @@ spec:
   selector:
     matchLabels:
       name: weave-net-reserve
+  # A running placeholder stays until the update of its node evicts it, since its successor finds no place.
+  # One that does not run, as after a wrong image and a rollback, is replaced at once.
   updateStrategy:
-    type: OnDelete # each update of the network replaces it
+    type: RollingUpdate
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
   template:
     metadata:
       labels:

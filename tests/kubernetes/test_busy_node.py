@@ -1,0 +1,77 @@
+"""The pod's CPU request: on a node whose CPUs are all requested, and on one where all are used."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.kubernetes.checks import is_encrypted, until_placeholders_request
+from tests.netns.support import netns
+from tests.releases import RELEASES, require
+from tests.tree import GIT
+from tests.waiting import until
+from weftnet.base.version import VERSION
+from weftnet.lab import cgroups
+from weftnet.lab.kubernetes import busy, web
+from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
+from weftnet.lab.kubernetes.node import KubeNode
+from weftnet.lab.kubernetes.traffic import tcp_mbps
+
+pytestmark = [*netns(900), pytest.mark.daily, pytest.mark.alone]
+
+
+@pytest.fixture(scope="module")
+async def weighted(anyio_backend: object) -> AsyncIterator[Cluster]:
+    async with Cluster(2, pod_cgroups=True) as cluster:
+        await cluster.set_password()
+        yield cluster
+
+
+def has_least_weight(node: KubeNode) -> bool:
+    """Return whether the cgroup of the router's pod has the weight of a pod without a request."""
+    (router,) = node.host.pids("router")
+    lines = [each.split(":", 2) for each in Path(f"/proc/{router}/cgroup").read_text().splitlines()]
+    groups = {name: path for _, names, path in lines for name in names.split(",")}
+    if cgroups.is_v2():
+        return Path(f"{cgroups.ROOT}{groups['']}/../cpu.weight").read_text() == "1\n"
+    return Path(f"{cgroups.ROOT}/cpu{groups['cpu']}/../cpu.shares").read_text() == "2\n"
+
+
+async def test_updates_from_0_5_0_evict_nobody_where_both_requests_fit(weighted: Cluster) -> None:
+    """The node is full after the first update, so the second needs the placeholder's room."""
+    require(commit := RELEASES["0.5.0"])
+    old = subprocess.check_output([*GIT, "show", f"{commit}:deploy/kubernetes/weave-net.yaml"])
+    await weighted.apply(re.sub(r"(localhost/weftnet):\S+", rf"\1:{VERSION}", old.decode()))
+    await weighted.until_ready()
+    await until_placeholders_request(weighted, None)
+    full = weighted.nodes[1]
+    assert has_least_weight(full)
+    cpus = int((await weighted.get("node", full.name))["status"]["allocatable"]["cpu"])
+    await busy.start_pod(weighted, "user", full, f"{cpus * 1000 - 200}m")
+
+    await weighted.install()
+    await weighted.rolled_out()
+    await until_placeholders_request(weighted, {"cpu": "100m"})
+    await weighted.kubectl("rollout", "restart", *DAEMON_SET)
+    await weighted.rolled_out()
+    await until_placeholders_request(weighted, {"cpu": "100m"})
+    assert "deletionTimestamp" not in (await weighted.get("pod/user"))["metadata"]
+    await weighted.kubectl("delete", "pod/user")
+
+
+async def test_a_saturated_node_forwards_and_starts_pods(weighted: Cluster) -> None:
+    """Without the request, the stream does not end."""
+    other, node = weighted.nodes
+    await weighted.install()
+    servers = await web.start(weighted)
+    await weighted.rolled_out()
+    await until(lambda: is_encrypted(weighted), "the nodes are connected", poll_s=1)
+    async with busy.saturated(weighted, node):
+        print(await tcp_mbps(servers, other, node, megabytes=200), "Mbit/s")
+        print(await tcp_mbps(servers, node, other, megabytes=200), "Mbit/s")
+        await busy.start_pod(weighted, "late", node, "100m")
+    assert not has_least_weight(node)
