@@ -415,6 +415,12 @@ def add_kubernetes(figures: Figures, result: KubernetesResult) -> None:
     figures.put("update_lost_pings", result.update_lost_pings)
     figures.put("kill_gap_ms", max(result.kill_gap_ms), result.kill_gap_ms)
     figures.put("pod_rss_mb", max(result.pod_rss_mb), result.pod_rss_mb)
+    idle, saturated = result.idle, result.saturated
+    _ratio(figures, "saturated_tcp_over_idle", saturated.tcp_mbps, idle.tcp_mbps)
+    _ratio(figures, "saturated_pod_start_over_idle", saturated.sandbox_ms, idle.sandbox_ms)
+    for load, each in (("idle", idle), ("saturated", saturated)):
+        figures.put(f"{load}_tcp_mbps", statistics.median(each.tcp_mbps), each.tcp_mbps)
+        figures.put(f"{load}_pod_start_ms", statistics.median(each.sandbox_ms), each.sandbox_ms)
 
 
 def add_cluster_size(figures: Figures, result: ClusterSizeResult) -> None:

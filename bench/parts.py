@@ -269,7 +269,7 @@ PARTS: Final = {
         ),
         Part(
             "kubernetes",
-            "installation, pod starts and an update on a real Kubernetes",
+            "installation, pod starts, an update and a saturated node on a real Kubernetes",
             KubernetesResult,
             lambda: anyio.run(run_kubernetes),
             add_kubernetes,

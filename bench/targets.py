@@ -626,6 +626,16 @@ GOALS = (
         digits=0,
         unit="MB",
     ),
+    Goal("saturated_tcp_mbps", "encrypted TCP to a saturated node", digits=0, unit="Mbit/s"),
+    Goal("saturated_tcp_over_idle", "the same ÷ to an idle node", reach=0.1),
+    Goal(
+        "saturated_pod_start_ms",
+        "the kubelet's time for a pod's sandbox on a saturated node",
+        at_least=False,
+        digits=0,
+        unit="ms",
+    ),
+    Goal("saturated_pod_start_over_idle", "the same ÷ on an idle node", at_least=False, digits=1),
     Goal(
         "explain_5000_rss_mb",
         "peak memory of weft policy explain on an export of 5,000 pods",

@@ -1,4 +1,4 @@
-"""Installation, pod starts, an update and a killed container on a real Kubernetes of three nodes.
+"""Installation, pod starts, an update, a killed container and a saturated node on Kubernetes.
 
 docs/benchmarks.md has the method.
 """
@@ -8,19 +8,21 @@ from __future__ import annotations
 import json
 import re
 import time
+from contextlib import nullcontext
 from typing import Final
 
 import anyio
 import msgspec
 
 from bench.system import usage
-from weftnet.lab.kubernetes import settings, web
+from weftnet.lab.kubernetes import busy, settings, web
 from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 from weftnet.lab.kubernetes.node import KubeNode
-from weftnet.lab.kubernetes.traffic import flowing
+from weftnet.lab.kubernetes.traffic import flowing, tcp_mbps
 
 ROUNDS: Final = 3
 PODS: Final = 3
+LOAD_ROUNDS: Final = 5
 #: A runtime uses the first network list by name.
 _FIRST_LIST: Final = "/etc/cni/net.d/05-reference.conflist"
 _REFERENCE: Final = {
@@ -39,6 +41,13 @@ _REFERENCE: Final = {
 _SANDBOX_S: Final = re.compile(r"(?m)^kubelet_run_podsandbox_duration_seconds_sum\S* (\S+)")
 
 
+class Rounds(msgspec.Struct):
+    """What a node of an encrypted cluster achieves under one load, in each round."""
+
+    tcp_mbps: list[float] = []
+    sandbox_ms: list[float] = []
+
+
 class KubernetesResult(msgspec.Struct):
     """The measurements: of sandboxes by plugin, of kills and memory for each node."""
 
@@ -48,6 +57,8 @@ class KubernetesResult(msgspec.Struct):
     update_lost_pings: int
     kill_gap_ms: list[float]
     pod_rss_mb: list[float]
+    idle: Rounds
+    saturated: Rounds
 
 
 async def run() -> KubernetesResult:
@@ -77,7 +88,31 @@ async def run() -> KubernetesResult:
             async with flowing(cluster, servers) as silence:
                 await cluster.kill_container(node, "weave")
             kills.append(silence.longest_s * 1e3)
-    return KubernetesResult(ready_s, sandbox_ms, update.longest_s * 1e3, update.lost, kills, memory)
+    print("  a saturated node", flush=True)
+    idle, saturated = await _idle_and_saturated()
+    gap_ms = update.longest_s * 1e3
+    return KubernetesResult(
+        ready_s, sandbox_ms, gap_ms, update.lost, kills, memory, idle, saturated
+    )
+
+
+async def _idle_and_saturated() -> tuple[Rounds, Rounds]:
+    """Measure a node without and with a pod that uses all CPUs, in turns."""
+    idle, saturated = Rounds(), Rounds()
+    async with Cluster(2, pod_cgroups=True) as cluster:
+        sender, node = cluster.nodes
+        await cluster.set_password()
+        await cluster.install()
+        servers = await web.start(cluster)
+        await cluster.rolled_out()
+        for rounds in (idle, saturated) * LOAD_ROUNDS:
+            async with busy.saturated(cluster, node) if rounds is saturated else nullcontext():
+                rounds.tcp_mbps.append(await tcp_mbps(servers, sender, node))
+                before_s = await _sandboxes_s(cluster, node)
+                await busy.start_pod(cluster, "start", node, "100m")
+                rounds.sandbox_ms.append((await _sandboxes_s(cluster, node) - before_s) * 1e3)
+            await cluster.kubectl("delete", "pod/start")
+    return idle, saturated
 
 
 def _memory_mb(node: KubeNode) -> float:
