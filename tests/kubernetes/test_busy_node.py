@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import anyio
 import pytest
 
 from tests.kubernetes.checks import is_encrypted, until_placeholders_request
@@ -44,8 +44,9 @@ def has_least_weight(node: KubeNode) -> bool:
 async def test_updates_from_0_5_0_evict_nobody_where_both_requests_fit(weighted: Cluster) -> None:
     """The node is full after the first update, so the second needs the placeholder's room."""
     require(commit := RELEASES["0.5.0"])
-    old = subprocess.check_output([*GIT, "show", f"{commit}:deploy/kubernetes/weave-net.yaml"])
-    await weighted.apply(re.sub(r"(localhost/weftnet):\S+", rf"\1:{VERSION}", old.decode()))
+    shown = await anyio.run_process([*GIT, "show", f"{commit}:deploy/kubernetes/weave-net.yaml"])
+    old = shown.stdout.decode()
+    await weighted.apply(re.sub(r"(localhost/weftnet):\S+", rf"\1:{VERSION}", old))
     await weighted.until_ready()
     await until_placeholders_request(weighted, None)
     full = weighted.nodes[1]

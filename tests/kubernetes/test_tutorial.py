@@ -65,7 +65,7 @@ async def images(cluster: Cluster) -> set[str]:
 
 @pytest.fixture(scope="module")
 async def taken_over(fresh: Cluster) -> Cluster:
-    """The cluster after Helm's take-over. Its second node has no place for a further pod."""
+    """Let Helm take over from the manifest. The second node has no place for a further pod."""
     first, full = fresh.nodes
     await fresh.install()
     full.start_kubelet(max_pods=3)
