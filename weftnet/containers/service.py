@@ -123,7 +123,7 @@ class ContainerService:
         self.releases = AttachmentReleases(attachments, liveness, checked, entries)
         macs = partial(registry.macs, own_bridge)
         self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
-        self._ports = PortWatch(registry, host)
+        self.ports = PortWatch(registry, host)
         adopted = (each.host_ifname for each in found.alive if each.key in found.adopted)
         network_of = (lambda _: None) if networks is None else networks.network_of
         self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted, network_of)
@@ -171,7 +171,7 @@ class ContainerService:
         self.releases.watches.request_check()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(retries.run)
-            tasks.start_soon(self._ports.run)
+            tasks.start_soon(self.ports.run)
             tasks.start_soon(self.liveness.run)
             tasks.start_soon(keep_running, "announce containers", self._announcer.run)
             task_status.started()
@@ -195,12 +195,12 @@ class ContainerService:
         """Handle a new router, which may have recreated the bridge without its ports."""
         self.bridge_ready.set()
         self._announcer.router_started()
-        self._ports.request_check()
+        self.ports.request_check()
         self.mtus.request_check()
 
     def view(self) -> AttachmentsView:
         """Return the numbers of attachments and operations, with all warnings about them."""
-        view, repairs, persistent = self.attachments.view(), self._ports.repairs, self.persistent
+        view, repairs, persistent = self.attachments.view(), self.ports.repairs, self.persistent
         now = time.monotonic()
         warnings = (*repairs.warnings(now), *self.mtus.warnings(), *persistent.warnings())
         attached = view.attached - len(persistent.stopped())
@@ -214,7 +214,7 @@ class ContainerService:
         names = {record.bridge for record in self.attachments.registry.records}
         found = {name: index_of(name) for name in names}
         if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
-            self._ports.request_check()
+            self.ports.request_check()
         self._bridges = found
         self.releases.watches.request_check()
         self.persistent.links_changed()

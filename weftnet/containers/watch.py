@@ -3,6 +3,7 @@
 The kernel notifies the node of each link that changes, and only that link is compared. All ports
 are checked once a minute, because some settings change without a notification, and notifications
 can get lost. They are also checked after a bridge was recreated, since it has lost its ports.
+The port of a container that must not use its address is held down.
 
 Source of truth: docs/reference/host.md#bridge-settings,
 docs/protocol/attachments.md#records-and-recovery.
@@ -10,11 +11,12 @@ docs/protocol/attachments.md#records-and-recovery.
 
 from __future__ import annotations
 
+import errno
 import logging
 import socket
 import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import anyio
@@ -166,9 +168,14 @@ class PortWatch:
         self._all_due = False
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
+        #: Returns whether a container's port has to be down, given whether it was held down so far.
+        self.must_be_down: Callable[[Attachment, bool], bool] = lambda _record, _was_down: False
+        #: The ports for which that was true at the last check of all ports.
+        self.held_down: set[str] = set()
+        self._has_checked = False
 
     def request_check(self) -> None:
-        """Request a check of all ports, because a bridge may have been recreated."""
+        """Request a check of all ports, for example because a bridge may have been recreated."""
         self._all_due = True
         self._waiting.cancel()
 
@@ -200,13 +207,29 @@ class PortWatch:
         """Check all ports and repair them; return the changes as phrases.
 
         Raises:
-            NetlinkError: the kernel refused to list its links.
+            NetlinkError: the kernel refused to list its links, or to set one down.
         """
         self._due.clear()
         ports = {port.name: port for port in await self._host.run(list_ports)}
         records = {record.host_ifname: record for record in self._registry.records}
+        await self._hold_down([(ports[name], records[name]) for name in ports.keys() & records])
         changed = await self._host.run(_guard, ports.keys() & records.keys())
         return changed + await self._repair(_drifted(ports, records))
+
+    async def _hold_down(self, attached: list[tuple[Link, Attachment]]) -> None:
+        before = self.held_down
+        if not self._has_checked:  # the last run may have held them down
+            before, self._has_checked = {port.name for port, _ in attached if not port.up}, True
+        down = [
+            (port, one) for port, one in attached if self.must_be_down(one, port.name in before)
+        ]
+        self.held_down = {port.name for port, _ in down}
+        for port, record in down:
+            if port.up:
+                request = req.set_down(port.index, port.name)
+                await self._host.run(self._host.netlink.one, request, errno.ENODEV)
+                fields = kv(container=record.label or record.container, ifname=port.name)
+                log.warning("container's port set down: its address is a duplicate", extra=fields)
 
     async def _check_changed(self, changed_links: Mapping[str, Link], now: float) -> None:
         due = [port for port, when in self._due.items() if when <= now]
@@ -221,6 +244,8 @@ class PortWatch:
         changed: list[str] = []
         for record in records:
             port, now = record.host_ifname, time.monotonic()
+            if port in self.held_down:
+                continue
             due_s = self.repairs.due_at(port, now)
             if self._registry.is_changing(record.container):
                 due_s = now + _BUSY_S

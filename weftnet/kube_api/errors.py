@@ -23,7 +23,7 @@ DENIED: Final = (401, 403)
 _RETRY_AFTER_MAX_S: Final = 120.0
 _REMEDIES: Final = {
     401: "it does not accept the token; if the service accounts' key was replaced, restart the "
-    "DaemonSet weave-net, whose new pods get new tokens",
+    "DaemonSet weave-net, whose new pods get new tokens; if etcd was restored, restart the kubelet",
     403: "apply the manifest's ClusterRole and Roles again",
 }
 

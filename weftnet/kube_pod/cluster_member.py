@@ -35,7 +35,12 @@ _NO_EVENT: Final = (
     WarningCode.POLICY_STALE,
 )
 #: These also appear for a moment while a peer's pod starts or is replaced.
-_TRANSIENT: Final = (WarningCode.UDP_BLOCKED, WarningCode.PEER_UNREACHABLE, WarningCode.KEY_REFUSED)
+_TRANSIENT: Final = (
+    WarningCode.UDP_BLOCKED,
+    WarningCode.PEER_UNREACHABLE,
+    WarningCode.KEY_REFUSED,
+    WarningCode.ADDRESS_CONFLICT,
+)
 
 
 class ClusterMember:

@@ -70,7 +70,10 @@ _REMEDIES: Final = {
         "give all nodes the same IPALLOC_RANGE; a node with other seeds gives its ring up by "
         "itself, once it has been updated and reaches the API server"
     ),
-    WarningCode.ADDRESS_CONFLICT: "delete one of the two pods, so that it gets another address",
+    WarningCode.ADDRESS_CONFLICT: (
+        "delete the pod that the warning pods-need-restart names on one of the two nodes; a bridge "
+        "gets another address by itself"
+    ),
     WarningCode.GATEWAY_MISSING: "delete this node's pod of weave-net, or the pods of that gateway",
     WarningCode.NO_IPV4_RELAY: "give an updated Node an address of each family",
     WarningCode.OPEN_FILES_LOW: (
@@ -136,7 +139,7 @@ class KubeControl(MeshControl):
             self.ipam,
             self.plan,
             host,
-            self.containers.attachments,
+            self.containers,
             self.cni_problem,
             self.bridge_mtu,
             self.observe,

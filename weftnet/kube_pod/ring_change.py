@@ -3,6 +3,7 @@
 That happens when a node gives up its ring for the cluster's, or returns after its ranges were taken
 over. The allocator claims each address in use from its new owner, which refuses those that it has
 allocated too. The bridge then gets another address, but a pod keeps its own until it is restarted.
+Meanwhile its port is down, or it would have the other pod's traffic and rights under the policies.
 
 Source of truth: docs/design/cluster.md#one-ring.
 """
@@ -17,8 +18,8 @@ from typing import Final
 from weftnet.base.names import PeerName
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.config import BUILT_IN_IPAM
-from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
+from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.ipam.service import IpamService
@@ -32,10 +33,24 @@ _NAMES_LEN: Final = 700
 class RingChange:
     """The addresses of this host's bridge and pods that the ring gives to other peers."""
 
-    def __init__(self, ipam: IpamService, mesh: Mesh, attachments: Attachments) -> None:
+    def __init__(self, ipam: IpamService, mesh: Mesh, containers: ContainerService) -> None:
         self._ipam = ipam
         self._mesh = mesh
-        self._attachments = attachments
+        self._registry = containers.attachments.registry
+        self._ports = containers.ports
+        self._ports.must_be_down = self._is_duplicate
+        ipam.allocator.claim_denied.connect(self._ports.request_check)
+        ipam.ranges_changed.connect(self._ranges_changed)
+
+    def _ranges_changed(self, _ranges: object) -> None:
+        if self._ports.held_down:
+            self._ports.request_check()
+
+    def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
+        """Return whether another node has a pod's address. A restart forgets its refusal."""
+        if was_duplicate:
+            return _is_pod(record) and self._ipam.allocator.is_claiming(record.ident)
+        return bool(self._ipam.refused(record.ident)) and _is_pod(record)
 
     def awaits_gateway(self, *, or_refused: bool) -> bool:
         """Return whether a reachable peer has still to grant an address of the bridge.
@@ -53,7 +68,7 @@ class RingChange:
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield warnings that name all pods that have to be restarted."""
-        records = self._attachments.registry.records if self._ipam.allocator.has_ring else ()
+        records = self._registry.records if self._ipam.allocator.has_ring else ()
         groups: list[list[str]] = []
         for name in sorted({each.label for each in records if self._needs_restart(each)}):
             if not groups or len(", ".join((*groups[-1], name))) > _NAMES_LEN:
@@ -69,11 +84,11 @@ class RingChange:
             )
 
     def _needs_restart(self, record: Attachment) -> bool:
-        cni = CniRecord.of(record)
-        if "K8S_POD_NAMESPACE" not in cni.pod or cni.ipam_type not in BUILT_IN_IPAM:
-            return False
-        if self._ipam.refused(record.ident):
+        if self._is_duplicate(record, record.host_ifname in self._ports.held_down):
             return True
+        if not _is_pod(record):
+            return False
+        cni = CniRecord.of(record)
         gateway = (cni.gateway or cni.gateway6) if record.ifname == IFNAME else ""
         number = self._ipam.plan.number(ip_address(gateway)) if gateway else None
         return (
@@ -84,3 +99,9 @@ class RingChange:
 
     def _is_of_peer(self, number: int) -> bool:
         return IPv4Address(number) in self._ipam.universe and not self._ipam.allocator.owns(number)
+
+
+def _is_pod(record: Attachment) -> bool:
+    """Return whether an attachment is a pod's, with addresses from the ring."""
+    cni = CniRecord.of(record)
+    return "K8S_POD_NAMESPACE" in cni.pod and cni.ipam_type in BUILT_IN_IPAM

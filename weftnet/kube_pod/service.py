@@ -29,7 +29,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.cni.codes import Code
 from weftnet.cni.install import plugin_directory
 from weftnet.cni.readiness import Readiness
-from weftnet.containers.attachments import Attachments
+from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import first_network, policy_controller, service_overlap
@@ -85,7 +85,7 @@ class KubeService:
         ipam: IpamService | None,
         plan: AddressPlan,
         host: HostService,
-        attachments: Attachments,
+        containers: ContainerService,
         problem: Readiness,
         mtu: Callable[[], int],
         observe: Observe,
@@ -117,13 +117,13 @@ class KubeService:
         self._setup = PodNetworkSetup(
             settings, self._files, expose, self._ring_wait, self._obstacle
         )
-        self._change = None if ipam is None else RingChange(ipam, mesh.node, attachments)
+        self._change = None if ipam is None else RingChange(ipam, mesh.node, containers)
         self.api = Api(settings.server)
         self._cluster = ClusterService(
             self.api,
             settings.namespace,
             settings.node,
-            ClusterMember(mesh, ipam, attachments, observe, store, mtu),
+            ClusterMember(mesh, ipam, containers.attachments, observe, store, mtu),
             self._facts,
             sync_targets=not options.peers,
             may_seed=not options.ipalloc_init,

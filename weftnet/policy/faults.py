@@ -47,7 +47,8 @@ def of_unknown_pods(keys: Sequence[str]) -> Iterator[NodeWarning]:
             WarningCode.POLICY_POD_UNKNOWN,
             "the API server does not show these pods, so every policy that could select them "
             f"denies all their connections: {list_some(keys, _NAMED_MAX)}",
-            "for a static pod, the kubelet's log says why its mirror pod is refused",
+            "for a static pod, the kubelet's log says why its mirror pod is refused; if etcd was "
+            "restored, restart the kubelet",
         )
 
 

@@ -90,6 +90,46 @@ async def test_nodes_that_return_give_their_ring_up_and_name_their_pods(tmp_path
                 assert "[pods-need-restart]" not in await host.weft_status()
 
 
+async def test_a_duplicate_address_gives_no_rights_and_takes_no_traffic(tmp_path: Path) -> None:
+    async with Lab(2, containers=0) as lab:
+        old, new = lab.hosts
+        with Cluster(lab, tmp_path) as cluster, closing(Shop(cluster)) as shop:
+            await start(cluster, [old], "monday")
+            stranger = shop.start(old, "stranger", "other")
+            await stop(cluster, [old])
+            from_web = {"from": [{"podSelector": {"matchLabels": {"app": "web"}}}]}
+            shop.policy("db", podSelector={"matchLabels": {"app": "db"}}, ingress=[from_web])
+            await start(cluster, [new], "tuesday")
+            client = shop.start(new, "client", "web")
+            shop.start(new, "server", "db")
+            shop.start(new, "open", "other")
+            assert shop.addresses["client"] == shop.addresses["stranger"]
+
+            def has_carrier() -> bool:
+                return "LOWER_UP" in stranger.run("ip", "link", "show", "eth0")
+
+            async def is_named() -> bool:
+                status = await old.weft_command(
+                    "status", "--http-addr", old.http_socket, check=False
+                )
+                return "node: shop/stranger;" in status
+
+            await start(cluster, [old], "tuesday")
+            await until(lambda: not has_carrier(), "the duplicate is disconnected", timeout_s=60)
+            await until(lambda: reaches(client, shop.addresses["server"]), "the other pod works")
+            assert not reaches(stranger, shop.addresses["server"])
+
+            lab.partition(old, new)  # so that the refusal is not repeated
+            await cluster.kill(old)
+            cluster.start(old)
+            await until(is_named, "the restarted node names the pod", timeout_s=60, poll_s=0.5)
+            assert not has_carrier()
+
+            lab.heal()
+            cluster.call(new, "DEL", client).nothing()
+            await until(lambda: reaches(stranger, shop.addresses["open"]), "a grant", timeout_s=90)
+
+
 async def test_an_update_heals_the_two_rings_of_an_earlier_release(tmp_path: Path) -> None:
     released = await built(RELEASES["0.5.0"])
     async with Lab(5, containers=0) as lab:

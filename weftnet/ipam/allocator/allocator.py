@@ -20,6 +20,7 @@ from typing import Final
 
 from weftnet.base.errors import LocalProtocolError
 from weftnet.base.names import PeerName
+from weftnet.base.signals import Signal
 from weftnet.contract.networks import NamedNetwork
 from weftnet.ipam import wire
 from weftnet.ipam.address import Cidr, Range
@@ -73,6 +74,8 @@ class Allocator:
         self.outside = OutsideLists(
             state, peers, self._out, rng, self.counters, options.uid, self._lists_changed
         )
+        #: The owner of an address has denied a claim; :meth:`refused` may have changed.
+        self.claim_denied = Signal[[]]()
         self.outside.names_remedy = not options.in_cluster
         self._context = Context(
             options,
@@ -397,6 +400,7 @@ class Allocator:
             where = wire.decode_range(data[1:])
             if self._donations.on_denied(int(source), where, now):
                 self._requests.denied(where.start, int(source))
+                self.claim_denied.emit()
             self._requests.retry_waiting(now)
             self.shares.reconcile(now)
         else:
@@ -558,6 +562,10 @@ class Allocator:
         """Return the ident that has an address on this host."""
         held = self._context.state.allocations.at(addr)
         return None if held is None else held.ident
+
+    def is_claiming(self, ident: str) -> bool:
+        """Return whether an ident holds an address that its owner has still to grant."""
+        return any(self._context.state.is_to_claim(one.addr) for one in self.held(ident))
 
     def refused(self, ident: str) -> list[Cidr]:
         """List the addresses that an ident holds although their owner has denied the claim."""

@@ -189,7 +189,11 @@ class LocalState:
 
     def to_claim(self) -> list[int]:
         """List the unconfirmed addresses that are announced, and requested from their owners."""
-        return [addr for addr in self.unconfirmed if self.leased.get(addr, True)]
+        return list(filter(self.is_to_claim, self.unconfirmed))
+
+    def is_to_claim(self, addr: int) -> bool:
+        """Return whether :meth:`to_claim` lists an address."""
+        return addr in self.unconfirmed and self.leased.get(addr, True)
 
     def allocate(
         self,
