@@ -36,7 +36,7 @@ from weftnet.ipam.database import IpamStore
 from weftnet.kube_api.peer_list import Member
 from weftnet.kube_pod import host_keys, node_gate, state_guard
 from weftnet.kube_pod.addressing import cache
-from weftnet.kube_pod.service import _MEMBERS
+from weftnet.kube_pod.cluster_member import _MEMBERS
 from weftnet.linux.boot import boot_id
 from weftnet.members import storage
 from weftnet.members.roster import SignedRoster
