@@ -493,7 +493,7 @@ INLINE int may_be_flow(const struct __sk_buff *skb, __u32 at, int counts)
     const __u8 *ip = frame + ETH_HLEN, *transport = ip + IPV4_LEN;
     if (transport > end)
         return 1;
-    __u8 protocol = ((const struct wn_ipv4 *)ip)->protocol;
+    __u32 protocol = read_here(((const struct wn_ipv4 *)ip)->protocol);
     if (((const struct ethhdr *)frame)->h_proto != be16(ETH_P_IP)) {
         protocol = ((const struct wn_ipv6 *)ip)->next_header;
         transport = ip + IPV6_LEN;

@@ -272,30 +272,29 @@ INLINE __u32 parse_outer(struct __sk_buff *skb, struct wn_outer *outer)
     return is_whole && outer->flags == be32(VXLAN_FLAGS) && !skb->vlan_present ? len : 0;
 }
 
-/* Read a word here. The compiler would otherwise merge the reads of both families into one with a computed offset,
- * which the verifier refuses without CAP_PERFMON, as a defence against Spectre. */
-INLINE __u32 read_here(const __u32 *word)
+/* Have a field read here. The compiler would otherwise merge the reads of both families into one with a computed
+ * offset, which the verifier refuses without CAP_PERFMON, as a defence against Spectre. */
+INLINE __u32 read_here(__u32 value)
 {
-    __u32 value = *word;
     __asm__ volatile("" : "+r"(value));
     return value;
 }
 
 INLINE struct wn_ip source_of(const struct wn_outer *outer, __u32 len)
 {
-    return len == TUNNEL6_LEN ? outer->v6.ip.from : mapped(read_here(&outer->v4.ip.from));
+    return len == TUNNEL6_LEN ? outer->v6.ip.from : mapped(read_here(outer->v4.ip.from));
 }
 
 INLINE int is_from(const struct wn_outer *outer, __u32 len, const struct wn_ip *address)
 {
     return len == TUNNEL6_LEN ? same_ip(&outer->v6.ip.from, address)
-                              : is_mapped(address) && address->words[3] == read_here(&outer->v4.ip.from);
+                              : is_mapped(address) && address->words[3] == read_here(outer->v4.ip.from);
 }
 
 INLINE int is_to(const struct wn_outer *outer, __u32 len, const struct wn_ip *address)
 {
     return len == TUNNEL6_LEN ? same_ip(&outer->v6.ip.to, address)
-                              : is_mapped(address) && address->words[3] == read_here(&outer->v4.ip.to);
+                              : is_mapped(address) && address->words[3] == read_here(outer->v4.ip.to);
 }
 
 INLINE __u16 pseudo_header_sum(const struct wn_outer *outer)

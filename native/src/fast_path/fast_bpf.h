@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 41f206b6bc7daa941181359a6e3089e92254221d7b694c48a1b39b4d4afed7bd */
+/* SHA-256 of the source: 8c6043054780e26ec17d49c14b3d8cff0c788295184988f8dc3625571b9168a3 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: dd93a15df0c593649adfe97e54d006ce99f69863b41a8be982074fa1c2d7dac5 */
+/* SHA-256 of the source: 0d2bb02f39bf50fb1694557a41c4c872bb86174b82ed434d4683052341f8c5a1 */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 
