@@ -26,12 +26,18 @@ DENY_INGRESS = {
 
 
 @pytest.fixture(scope="module")
-async def running(anyio_backend: object) -> AsyncIterator[tuple[Cluster, web.Web]]:
+async def cluster(anyio_backend: object) -> AsyncIterator[Cluster]:
     async with Cluster(2) as cluster:
         await cluster.install()
-        servers = await web.start(cluster)
-        await cluster.rolled_out()
-        yield cluster, servers
+        yield cluster
+
+
+@pytest.fixture
+async def servers(cluster: Cluster) -> web.Web:
+    """Return the pods that run now, since a test may replace them."""
+    servers = await web.start(cluster)
+    await cluster.rolled_out()
+    return servers
 
 
 def restart(node: KubeNode, program: str) -> None:
@@ -45,10 +51,9 @@ async def restart_control_plane(cluster: Cluster) -> None:
 
 
 async def test_the_policies_of_a_restored_etcd_are_enforced(
-    running: tuple[Cluster, web.Web],
+    cluster: Cluster, servers: web.Web
 ) -> None:
     """The restore bumps no revision, so the nodes have seen later ones than the server has."""
-    cluster, servers = running
     first, second = cluster.nodes
 
     async def with_etcd_stopped(script: str) -> None:
@@ -84,10 +89,8 @@ async def test_the_policies_of_a_restored_etcd_are_enforced(
 
 
 async def test_a_restart_after_a_key_rotation_keeps_the_connections(
-    running: tuple[Cluster, web.Web],
+    cluster: Cluster, servers: web.Web
 ) -> None:
-    cluster, servers = running
-
     async def names_the_remedy() -> bool:
         done = await cluster.ask("exec", *DAEMON_SET, "--", "weft", "status")
         return "whose new pods get new tokens" in done.stdout
