@@ -72,7 +72,8 @@ def test_the_override_needs_no_replacement_of_the_network() -> None:
 def test_a_node_as_a_container_outweighs_the_others() -> None:
     """Under cgroup v2 they have the weight 100, and runc before 1.3.2 converts shares linearly."""
     service = yaml.safe_load((ROOT / "deploy/docker/compose.yaml").read_text())["services"]["weft"]
-    assert 1 + (service["cpu_shares"] - 2) * 9999 // 262142 > 3 * 100
+    weight = 1 + (service["cpu_shares"] - 2) * 9999 // 262142  # from 2..262144 to 1..10000
+    assert weight > 3 * 100
     (command,) = Page("start/install.md", "A node as a container").listings("sh")
     assert f"--cpu-shares={service['cpu_shares']}" in command.split()
 

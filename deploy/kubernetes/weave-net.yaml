@@ -401,8 +401,8 @@ spec:
   selector:
     matchLabels:
       name: weave-net-reserve
-  # A running placeholder stays until the update of its node evicts it, since its successor finds no place.
-  # One that does not run, as after a wrong image and a rollback, is replaced at once.
+  # A placeholder that does not run, as after a wrong image and a rollback, is replaced at once. A running one
+  # stays until its node's update evicts it, because its successor cannot be scheduled next to it.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:

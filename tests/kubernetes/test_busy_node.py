@@ -65,7 +65,7 @@ async def test_updates_from_0_5_0_evict_nobody_where_both_requests_fit(weighted:
 
 
 async def test_a_saturated_node_forwards_and_starts_pods(weighted: Cluster) -> None:
-    """Without the request, the stream does not end."""
+    """Without a CPU request, the streams run into their timeout. The rates are only printed."""
     other, node = weighted.nodes
     await weighted.install()
     servers = await web.start(weighted)

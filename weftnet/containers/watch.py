@@ -3,7 +3,7 @@
 The kernel notifies the node of each link that changes, and only that link is compared. All ports
 are checked once a minute, because some settings change without a notification, and notifications
 can get lost. They are also checked after a bridge was recreated, since it has lost its ports.
-The port of a container that must not use its address is held down.
+The port of a container whose address is a duplicate is set down instead, and stays down.
 
 Source of truth: docs/reference/host.md#bridge-settings,
 docs/protocol/attachments.md#records-and-recovery.
@@ -168,10 +168,11 @@ class PortWatch:
         self._all_due = False
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
-        #: Returns whether a container's port has to be down, given whether it was held down so far.
-        self.must_be_down: Callable[[Attachment, bool], bool] = lambda _record, _was_down: False
-        #: The ports for which that was true at the last check of all ports.
-        self.held_down: set[str] = set()
+        #: Returns whether another container has an attachment's address, given the last result.
+        #: Only a Kubernetes node sets it.
+        self.is_duplicate: Callable[[Attachment, bool], bool] = lambda _record, _was: False
+        #: The ports that are down because of a duplicate address, as of the last check of all.
+        self.duplicates: set[str] = set()
         self._has_checked = False
 
     def request_check(self) -> None:
@@ -212,20 +213,22 @@ class PortWatch:
         self._due.clear()
         ports = {port.name: port for port in await self._host.run(list_ports)}
         records = {record.host_ifname: record for record in self._registry.records}
-        await self._hold_down([(ports[name], records[name]) for name in ports.keys() & records])
-        changed = await self._host.run(_guard, ports.keys() & records.keys())
+        attached = ports.keys() & records.keys()
+        await self._disconnect_duplicates([(ports[name], records[name]) for name in attached])
+        changed = await self._host.run(_guard, attached)
         return changed + await self._repair(_drifted(ports, records))
 
-    async def _hold_down(self, attached: list[tuple[Link, Attachment]]) -> None:
-        before = self.held_down
-        if not self._has_checked:  # the last run may have held them down
-            before, self._has_checked = {port.name for port, _ in attached if not port.up}, True
-        down = [
-            (port, one) for port, one in attached if self.must_be_down(one, port.name in before)
-        ]
-        self.held_down = {port.name for port, _ in down}
-        for port, record in down:
-            if port.up:
+    async def _disconnect_duplicates(self, attached: list[tuple[Link, Attachment]]) -> None:
+        before = self.duplicates
+        if not self._has_checked:
+            # The set is not stored. After a restart, any port that is down may have been in it.
+            before = {port.name for port, _ in attached if not port.up}
+            self._has_checked = True
+        self.duplicates = {
+            port.name for port, record in attached if self.is_duplicate(record, port.name in before)
+        }
+        for port, record in attached:
+            if port.up and port.name in self.duplicates:
                 request = req.set_down(port.index, port.name)
                 await self._host.run(self._host.netlink.one, request, errno.ENODEV)
                 fields = kv(container=record.label or record.container, ifname=port.name)
@@ -244,7 +247,7 @@ class PortWatch:
         changed: list[str] = []
         for record in records:
             port, now = record.host_ifname, time.monotonic()
-            if port in self.held_down:
+            if port in self.duplicates:
                 continue
             due_s = self.repairs.due_at(port, now)
             if self._registry.is_changing(record.container):

@@ -34,7 +34,8 @@ _NO_EVENT: Final = (
     WarningCode.API_UNREACHABLE,
     WarningCode.POLICY_STALE,
 )
-#: These also appear for a moment while a peer's pod starts or is replaced.
+#: These also appear for a moment while a peer's pod starts or is replaced, or while the bridge of
+#: a returning node still has its former address.
 _TRANSIENT: Final = (
     WarningCode.UDP_BLOCKED,
     WarningCode.PEER_UNREACHABLE,

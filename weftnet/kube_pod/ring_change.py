@@ -38,16 +38,20 @@ class RingChange:
         self._mesh = mesh
         self._registry = containers.attachments.registry
         self._ports = containers.ports
-        self._ports.must_be_down = self._is_duplicate
+        self._ports.is_duplicate = self._is_duplicate
         ipam.allocator.claim_denied.connect(self._ports.request_check)
         ipam.ranges_changed.connect(self._ranges_changed)
 
     def _ranges_changed(self, _ranges: object) -> None:
-        if self._ports.held_down:
+        if self._ports.duplicates:
             self._ports.request_check()
 
     def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
-        """Return whether another node has a pod's address. A restart forgets its refusal."""
+        """Return whether a pod of another node has this pod's address.
+
+        That begins with the owner's refusal. It ends only with the owner's grant, because this node
+        forgets refusals when it restarts.
+        """
         if was_duplicate:
             return _is_pod(record) and self._ipam.allocator.is_claiming(record.ident)
         return bool(self._ipam.refused(record.ident)) and _is_pod(record)
@@ -84,7 +88,7 @@ class RingChange:
             )
 
     def _needs_restart(self, record: Attachment) -> bool:
-        if self._is_duplicate(record, record.host_ifname in self._ports.held_down):
+        if self._is_duplicate(record, record.host_ifname in self._ports.duplicates):
             return True
         if not _is_pod(record):
             return False

@@ -188,11 +188,11 @@ class LocalState:
         return self.space.is_free(addr) or self.space.is_ours(addr)
 
     def to_claim(self) -> list[int]:
-        """List the unconfirmed addresses that are announced, and requested from their owners."""
+        """List the addresses for which :meth:`is_to_claim` holds."""
         return list(filter(self.is_to_claim, self.unconfirmed))
 
     def is_to_claim(self, addr: int) -> bool:
-        """Return whether :meth:`to_claim` lists an address."""
+        """Return whether an address is unconfirmed, announced, and requested from its owner."""
         return addr in self.unconfirmed and self.leased.get(addr, True)
 
     def allocate(

@@ -12,7 +12,7 @@ from weftnet.lab.kubernetes import settings
 from weftnet.lab.kubernetes.cluster import Cluster
 from weftnet.lab.kubernetes.node import KubeNode
 
-_WITH_SHELL: Final = f"localhost/weftnet:{VERSION}"
+_IMAGE_WITH_SHELL: Final = f"localhost/weftnet:{VERSION}"
 _LOOPS: Final = "for _ in $(seq $(nproc)); do while :; do :; done & done; wait"
 
 
@@ -26,7 +26,7 @@ async def saturated(cluster: Cluster, node: KubeNode) -> AsyncIterator[None]:
         CommandError: the pod does not start.
     """
     command = ["sh", "-c", _LOOPS]
-    await start_pod(cluster, "busy", node, "1", image=_WITH_SHELL, command=command)
+    await start_pod(cluster, "busy", node, "1", image=_IMAGE_WITH_SHELL, command=command)
     yield
     await cluster.kubectl("delete", "pod/busy")
 

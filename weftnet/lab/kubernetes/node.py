@@ -30,7 +30,7 @@ class KubeNode:
 
     def __init__(self, host: Host, pod_cgroups: bool = False) -> None:
         self.host = host
-        # the host's own group, as machine.sh mounts it
+        # machine.sh mounts the host's own cgroup at this path.
         self._cgroup_root = ("/" if cgroups.is_v2() else "/k8s.io") if pod_cgroups else ""
         self.name = host.name
         self.logs: dict[str, Process] = {}
