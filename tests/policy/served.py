@@ -33,6 +33,12 @@ class Node:
     api: ApiServer
     service: PolicyService
     mesh: MeshNode
+    client: Api
+
+    def is_watching(self) -> bool:
+        """Return whether each source that has been listed is watched too."""
+        reflectors = [each.reflector for each in self.client.watches.values()]
+        return all(each.is_watching for each in reflectors if each.revision)
 
     def pod(self, name: str, *addresses: str, node: str = "other", **labels: str) -> None:
         """Add a pod to the API, or replace it."""
@@ -75,7 +81,7 @@ async def running(
     async with anyio.create_task_group() as tasks:
         await tasks.start(service.run)
         service.set_attached([local])
-        yield Node(api, service, mesh)
+        yield Node(api, service, mesh, client)
         tasks.cancel_scope.cancel()
 
 

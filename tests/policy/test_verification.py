@@ -87,8 +87,9 @@ async def test_only_pods_that_this_run_has_verified_start_in_an_outage() -> None
     with serving() as api:
         async with running(api) as node:
             node.pod("a")
-            await node.service.wait_enforced([LOCAL])
-            api.refuses = 503  # the watches go on
+            await node.service.wait_enforced([LOCAL])  # which needs only the lists
+            await until(node.is_watching, "the watches are open")
+            api.refuses = 503  # open watches go on
             node.pod("new", node="own")
             await until(lambda: NEW.pod in node.service.rounds.known_pods(), "it is seen")
             await node.service.wait_enforced([LOCAL])
