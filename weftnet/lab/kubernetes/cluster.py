@@ -7,8 +7,8 @@
         print(await cluster.kubectl("get", "nodes"))
 
 The control plane runs on the first host, which is a node like the others, so that the API server
-reaches pods. Nodes become Ready once a pod network is installed, since the cluster comes without
-one. Every host has its own /run, /var and /etc (machine.sh), and nothing is left when the lab ends.
+reaches pods. All Nodes exist from the start, but become Ready only once a pod network is installed.
+Every host has its own /run, /var and /etc (machine.sh), and nothing is left when the lab ends.
 """
 
 from __future__ import annotations
@@ -113,6 +113,14 @@ class Cluster:
                 group.start_soon(start, node)
         if Family.IPV6 in self.families:
             await self._set_prefix()
+        await self._until_registered(time.monotonic() + READY_TIMEOUT_S)
+
+    async def _until_registered(self, limit: float) -> None:
+        """Wait until each kubelet has created its Node, at most until the time ``limit``."""
+        while (await self.ask("get", "nodes", *(node.name for node in self.nodes))).returncode != 0:
+            if time.monotonic() > limit:
+                raise CommandError("not all nodes have registered")
+            await anyio.sleep(0.5)
 
     async def _set_prefix(self) -> None:
         """Write the settings by which the manifest, whenever it is applied, gives pods IPv6."""
@@ -338,10 +346,7 @@ class Cluster:
         """
         names = [f"node/{node.name}" for node in self.nodes]
         limit = time.monotonic() + timeout_s
-        while (await self.ask("get", *names)).returncode != 0:  # kubelets register their nodes
-            if time.monotonic() > limit:
-                raise CommandError("not all nodes have registered")
-            await anyio.sleep(0.5)
+        await self._until_registered(limit)  # a replaced node registers again
         left = max(1, round(limit - time.monotonic()))
         arguments = ("wait", "--for=condition=Ready", f"--timeout={left}s", *names)
         done = await self.ask(*arguments, timeout_s=left + 10)
