@@ -87,9 +87,10 @@ async def test_only_pods_that_this_run_has_verified_start_in_an_outage() -> None
     with serving() as api:
         async with running(api) as node:
             node.pod("a")
-            await node.service.wait_enforced([LOCAL])  # which needs only the lists
+            await node.service.wait_enforced([LOCAL])
+            # A pod is verified from lists, so its start can return before the watches are open.
             await until(node.is_watching, "the watches are open")
-            api.refuses = 503  # open watches go on
+            api.refuses = 503  # Open watches go on.
             node.pod("new", node="own")
             await until(lambda: NEW.pod in node.service.rounds.known_pods(), "it is seen")
             await node.service.wait_enforced([LOCAL])

@@ -168,10 +168,10 @@ class PortWatch:
         self._all_due = False
         #: Port → time of its next check.
         self._due: dict[str, float] = {}
-        #: Returns whether another container has an attachment's address, given the last result.
-        #: Only a Kubernetes node sets it.
-        self.is_duplicate: Callable[[Attachment, bool], bool] = lambda _record, _was: False
-        #: The ports that are down because of a duplicate address, as of the last check of all.
+        #: Returns whether another container has an attachment's address. Its second argument says
+        #: whether that was so at the last check. Only a Kubernetes node sets this function.
+        self.is_duplicate: Callable[[Attachment, bool], bool] = lambda _record, _before: False
+        #: The ports that are down because of a duplicate address; a check of all ports sets it.
         self.duplicates: set[str] = set()
         self._has_checked = False
 

@@ -49,8 +49,8 @@ class RingChange:
     def _is_duplicate(self, record: Attachment, was_duplicate: bool) -> bool:
         """Return whether a pod of another node has this pod's address.
 
-        That begins with the owner's refusal. It ends only with the owner's grant, because this node
-        forgets refusals when it restarts.
+        An address is a duplicate once the owner of its range has refused our claim. It stays one
+        until the claim is granted, because this node forgets refusals when it restarts.
         """
         if was_duplicate:
             return _is_pod(record) and self._ipam.allocator.is_claiming(record.ident)

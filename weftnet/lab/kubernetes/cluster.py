@@ -116,7 +116,7 @@ class Cluster:
         await self._until_registered(time.monotonic() + READY_TIMEOUT_S)
 
     async def _until_registered(self, limit: float) -> None:
-        """Wait until each kubelet has created its Node, at most until the time ``limit``."""
+        """Wait until each kubelet has created its Node, at most until the monotonic ``limit``."""
         while (await self.ask("get", "nodes", *(node.name for node in self.nodes))).returncode != 0:
             if time.monotonic() > limit:
                 raise CommandError("not all nodes have registered")
@@ -346,7 +346,7 @@ class Cluster:
         """
         names = [f"node/{node.name}" for node in self.nodes]
         limit = time.monotonic() + timeout_s
-        await self._until_registered(limit)  # a replaced node registers again
+        await self._until_registered(limit)  # A replaced node registers again.
         left = max(1, round(limit - time.monotonic()))
         arguments = ("wait", "--for=condition=Ready", f"--timeout={left}s", *names)
         done = await self.ask(*arguments, timeout_s=left + 10)
