@@ -10,12 +10,14 @@ import pytest
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.lab.syscalls import unshare
+from weftnet.state.file import wal_path
 from weftnet.state.store import StateStore, StateWriteError
 
 pytestmark = pytest.mark.root
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 CLONE_NEWNS = 0x20000
+WAL_FRAME_LEN = 24 + 4096
 
 
 class Disk:
@@ -103,6 +105,61 @@ def test_state_is_read_and_hints_wait_until_the_disk_works_again(on_disk, fault,
             assert store.setting("hint") == "new"
 
     on_disk(scenario)
+
+
+def write_like_an_attach(store, number):
+    for step in range(4):
+        store.set_setting(f"{number}/{step}", "x" * 6000)
+
+
+@pytest.mark.parametrize("free_pages", [0, 2, 8, 32, 80])
+def test_the_probe_fails_before_a_larger_write_does_and_until_there_is_room(on_disk, free_pages):
+    def scenario(disk):
+        with StateStore.open(disk.prefix) as store:
+            (spare := disk.path / "spare").write_bytes(bytes(4096 * free_pages))
+            disk.fail("full")
+            spare.unlink()
+            with contextlib.suppress(StateWriteError):
+                for number in range(100):
+                    assert store.problem() is None
+                    store.probe()
+                    try:
+                        write_like_an_attach(store, number)
+                    except StateWriteError:
+                        pytest.fail("the probe has passed")
+            assert "No space left on device" in store.problem()
+            with contextlib.suppress(StateWriteError):
+                store.set_setting("small", "")
+            assert store.problem() is not None
+            disk.repair()
+            store.probe()
+            assert store.problem() is None
+
+    on_disk(scenario)
+
+
+def test_the_probe_fails_on_a_read_only_disk(on_disk):
+    def scenario(disk):
+        write_state(disk, "stop")
+        disk.fail("read-only")
+        with StateStore.open(disk.prefix) as store:
+            with pytest.raises(StateWriteError, match="Read-only file system"):
+                store.probe()
+            disk.repair()
+            store.probe()
+            assert store.problem() is None
+
+    on_disk(scenario)
+
+
+def test_the_probe_writes_one_page_to_the_log_and_changes_nothing(tmp_path):
+    with StateStore.open(f"{tmp_path}/") as store:
+        store.set_name(NAME)
+        files = (store.path, wal_path(store.path))
+        before = [file.stat().st_size for file in files]
+        store.probe()
+        assert [file.stat().st_size for file in files] == [before[0], before[1] + WAL_FRAME_LEN]
+        assert store.rows("SELECT * FROM setting") == [("name", str(NAME))]
 
 
 def test_a_first_start_needs_a_disk_that_works(on_disk):

@@ -46,6 +46,24 @@ def wal_path(path: Path) -> Path:
     return path.with_name(f"{path.name}-wal")
 
 
+def check_room(log: Path, room_bytes: int) -> None:
+    """Append zeros to a write-ahead log that nobody writes meanwhile, and remove them again.
+
+    Unlike the free space that ``statvfs`` reports, this respects quotas and reserved blocks. If the
+    process dies in between, SQLite ignores the zeros: they are no valid frame.
+
+    Raises:
+        OSError: the file cannot grow by ``room_bytes``.
+    """
+    with log.open("r+b", buffering=0) as file:
+        size = file.seek(0, os.SEEK_END)
+        try:
+            while room_bytes:
+                room_bytes -= file.write(bytes(room_bytes))
+        finally:
+            file.truncate(size)
+
+
 def make_directory(directory: Path) -> None:
     """Create the state file's directory, but not its parents, so that a typo is refused.
 

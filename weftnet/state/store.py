@@ -37,7 +37,7 @@ from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
 from weftnet.state import database
 from weftnet.state.database import SCHEMA_VERSION, StateAccessError, StateInUseError
-from weftnet.state.file import file_at
+from weftnet.state.file import check_room, file_at, wal_path
 
 log = logging.getLogger(__name__)
 
@@ -47,12 +47,17 @@ SET_SETTING: Final = (
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 )
 
+#: A write that changes nothing. SQLite skips an UPDATE of that kind, but not this statement.
+_REWRITE_HEADER: Final = f"PRAGMA user_version = {SCHEMA_VERSION}"
+
 #: The setting of a file that a command has made for a node that has not run yet.
 _NEW: Final = "new"
 #: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
 STALL_S: Final = 5.0
 _STEP_S: Final = 0.5
 _RETRY_S: Final = 2.0
+#: The space that a disk must have left to count as writable; an attach writes about a quarter.
+_ROOM_BYTES: Final = 256 * 1024
 
 
 class StateWriteError(ConfigError):
@@ -308,13 +313,26 @@ class StateStore:
             self.flush()
 
     def flush(self) -> None:
-        """Store the deferred hints; this also proves whether the disk takes writes again.
+        """Store the deferred hints.
 
         Raises:
             StateWriteError: as for :meth:`change`.
         """
         with self.change():
             pass
+
+    def probe(self) -> None:
+        """Prove that the file takes a write now, and set or clear :meth:`problem` accordingly.
+
+        The file's header is committed unchanged. That one page can fit where the pages of an attach
+        do not, so the disk must also have room for those. Blocks as long as the disk does.
+
+        Raises:
+            StateWriteError: as for :meth:`change`, or the disk is full.
+        """
+        with self.change() as connection:
+            self._check_room()
+            connection.execute(_REWRITE_HEADER)
 
     def forget_setting(self, key: str) -> None:
         """Remove a setting, if there is one.
@@ -368,7 +386,7 @@ class StateStore:
 
         async def retry() -> None:
             if self.write_error:
-                await run_in_thread(self.flush)
+                await run_in_thread(self.probe)
 
         retries = Reconciler(
             "write its state file",
@@ -422,7 +440,7 @@ class StateStore:
         try:
             connection.execute("BEGIN IMMEDIATE")
             if self.write_error:  # a transaction that changes nothing would not reach the disk
-                connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+                connection.execute(_REWRITE_HEADER)
             for key, value in hints.items():
                 put_setting(connection, key, value)
             if peers is not None:
@@ -438,8 +456,17 @@ class StateStore:
             if self._deferred_peers is peers:
                 self._deferred_peers = None
         if self.write_error:
-            self.write_error = ""
-            log.info("state file can be written again", extra=kv(file=str(self.path)))
+            with suppress(StateWriteError):  # a small change can still fit on a full disk
+                self._check_room()
+                self.write_error = ""
+                log.info("state file can be written again", extra=kv(file=str(self.path)))
+
+    def _check_room(self) -> None:
+        """Raise StateWriteError unless the write-ahead log can grow by the pages of an attach."""
+        try:
+            check_room(wal_path(self.path), _ROOM_BYTES)
+        except OSError as err:
+            raise self._failed(f"cannot write {self.path}: {err.strerror}") from err
 
     def _failed(self, reason: str) -> StateWriteError:
         """Record why a write has failed, and return the error for its caller."""
