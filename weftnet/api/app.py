@@ -27,6 +27,7 @@ from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.routing import Route
 
 from weftnet.api import attach as attach_routes
+from weftnet.api import doctor as doctor_routes
 from weftnet.api import host as host_routes
 from weftnet.api import ipam as ipam_routes
 from weftnet.api import members as member_routes
@@ -125,6 +126,7 @@ class Services(msgspec.Struct, frozen=True):
     policy_queries: LiveQueries | None = None
     remove_networks: Callable[[], Awaitable[None]] | None = None
     ping: ping_routes.Ping | None = None
+    prove: doctor_routes.Prove | None = None
     networks: network_routes.NetworkHost | None = None
     members: MemberCommands | None = None
 
@@ -146,6 +148,7 @@ def build_app(observe: Observe, services: Services, group: int | None = None) ->
             *network_routes.routes(observe, services.networks),
             *member_routes.routes(observe, services.members),
             *ping_routes.routes(services.ping),
+            *doctor_routes.routes(services.prove),
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
             *(_absent_routes() if commands is None and services.containers is None else ()),
             *_status_routes(observe),
@@ -260,7 +263,8 @@ def _status_handler(observe: Observe, text: Text, records: Records) -> Endpoint:
 def _report_handler(observe: Observe) -> Endpoint:
     async def handle(request: Request) -> Response:
         if _wants_json(request):
-            body = json_bytes(report.build(await observe(MACS_MAX)), indent=4)
+            macs_max = 0 if request.query_params.get("macs") == "false" else MACS_MAX
+            body = json_bytes(report.build(await observe(macs_max)), indent=4)
             return Response(body, media_type=JSON)
         formats = request.query_params.getlist("format")
         if len(formats) != 1:

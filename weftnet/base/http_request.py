@@ -36,6 +36,10 @@ class ServerDownError(RequestError):
     """A connection that failed, or was closed before the response was complete."""
 
 
+class RequestTimeoutError(RequestError):
+    """A server that has accepted the connection, or let it wait, and has not responded in time."""
+
+
 class Response(NamedTuple):
     """The server's response to a request for ``path``."""
 
@@ -138,7 +142,7 @@ def _exchange(sock: socket.socket, message: bytes, on_chunk: OnChunk) -> tuple[i
             sock.sendall(message)
             return _read_response(stream, on_chunk)
         except TimeoutError as err:
-            raise RequestError("timed out") from err
+            raise RequestTimeoutError("timed out") from err
         except OSError as err:
             raise ServerDownError(str(err)) from err
         except ValueError as err:

@@ -20,6 +20,7 @@ from weftnet.base.http_request import (
     TARGET_LEN_MAX,
     OnChunk,
     RequestError,
+    RequestTimeoutError,
     Response,
     ServerDownError,
     request,
@@ -47,6 +48,10 @@ class NodeUnreachableError(WeftError):
         super().__init__(message)
         self.denied = denied
         self.exit_code = exit_code
+
+
+class NodeTimeoutError(NodeUnreachableError):
+    """A node that listens, but has not responded in time."""
 
 
 class ApiError(WeftError):
@@ -240,6 +245,12 @@ def _request(
         except ServerDownError as err:
             denied += [address] if err.denied else []
             continue
+        except RequestTimeoutError as err:
+            raise NodeTimeoutError(
+                f"the node at {address} has not responded within {timeout_s:g} s: it hangs, or its "
+                "host is overloaded; run 'weft doctor'",
+                EXIT_NOT_RUNNING,
+            ) from err
         except RequestError as err:
             raise NodeUnreachableError(
                 f"{OPTION}: no valid response from {address} ({err}); is this a weft node?",
@@ -295,10 +306,10 @@ def own_bridge(given: str | None, http_addr: str, db_prefix: str = DEFAULT_PREFI
     return given or running_bridge(http_addr) or last_bridge(db_prefix) or DEFAULT_BRIDGE
 
 
-def running_bridge(http_addr: str) -> str:
+def running_bridge(http_addr: str, timeout_s: float = TIMEOUT_S) -> str:
     """Return the bridge that the node at this address reports; "" if it reports none."""
     try:
-        found = get(http_addr, "/status", JSON).json()
+        found = get(http_addr, "/status", JSON, timeout_s=timeout_s).json()
         return str(found["Router"]["Bridge"] or "")
     except (WeftError, ValueError, KeyError, TypeError):
         return ""

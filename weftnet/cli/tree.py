@@ -53,7 +53,7 @@ COMMANDS: Final = {
     **dict.fromkeys(("expose", "hide"), ("host", _HOST)),
     "setup-cni": ("cni", _HOST),
     "ping": ("ping", _DIAGNOSIS),
-    "doctor": ("host", _DIAGNOSIS),
+    "doctor": ("doctor", _DIAGNOSIS),
     "audit": ("attach", _DIAGNOSIS),
     "policy": ("policy", _DIAGNOSIS),
     "demo": ("demo", _DIAGNOSIS),

@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from weftnet.api.networks import NetworkHost
     from weftnet.api.ping import Emit, PingRequest
     from weftnet.api.views.network_records import NetworksView
+    from weftnet.control.ping.service import PingService
     from weftnet.docker.driver import DockerDriver
     from weftnet.nameserver.scopes import Scopes
     from weftnet.nameserver.service import NameService
@@ -126,7 +127,7 @@ class MeshControl(Control):
         self.containers = self._add_containers(found, networks)
         scopes, self._names = self._add_names(networks, keeper)
         self._floods = self._add_floods()
-        self._add_ping()
+        self._add_probes()
         self._subsystems.run(Stage.RUNTIMES, Part(self._serve_cni, awaited=True))
         if self.ipam is not None and networks is not None and scopes is not None:
             docker = self._add_docker(self.ipam, networks, scopes)
@@ -367,19 +368,29 @@ class MeshControl(Control):
             )
         return floods
 
-    def _add_ping(self) -> None:
+    def _add_probes(self) -> None:
         node = self.mesh.node
         queries = PeerQueries(node, self.link)
 
-        async def ping(request: PingRequest, emit: Emit) -> None:
+        def service() -> PingService:
             from weftnet.control.ping.service import PingService
 
-            running = self._container_host.running
-            await PingService(self.observe, node, queries, running).ping(request, emit)
+            return PingService(self.observe, node, queries, self._container_host.running)
+
+        async def ping(request: PingRequest, emit: Emit) -> None:
+            await service().ping(request, emit)
+
+        async def prove() -> list[dict[str, str]]:
+            from weftnet.control.proofs import service as proofs
+
+            files, running = self.containers.attachments.host.files, self._container_host.running
+            has_policy = self.options.kubernetes or self.options.expect_npc
+            parts = proofs.Parts(self._store, self.host, files, running, queries.ask, has_policy)
+            return await proofs.prove(service().look, parts)
 
         self._router_ready.connect(queries.announce)
         self._subsystems.run(Stage.HOST, Part(queries.run))
-        self._subsystems.serve(lambda: {"ping": ping})
+        self._subsystems.serve(lambda: {"ping": ping, "prove": prove})
 
     def _add_docker(
         self, ipam: IpamService, networks: NetworkService, scopes: Scopes

@@ -49,6 +49,10 @@ class NodeLock:
         self._standby_lock.release()
         self._lock.release()
 
+    def stopped(self) -> None:
+        """Record that the node ends because it was asked to."""
+        self._lock.erase_note()
+
     def is_taken(self) -> bool:
         """Return whether this node stands by and another one still runs here."""
         return self._standby and (self.is_held() or not self._port_is_free())

@@ -9,6 +9,7 @@ One more ``weft launch --standby`` may wait for that lock. Meanwhile it holds ``
 which the running node knows that another one takes over when it ends.
 
 The holder writes its pid and a note into the file, so that a second launch can compare its options.
+A node that is stopped erases them, so a note without a holder shows that the node has died.
 
 Two further locks in that directory make commands take turns: :data:`CHANGE_NAME` and
 :data:`REPLACE_NAME`. Their files exist only while they are held.
@@ -135,6 +136,19 @@ class RunLock:
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
+
+    def erase_note(self) -> None:
+        """Record that the holder, which is this process, ends because it was asked to."""
+        if self._fd is not None:
+            with suppress(OSError):
+                os.ftruncate(self._fd, 0)
+
+    def has_note(self) -> bool:
+        """Return whether the present or the last holder has left a note."""
+        try:
+            return self.path.stat().st_size > 0
+        except OSError:
+            return False
 
     def mark(self) -> None:
         """Make the lock's file without taking the lock.

@@ -10,6 +10,7 @@ import logging
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -71,11 +72,13 @@ class StaticControl(Control):
         return [api]
 
     def services(self) -> Services:
-        """Return the only service, ``weft ping``."""
+        """Return the only services, those of ``weft ping`` and ``weft doctor``."""
         from weftnet.api.app import Services
         from weftnet.control.ping.service import PingService
+        from weftnet.control.proofs.service import prove
 
-        return Services(ping=PingService(self.observe).ping)
+        pings = PingService(self.observe)
+        return Services(ping=pings.ping, prove=partial(prove, pings.look, None))
 
     def membership(self, report: RouterReport | None) -> Membership:
         """Return the table."""

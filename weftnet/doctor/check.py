@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -35,6 +36,12 @@ class Check(msgspec.Struct, frozen=True):
         state = FAIL if warning.code.severity is Severity.ERROR else WARN
         return cls(name, state, warning.text, warning.remedy, warning.code)
 
+    @classmethod
+    def from_record(cls, record: Mapping[str, str]) -> Check:
+        """Read what :meth:`record` has made; the code of a newer release is left out."""
+        code = next((each for each in WarningCode if each == record["Code"]), None)
+        return cls(record["Name"], record["State"], record["Detail"], record["Remedy"], code)
+
     def repairable(self) -> Check:
         """Return the check with the note that a node corrects its fault."""
         return msgspec.structs.replace(self, is_repairable=True)
@@ -45,13 +52,12 @@ class Check(msgspec.Struct, frozen=True):
             return self
         return Check(self.name, OK, f"{self.detail}; weft launch corrects that")
 
-    def line(self) -> str:
+    def lines(self) -> list[str]:
         """Return the check as text for people, with the remedy on a line of its own."""
         text = f"{self.state:<5} {self.name:<{_NAME_LEN}} {self.detail}"
         text += "" if self.code is None else f" [{self.code}]"
-        return (
-            f"{text}\n{'':<{_NAME_LEN + 7}}→ {in_local_terms(self.remedy)}" if self.remedy else text
-        )
+        remedy = f"{'':<{_NAME_LEN + 7}}→ {in_local_terms(self.remedy)}"
+        return [text, remedy] if self.remedy else [text]
 
     def sentence(self) -> str:
         """Return the check as one sentence."""

@@ -1,6 +1,7 @@
 """Named checks of everything on the host that a node depends on, each with a remedy.
 
-The checks change nothing, and need no running node. ``fail`` means that the network cannot work
+The checks change nothing, and need no running node, whose own proofs are in
+:mod:`weftnet.control.proofs`. ``fail`` means that the network cannot work
 like this; ``warn`` means that it will not work well, or not for all containers. Before the first
 launch, what the launch corrects is neither. Source of truth:
 docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#tables,
@@ -58,8 +59,11 @@ from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 from weftnet.migration import leftovers
 from weftnet.options.common import DEFAULT_RANGE, PROC
+from weftnet.options.node import LaunchOptions
 
 _REACHABLE_MS: Final = "5000"
+#: With another range, a node that has served would lose its addresses and its peers.
+_KEEP_RANGE: Final = "remove the route, or accept it with the node's option --allow-overlap"
 
 
 class DoctorOptions(msgspec.Struct, frozen=True):
@@ -68,7 +72,9 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     ``range_`` is the overlay's address range, which routes into ``allowed`` may overlap. ``files``
     translates paths of the host into those that this process sees. ``node`` is the JSON report of
     the node that runs here, None if none does. ``api`` are the addresses of its HTTP API.
-    ``plan`` has the IPv6 prefix, and the families for which the host is checked.
+    ``plan`` has the IPv6 prefix, and the families for which the host is checked. ``launch`` are
+    the node's options. ``has_served`` is true if a node has run here, and ``has_own_range`` if
+    ``range_`` is that node's.
     """
 
     bridge: str
@@ -78,6 +84,9 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     node: dict[str, Any] | None = None
     api: tuple[str, ...] = ()
     plan: AddressPlan = IPV4_ONLY
+    launch: LaunchOptions = msgspec.field(default_factory=LaunchOptions)
+    has_served: bool = False
+    has_own_range: bool = True
 
     @classmethod
     def of(
@@ -99,6 +108,12 @@ class DoctorOptions(msgspec.Struct, frozen=True):
 def examine(options: DoctorOptions) -> list[Check]:
     """Make all checks in their order; one that cannot be made says so. Blocking."""
     return anyio.run(_examine, options)
+
+
+def with_node(of_node: list[Check], of_host: list[Check]) -> list[Check]:
+    """Join the node's checks and the host's; a warning that a proof has explained is left out."""
+    explained = {each.code for each in of_node} - {None}
+    return [*of_node, *(each for each in of_host if each.code not in explained)]
 
 
 async def _examine(options: DoctorOptions) -> list[Check]:
@@ -123,8 +138,9 @@ async def _examine(options: DoctorOptions) -> list[Check]:
         checks += examine_docker_version(options.files)
     checks += examine_docker_host(os.environ, options.api)
     overlaps = {WarningCode.RANGE_OVERLAP, WarningCode.RANGE_INSIDE_ROUTE}
-    # a node in a pod reports overlaps itself, with the remedy for a cluster
-    if overlaps.isdisjoint(each.code for each in from_report(options.node or {})):
+    # a running node reports overlaps itself, in a pod with the remedy for a cluster
+    is_reported = not overlaps.isdisjoint(each.code for each in from_report(options.node or {}))
+    if options.launch.static is None and not (is_reported and options.has_own_range):
         checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.plan.ranges(options.range_), os.environ)
     node = options.node
@@ -342,6 +358,8 @@ async def _packet_filter(options: DoctorOptions) -> list[Check]:
     if not nft.have_nft():
         detail = "nft is not installed, so no packet filter can be checked"
         return [Check("packet filter", FAIL, detail, "install nftables")]
+    if not _manages_rules(options):
+        return [Check("packet filter", OK, "the node has no rules of its own")]
     checks = [await _table(options.bridge, Family.IPV4)]
     # the table for IPv6 guards the router's ports in any network; without a prefix only faults show
     if checks[0].state != WARN and Family.IPV6 in kernel_families():
@@ -350,10 +368,15 @@ async def _packet_filter(options: DoctorOptions) -> list[Check]:
     return checks
 
 
+def _manages_rules(options: DoctorOptions) -> bool:
+    launch, backend = options.launch, third_party.Backend.of(os.environ)
+    return launch.static is None and not launch.no_packet_filter and backend is not backend.NONE
+
+
 async def _nftables(options: DoctorOptions) -> list[Check]:
     """Have the kernel check the rules of a node; a running node reports on its own rules."""
     name, plan = "nftables", options.plan
-    if options.node is not None or third_party.Backend.of(os.environ) is third_party.Backend.NONE:
+    if options.node is not None or not _manages_rules(options):
         return []
     rules = ruleset.HostRules(options.bridge, has_prefix=plan.prefix is not None)
     try:
@@ -373,7 +396,8 @@ async def _table(bridge: str, family: Family) -> Check:
     table = f"{family.nft} {ruleset.table_name(bridge)}"
     listing = await nft.list_table(family.nft, ruleset.table_name(bridge))
     if listing is None:
-        return Check("packet filter", WARN, f"there is no table {table}", "weft launch installs it")
+        detail = f"there is no table {table}"
+        return Check("packet filter", WARN, detail, "weft launch installs it").repairable()
     needed = {"forward", "input"}
     is_exposed = any(comment.startswith("exposed ") for _, comment in nft.comments(listing))
     if is_exposed and not nft.elements(listing, ruleset.PLAIN_SET):
@@ -463,7 +487,10 @@ async def _overlap(options: DoctorOptions) -> list[Check]:
         try:
             overlap.check_range(range_, routes, options.allowed)
         except overlap.OverlapError as err:
-            checks.append(Check("overlap", FAIL, err.detail, err.remedy))
+            is_fixed = options.has_served and options.has_own_range
+            checks.append(
+                Check("overlap", FAIL, err.detail, _KEEP_RANGE if is_fixed else err.remedy)
+            )
         else:
             checks.append(Check("overlap", OK, f"no route of this host into {range_}"))
     return checks
@@ -472,10 +499,12 @@ async def _overlap(options: DoctorOptions) -> list[Check]:
 def _node_warnings(node: dict[str, Any] | None, checks: list[Check]) -> list[Check]:
     """Add the faults that the running node reports and no check has found."""
     found = {check.code for check in checks}
+    details = [check.detail for check in checks if check.state != OK]
     return [
         Check.of("password" if each.code is WarningCode.PASSWORD_MISMATCH else "node", each)
         for each in from_report(node or {})
         if each.code not in found and each.code.severity is not Severity.INFO
+        if not any(detail in each.text for detail in details)
     ]
 
 

@@ -20,10 +20,9 @@ from weftnet.base.threads import run_in_thread
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.overlap import HostRoute, host_routes, is_allowed, without_gateways
+from weftnet.host.route_checks import bridge_subnets, diversion
 from weftnet.linux.event_socket import watch_route_events
-from weftnet.linux.links import all_links
-from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS, find_route
-from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS
 
 #: The kernel reports no event for the routes of a device that goes down.
 _INTERVAL_S: Final = 60.0
@@ -81,7 +80,7 @@ class RangeWatch:
         overlaps = (*self._subnet_overlaps(others), *self._overlaps(others))
         found = sorted(overlaps, key=lambda warning: warning.code.severity)
         if not any(warning.code is WarningCode.RANGE_OVERLAP for warning in found):
-            own = (route.network for route in routes if route.device == self._bridge)
+            own = bridge_subnets(self._bridge)
             found[:0] = islice(filter(None, map(self._diversion, own)), 1)
         self._warnings = found[:_WARNINGS_MAX]
         return time.thread_time() - begun_s
@@ -121,18 +120,5 @@ class RangeWatch:
         is_ours = subnet in self._custom or any(map(subnet.overlaps, self._ranges))
         if not is_ours or is_allowed(subnet, self._allowed):
             return None
-        paths = (find_route(str(address)) for address in islice(subnet.hosts(), 2))
-        if (path := next((each for each in paths if each and not each.local), None)) is None:
-            return None
-        with RouteSocket() as host:
-            names = {link.index: link.name for link in all_links(host)}
-        if (device := names.get(path.interface, self._bridge)) == self._bridge:
-            return None
-        return NodeWarning(
-            WarningCode.RANGE_OVERLAP,
-            f"the host routes its packets to the containers in {subnet} by {device}, not by "
-            f"{self._bridge}",
-            f"see 'ip rule'; 'ip -{subnet.version} rule add to {subnet} lookup main priority 1' "
-            "exempts the containers from other routing tables",
-            str(subnet),
-        )
+        fault = diversion(subnet, self._bridge)
+        return fault and NodeWarning(WarningCode.RANGE_OVERLAP, *fault, str(subnet))

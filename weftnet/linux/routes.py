@@ -30,6 +30,8 @@ _NEXT_HOP: Final = struct.Struct("=H2xi")
 _RTA_DST, _RTA_SRC, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY = 1, 2, 4, 5, 6
 _RTA_PREFSRC, _RTA_MULTIPATH, _RTA_TABLE = 7, 9, 15
 _RTN_LOCAL: Final = 2
+#: RTM_F_LOOKUP_TABLE; without it, IPv4 names the main table for every route.
+_LOOKUP_TABLE: Final = 0x1000
 
 
 class Path(msgspec.Struct, frozen=True):
@@ -63,6 +65,16 @@ def route(target: str, source: str = "") -> Path:
         _HEAD.unpack_from(message, HEADER.size)[5] == _RTN_LOCAL,
         bytes(found.get(_RTA_GATEWAY, b"")),
     )
+
+
+def table_to(target: str) -> int:
+    """Return the table in which the kernel finds the route to an address. Raises NetlinkError."""
+    family = Family.of(target)
+    body = _HEAD.pack(family.af, family.bits, 0, 0, 0, 0)[:-4] + struct.pack("=I", _LOOKUP_TABLE)
+    body += attribute(_RTA_DST, pack(target))
+    with RouteSocket() as netlink:
+        (message,) = netlink.listed(Request(rt.GETROUTE, body, f"a route to {target}"), bytes)
+    return _read(family, message).table
 
 
 def find_route(target: str, source: str = "") -> Path | None:

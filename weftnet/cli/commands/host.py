@@ -1,30 +1,24 @@
-"""Commands about this host: expose, hide, doctor.
+"""Commands about this host: expose and hide, which are requests to the node's API.
 
-expose and hide are requests to the node's API; doctor examines the host directly. Source of truth:
-docs/protocol/packet-filter.md#exposed-addresses, docs/reference/scripting.md#output.
+Source of truth: docs/protocol/packet-filter.md#exposed-addresses,
+docs/reference/scripting.md#output.
 """
 
 from __future__ import annotations
 
 import json
-import sys
-from typing import Annotated, Any, Final
+from typing import Annotated
 
 import typer
-from msgspec.structs import replace
 
-from weftnet.api.http_addr import parse_http_addrs
 from weftnet.base.errors import ConfigError
 from weftnet.cli import client
 from weftnet.cli import options as opt
-from weftnet.cli.client import own_bridge
 from weftnet.cli.hints import ADDRESS
-from weftnet.cli.terminal import highlight, is_terminal, notify
+from weftnet.cli.terminal import notify
 from weftnet.cli.waiting import reporting_waits
 from weftnet.host.address_spec import parse_specs
-from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
-
-EXIT_FAILED: Final = 1
+from weftnet.options.common import DEFAULT_HTTP_ADDR
 
 app = typer.Typer()
 
@@ -50,17 +44,6 @@ Prints the removed addresses, and never waits for peers.
 Examples:
   weft hide
   weft hide 10.2.1.132/24 net:10.2.2.0/24
-"""
-
-_DOCTOR = """
-Check this host for problems, and print a remedy for each. Works without a running node; with one,
-its warnings are included. Exits with 1 if a check fails. To test the paths to other hosts, run
-weft ping --all.
-
-Examples:
-  weft doctor
-  weft doctor --ipalloc-range 10.32.0.0/12
-  weft doctor --json | jq '.[] | select(.State != "ok")'
 """
 
 _Addresses = Annotated[
@@ -126,87 +109,6 @@ def hide(
     for cidr in response.split():
         remove_host_names(http_addr, cidr.partition("/")[0])
     _print(response, as_json=as_json)
-
-
-@app.command(help=_DOCTOR)
-def doctor(
-    bridge: opt.NodeBridge = None,
-    ipalloc_range: Annotated[
-        str | None,
-        typer.Option(
-            "--ipalloc-range",
-            metavar="CIDR",
-            envvar="IPALLOC_RANGE",
-            show_default=DEFAULT_RANGE,
-            help="Address range to check against the host's routes.",
-        ),
-    ] = None,
-    ipalloc_range6: Annotated[
-        str,
-        typer.Option(
-            "--ipalloc-range6",
-            metavar="PREFIX",
-            envvar="IPALLOC_RANGE6",
-            show_default="that of the running node",
-            help="IPv6 prefix to check the host for.",
-        ),
-    ] = "",
-    ip_families: Annotated[
-        str,
-        typer.Option(
-            "--ip-families",
-            metavar="ipv4|ipv6|both",
-            envvar="IP_FAMILIES",
-            show_default="those of the running node",
-            help="Families to check the host for.",
-        ),
-    ] = "",
-    allow_overlap: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--allow-overlap",
-            metavar="CIDR",
-            help="Host route that may overlap the address range. Repeatable.",
-        ),
-    ] = None,
-    host_root: opt.HostRoot = "",
-    as_json: opt.AsJson = False,
-    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
-) -> None:
-    """Check this host for problems."""
-    from weftnet.base.address_plan import parse_plan
-    from weftnet.doctor.check import FAIL, WARN
-    from weftnet.doctor.examination import DoctorOptions, examine
-
-    name = own_bridge(bridge, http_addr)
-    options = DoctorOptions.of(name, ipalloc_range, allow_overlap or (), host_root)
-    api = tuple(map(str, parse_http_addrs(http_addr)))
-    node = _report(http_addr)
-    running = (node or {}).get("IPAM") or {}
-    plan = parse_plan(
-        ipalloc_range6 or running.get("Prefix6", ""), ip_families or running.get("IPFamilies", "")
-    )
-    checks = examine(replace(options, plan=plan, node=node, api=api))
-    if as_json:
-        sys.stdout.write(json.dumps([check.record() for check in checks], indent=4) + "\n")
-    else:
-        for check in checks:
-            print(highlight(check.line()))
-    if any(check.state == FAIL for check in checks):
-        raise typer.Exit(EXIT_FAILED)
-    if not as_json and not any(check.state == WARN for check in checks):
-        print("all is well")
-    if not as_json and is_terminal() and len((node or {}).get("Router", {}).get("Peers") or ()) > 1:
-        print("to test the paths to the other hosts, run 'weft ping --all'")
-
-
-def _report(http_addr: str) -> dict[str, Any] | None:
-    """Return the running node's report; None if no node runs."""
-    try:
-        found = json.loads(client.get(http_addr, "/report", client.JSON).text)
-    except (client.NodeUnreachableError, ValueError):
-        return None
-    return found if isinstance(found, dict) else None
 
 
 def _form(command: str, addresses: list[str] | None) -> list[tuple[str, str]]:

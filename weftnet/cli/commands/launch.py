@@ -156,7 +156,9 @@ def _supervise(
             ready_file=options.ready_file,
             serves_pods=options.kubernetes,
         )
-        raise typer.Exit(anyio.run(supervisor.run))
+        if code := anyio.run(supervisor.run):
+            raise typer.Exit(code)
+        lock.stopped()
 
 
 def _with_stored(options: LaunchOptions, planned: Launch) -> LaunchOptions:

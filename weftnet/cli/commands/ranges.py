@@ -40,7 +40,7 @@ from weftnet.state.store import StateStore, state_path
 log = logging.getLogger(__name__)
 
 
-class _LastRun(NamedTuple):
+class LastRun(NamedTuple):
     """What the state file says about the node's previous run."""
 
     range: str = DEFAULT_RANGE
@@ -69,7 +69,7 @@ def resolve_range(
             containers are on another bridge, or another process has the state file.
     """
     accepted = parse_allowed(allowed)
-    last = _last_run(db_prefix)
+    last = _read_last_run(db_prefix)
     # a pod's range is the cluster's, whatever a state file that is left on the host says
     text = (DEFAULT_RANGE if in_pod else last.range) if given is None else given
     try:
@@ -97,19 +97,27 @@ def resolve_range(
     return text
 
 
-def _last_run(db_prefix: str) -> _LastRun:
+def last_run(db_prefix: str) -> LastRun:
+    """Read the state file of a node that does not run; the defaults if that is not possible."""
+    try:
+        return _read_last_run(db_prefix)
+    except (StateInUseError, PermissionError):
+        return LastRun()
+
+
+def _read_last_run(db_prefix: str) -> LastRun:
     if not state_path(db_prefix).exists():
-        return _LastRun()
+        return LastRun()
     try:
         with StateStore.open(db_prefix) as state:
             owner = IpamStore(state).identity()
             range_ = DEFAULT_RANGE if owner is None else owner.universe.as_cidr_text()
-            return _LastRun(range_, stored_bridge(state), state.has_served())
+            return LastRun(range_, stored_bridge(state), state.has_served())
     except StateInUseError:
         # If the file became free a moment later, the default range would replace the stored one.
         raise
     except ConfigError:
-        return _LastRun()  # control opens the file next, and reports the error
+        return LastRun()  # control opens the file next, and reports the error
 
 
 def _check_previous_bridge(

@@ -24,6 +24,8 @@ SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
 WARNING: Final = "warning: "
 _CLONE_NEWNS: Final = 0x20000
 _POLL_S: Final = 0.1
+#: An older error in the journal may be that of another failure.
+_RECENT_S: Final = 60.0
 _BOOTED: Final = Path("/run/systemd/system")
 
 
@@ -66,6 +68,14 @@ def is_stopped(unit: str) -> bool:
 def has_failed(unit: str) -> bool:
     """Return whether a unit has failed, and systemd does not restart it."""
     return _succeeds("is-failed", unit)
+
+
+def failure(unit: str) -> str | None:
+    """Return why a unit has failed or keeps starting; "" if it has not said, None if it has not."""
+    state = _property(unit, "ActiveState")
+    if state == "activating" or (state == "failed" and not is_stopped(unit)):
+        return find_reason(_journal(unit, time.time() - _RECENT_S))
+    return None
 
 
 def start(names: Sequence[str]) -> None:

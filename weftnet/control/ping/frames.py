@@ -74,7 +74,7 @@ class Reply(NamedTuple):
 def ping(ident: bytes, source: PeerName, target: PeerName, flags: int, size: int) -> bytes:
     """Build a request whose IP packet has ``size`` bytes, at least :data:`SIZE_MIN`."""
     fields = (0x45, size, _DONT_FRAGMENT, 64, _PROTOCOL)
-    ip = _IP.pack(*fields, _checksum(_IP.pack(*fields, 0, 2 * _ADDRESS)), 2 * _ADDRESS)
+    ip = _IP.pack(*fields, checksum(_IP.pack(*fields, 0, 2 * _ADDRESS)), 2 * _ADDRESS)
     header = _HEADER.pack(_REQUEST, flags, ident, 0, source.octets, target.octets)
     return _ETHERNET + (ip + header).ljust(size, b"\0")
 
@@ -95,7 +95,7 @@ def solicitation(own_mac: bytes, address: Address, mac: bytes = b"") -> bytes:
     body = bytes(4) + wanted + b"\1\1" + own_mac
     length = 4 + len(body)
     summed = struct.pack("!HHBx", length, socket.IPPROTO_ICMPV6, _SOLICITATION) + ends + body
-    icmp = struct.pack("!BxH", _SOLICITATION, _checksum(summed)) + body
+    icmp = struct.pack("!BxH", _SOLICITATION, checksum(summed)) + body
     ip = struct.pack("!IHBB", 6 << 28, length, socket.IPPROTO_ICMPV6, 255) + ends
     return (mac or b"\x33\x33" + group[-4:]) + own_mac + _IPV6 + ip + icmp
 
@@ -130,6 +130,7 @@ def _hop(source: bytes, target: bytes, flags: int) -> Hop:
     return Hop(PeerName(source), PeerName(target), overlay, bool(flags & _ENCRYPTED))
 
 
-def _checksum(data: bytes) -> int:
+def checksum(data: bytes) -> int:
+    """Return the Internet checksum of an even number of bytes."""
     # modulo 0xffff, a number is the ones' complement sum of its 16-bit words
     return -int.from_bytes(data) % 0xFFFF

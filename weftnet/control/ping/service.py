@@ -54,7 +54,7 @@ class PingService:
             await emit(failure)
 
     async def _run(self, request: PingRequest, emit: Emit) -> None:
-        network = await self._look(0)
+        network = await self.look(0)
         ready = network.view.ready
         if ready is None or network.view.report is None:
             raise PingError(Code.ROUTER_DOWN, "this node's router is down or hangs", SEE_LOG)
@@ -67,9 +67,9 @@ class PingService:
         with anyio.move_on_after(_RECORDS_S):
             while self._lacks_record(network, target):
                 await anyio.sleep(_POLL_S)
-                network = await self._look(0)
+                network = await self.look(0)
         async with open_prober(network.ourself, ready.interface, ready.bridge) as prober:
-            session = Session(request, network, self._look, prober, self._ask, emit)
+            session = Session(request, network, self.look, prober, self._ask, emit)
             await (session.ping_all() if target is None else session.ping(target))
 
     def _lacks_record(self, network: Network, target: object) -> bool:
@@ -78,7 +78,8 @@ class PingService:
         unknown = network.routes.keys() - network.infos.keys() - old
         return any(target in (None, peer) and not network.answers(peer) for peer in unknown)
 
-    async def _look(self, macs_max: int) -> Network:
+    async def look(self, macs_max: int = 0) -> Network:
+        """Return the present network, with up to so many MAC addresses."""
         view = await self._observe(macs_max)
         if (mesh := self._mesh) is None:
             return Network(view)

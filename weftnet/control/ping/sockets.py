@@ -81,7 +81,7 @@ class SocketProber:
         self._sender.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPING, _STAMP_SENT)
         self.receivers = (
             _receiver(port, _PINGS, resources),
-            _receiver(bridge, _NEIGHBOURS, resources),
+            neighbour_socket(bridge, resources),
         )
         self._own_mac: bytes = self.receivers[1].getsockname()[4]
         self._waiters: dict[bytes, list[_Waiter]] = {}
@@ -169,6 +169,11 @@ async def open_prober(ourself: PeerName, port: str, bridge: str) -> AsyncIterato
     finally:
         with anyio.CancelScope(shield=True):  # closing a packet socket blocks for an RCU period
             await run_in_thread(resources.close)
+
+
+def neighbour_socket(device: str, resources: ExitStack) -> socket.socket:
+    """Open a socket that receives a device's ARP and neighbour advertisements. Raises OSError."""
+    return _receiver(device, _NEIGHBOURS, resources)
 
 
 def _receiver(device: str, program: Sequence[Instruction], resources: ExitStack) -> socket.socket:

@@ -1,4 +1,4 @@
-"""Deletion of stale conntrack entries.
+"""Lookup of conntrack entries, and deletion of stale ones.
 
 When a node stops, the entries of its data path are deleted. The kernel makes the NAT decision for
 the first datagram of a flow, and keeps it while the flow is active. A stale decision, for example
@@ -20,10 +20,11 @@ import re
 import socket
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from weftnet.base.ip import Family, pack, unpack
+from weftnet.base.ip import Address, Family, pack, unpack
 from weftnet.base.log import kv
 from weftnet.linux.netlink import ACK, NETFILTER, NetlinkSocket, attribute, read_attributes
 from weftnet.linux.packet_filter.nft_netlink import nested
@@ -43,7 +44,7 @@ _FAMILY_AT, _ATTRIBUTES_AT = 16, 20
 #: Attributes of an entry, of its two tuples, and of a tuple's transport part.
 _ORIGINAL, _REPLY, _ZONE, _FILTER = 1, 2, 18, 25
 _ADDRESSES, _TRANSPORT = 1, 2
-_PROTOCOL, _TO_PORT = 1, 3
+_PROTOCOL, _FROM_PORT, _TO_PORT = 1, 2, 3
 _IPV4_SOURCE, _IPV6_SOURCE = 1, 3
 #: For a search that may ignore entries with any usual mark.
 _NO_MARK: Final = 0xFFFFFFFF
@@ -103,6 +104,28 @@ def delete_address_flows(addresses: Iterable[str]) -> int:
     """
     packed = set(map(pack, addresses))
     return _delete(packed, dumps_for(packed))
+
+
+def translated_source(source: tuple[Address, int], target: tuple[Address, int]) -> Address | None:
+    """Return the source address with which a UDP flow leaves the host; None without an entry.
+
+    The kernel keeps an entry only once a packet has passed all hooks. Blocks; raises OSError.
+    """
+    first = _IPV4_SOURCE if source[0].version == 4 else _IPV6_SOURCE
+    addresses = (attribute(first, source[0].packed), attribute(first + 1, target[0].packed))
+    ports = (
+        attribute(_FROM_PORT, source[1].to_bytes(2)),
+        attribute(_TO_PORT, target[1].to_bytes(2)),
+    )
+    udp = attribute(_PROTOCOL, bytes([socket.IPPROTO_UDP]))
+    flow = nested(_ORIGINAL, nested(_ADDRESSES, *addresses), nested(_TRANSPORT, udp, *ports))
+    try:
+        with NetlinkSocket(NETFILTER) as kernel:
+            message = kernel.request(GETFLOW, _head(Family.of(source[0]).af) + flow, length=1024)
+    except FileNotFoundError:
+        return None
+    reply = read_attributes(message[_ATTRIBUTES_AT:])[_REPLY]
+    return ip_address(_part(reply, _ADDRESSES)[first + 1])
 
 
 def flow_addresses() -> set[bytes]:

@@ -1,0 +1,40 @@
+"""``POST /doctor``, which responds with the checks that the node proves for ``weft doctor``.
+
+It is a POST, and so only for those who may change the node, since it sends packets and writes.
+
+Source of truth: docs/reference/http-api.md.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Awaitable, Callable
+
+import anyio
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from weftnet.api.routing import JSON, route
+from weftnet.api.views.printable import json_bytes
+
+Prove = Callable[[], Awaitable[list[dict[str, str]]]]
+
+
+def routes(prove: Prove | None) -> list[Route]:
+    """Return the route; none without a service. Requests that arrive during a run share it."""
+    if prove is None:
+        return []
+    running, body, ended_at = anyio.Lock(), b"", -math.inf
+
+    async def handle(_: Request) -> Response:
+        nonlocal body, ended_at
+        asked_at = time.monotonic()
+        async with running:
+            if ended_at < asked_at:
+                body = json_bytes(await prove(), indent=4)
+                ended_at = time.monotonic()
+            return Response(body, media_type=JSON)
+
+    return [route("/doctor", handle, "POST")]

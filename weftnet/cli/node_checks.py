@@ -1,0 +1,206 @@
+"""The checks of ``weft doctor`` about the node itself: its processes, its proofs and its options.
+
+Source of truth: docs/troubleshoot/README.md#what-the-doctor-proves.
+"""
+
+from __future__ import annotations
+
+import os
+from concurrent.futures import Executor
+from contextlib import suppress
+from functools import cached_property
+from http import HTTPStatus
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Any, Final
+
+from weftnet.api.http_addr import UnixAddr, parse_http_addrs
+from weftnet.base.errors import ConfigError, OptionError, PlatformError, WeftError
+from weftnet.base.node_container import in_container
+from weftnet.cli import client, pod
+from weftnet.cli.launch import running, service
+from weftnet.cli.launch.arguments import command_line, options_of, parse
+from weftnet.cli.launch.change_checks import check_change
+from weftnet.cli.launch.control import with_shared
+from weftnet.cli.launch.stored import Launch, Stored
+from weftnet.containers.inventory import host_ends
+from weftnet.contract.warnings import WarningCode
+from weftnet.control.membership.mesh_options import parse_host
+from weftnet.control.run_lock import RunLock
+from weftnet.doctor.check import FAIL, OK, WARN, Check
+from weftnet.linux.devices import is_missing
+from weftnet.linux.routes import is_local
+from weftnet.linux.rtnetlink import RouteSocket
+from weftnet.options.node import LaunchOptions
+from weftnet.state.store import state_path
+
+_NODE: Final = "node"
+_OPTIONS: Final = "options"
+#: The node ends its proofs a second earlier.
+TIMEOUT_S: Final = 4.5
+_LAUNCH: Final = "run 'weft launch --detach'"
+_HANGS: Final = (
+    "the watchdog restarts a process that hangs for 30 s; if it does not, or the host is not "
+    "overloaded, restart the node"
+)
+
+
+class NodeUnderTest:
+    """The node whose API is at ``http_addr``. All requests are sent at once, by ``threads``.
+
+    Raises:
+        ConfigError: an address is invalid.
+    """
+
+    def __init__(self, http_addr: str, threads: Executor) -> None:
+        paths = (each.path for each in parse_http_addrs(http_addr) if isinstance(each, UnixAddr))
+        self._socket: Path | None = next(paths, None)
+        self._report = threads.submit(_request_report, http_addr)
+        self._bridge = threads.submit(client.running_bridge, http_addr, TIMEOUT_S)
+        self._proofs = threads.submit(_request_proofs, http_addr)
+        self._process: running.Node | None = None
+        with suppress(ConfigError):  # only root may read the lock
+            self._process = None if self._socket is None else running.find(self._socket)
+        self._stored, self.option_checks = self._read_options()
+
+    @property
+    def report(self) -> dict[str, Any] | None:
+        """The node's JSON report; None if no node has responded."""
+        return None if self._report.exception() else self._report.result()
+
+    @property
+    def is_down(self) -> bool:
+        """True if no process of the node runs, so that its state file is free."""
+        return self._process is None and self.report is None
+
+    @property
+    def bridge(self) -> str:
+        """The bridge that the node reports; "" if it reports none."""
+        return self._bridge.result()
+
+    @property
+    def options(self) -> LaunchOptions | None:
+        """The options of the running node, else those of its next start; None if unknown."""
+        return self._running_options or self._stored
+
+    # --- options ---------------------------------------------------------------------------------
+
+    @cached_property
+    def _running_options(self) -> LaunchOptions | None:
+        if self._process is not None and (note := self._process.note) is not None:
+            with suppress(ConfigError):  # a node of another release may have other options
+                return options_of(parse(command_line(note.options)))
+        return None
+
+    def _read_options(self) -> tuple[LaunchOptions | None, list[Check]]:
+        """Parse and check the options with which the node would start again."""
+        if os.geteuid() != 0 or pod.in_pod() or in_container():
+            return None, []
+        try:
+            stored = Stored()
+            launch = Launch(stored, {}, keeps=True)
+            is_stored = bool(stored.file.variables)
+            is_own = self._process is not None and self._process.settings is None
+            if is_stored:
+                _check_start(launch.options(), launch.explicit(), launch.path)
+            if is_own and self._running_options is not None:  # started in the foreground
+                _check_start(self._running_options, frozenset(vars(self._running_options)), "")
+            options = with_shared(launch.options(), launch.explicit())
+        except ConfigError as err:
+            detail = f"the node's next start will fail: {err}"
+            remedy = "correct that before the node restarts"
+            return None, [Check(_OPTIONS, FAIL, detail, remedy, WarningCode.SETTINGS_NOT_APPLIED)]
+        doubts = [Check(_OPTIONS, WARN, each, "correct that line") for each in stored.file.warnings]
+        source = f"those in {launch.path}" if is_stored else "those of the running node"
+        valid = [Check(_OPTIONS, OK, f"{source} are valid")] if is_stored or self._process else []
+        return options, doubts or valid
+
+    # --- processes -------------------------------------------------------------------------------
+
+    def checks(self, bridge: str) -> list[Check]:
+        """Return the check of control, and the node's proofs; wait for those."""
+        try:
+            report = self._report.result()
+        except client.NodeUnreachableError as err:
+            return [self._unreachable(err, bridge)]
+        except client.ApiError as err:
+            return [Check(_NODE, FAIL, f"control cannot report: {err}", "see the node's log")]
+        if report is None:
+            return [Check(_NODE, OK, "the API here is that of Weave Net, or of another program")]
+        detail = (
+            f"control of release {report['Version']} responds (pid {report['Pids']['Control']})"
+        )
+        return [Check(_NODE, OK, detail), *self._proofs.result()]
+
+    def _unreachable(self, err: client.NodeUnreachableError, bridge: str) -> Check:
+        if err.denied:
+            return Check(_NODE, WARN, "it cannot be tested", "run weft doctor as root")
+        if isinstance(err, client.NodeTimeoutError):
+            return Check(_NODE, FAIL, f"control does not respond within {TIMEOUT_S:g} s", _HANGS)
+        if pod.in_pod() or in_container():
+            return Check(_NODE, FAIL, "control does not respond", "see the log of this container")
+        units = service.units()
+        for unit in units:
+            if (reason := service.failure(unit)) is not None:
+                detail = f"{unit} has failed, or is starting again" + (reason and f": {reason}")
+                remedy = f"remove the cause that 'journalctl -u {unit}' shows, then {_LAUNCH}"
+                return Check(_NODE, FAIL, detail, remedy)
+        if self._process is not None:
+            detail = (
+                f"the node runs (pid {self._process.pid}), but control does not respond: it is "
+                "starting, or it ends again and again"
+            )
+            return Check(_NODE, FAIL, detail, "see the node's log; if this lasts, restart the node")
+        has_state = self._stored is not None and state_path(self._stored.db_prefix).exists()
+        if err.exit_code == client.EXIT_NOT_LAUNCHED and not has_state:
+            return Check(_NODE, OK, "none has been launched, so only the host is checked")
+        return self._ended(bridge)
+
+    def _ended(self, bridge: str) -> Check:
+        """Judge a node that was launched here, and whose processes have ended."""
+        has_note = self._socket is not None and RunLock(self._socket).has_note()
+        has_died = has_note and not is_missing(bridge)  # unlike a first launch that was refused
+        detail = "the node has died, or its start has failed" if has_died else "the node is stopped"
+        count = 0
+        with suppress(PlatformError), RouteSocket() as host:
+            count = sum(each.alias is not None for each in host_ends(host, bridge))
+        if count:
+            detail += f"; containers of this host that reach no other host now: {count}"
+        return Check(_NODE, FAIL if has_died or count else WARN, detail, _LAUNCH)
+
+
+def _check_start(options: LaunchOptions, given: frozenset[str], path: str) -> None:
+    """Raise ConfigError if a node could not start with these options."""
+    check_change(options, given, None, path)
+    host = parse_host(options.host)
+    if host and not ip_address(host).is_unspecified and not is_local(host):
+        raise OptionError("--host", f"this host does not have the address {host}")
+
+
+def _request_report(http_addr: str) -> dict[str, Any] | None:
+    """Return the report without the MAC addresses; None if the server is not a Weftnet node.
+
+    Raises:
+        NodeUnreachableError, ApiError: as :func:`weftnet.cli.client.call`.
+    """
+    response = client.get(http_addr, "/report", client.JSON, [("macs", "false")], TIMEOUT_S)
+    if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        client.check(response)
+    with suppress(ValueError):
+        if isinstance(found := response.json(), dict) and "Pids" in found:
+            return found
+    return None
+
+
+def _request_proofs(http_addr: str) -> list[Check]:
+    try:
+        records = client.call_json(http_addr, "POST", "/doctor", timeout_s=TIMEOUT_S)
+    except WeftError as err:
+        state, remedy = FAIL, _HANGS
+        status = err.status if isinstance(err, client.ApiError) else None
+        if err.denied or status == HTTPStatus.FORBIDDEN:
+            state, remedy = WARN, "run weft doctor as root"
+        elif status == HTTPStatus.NOT_FOUND:
+            state, remedy = WARN, f"to replace the node by this release, {_LAUNCH}"
+        return [Check("network", state, f"the node has not tested it: {err}", remedy)]
+    return [Check.from_record(each) for each in records]

@@ -1,0 +1,1 @@
+"""The checks of ``weft doctor`` that a running node makes by sending packets and writing."""

@@ -1,0 +1,84 @@
+"""The proof that the name server responds to the host and to its containers. Blocking."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Sequence
+from functools import partial
+from ipaddress import ip_address
+from typing import Final
+
+import dns.exception
+import dns.message
+import dns.rcode
+
+from weftnet.base.ip import Address, split_host_port
+from weftnet.base.text import list_some
+from weftnet.control.proofs.exchange import Probe, Sender, exchange
+from weftnet.doctor.check import FAIL, OK, Check
+from weftnet.nameserver.forwarder import PORT
+from weftnet.nameserver.status import NamesView
+
+NAME: Final = "name server"
+#: A name in the node's own domain, so that the query is never forwarded.
+_LABEL: Final = "weft-doctor"
+_TIMEOUT_S: Final = 2.0
+_ADDRESSES_MAX: Final = 8
+_LOOPBACK: Final = {4: ip_address("127.0.0.1"), 6: ip_address("::1")}
+
+
+def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Check:
+    """Query each address of the server from the host, and from the containers in its subnet.
+
+    Raises:
+        OSError, PlatformError: a socket cannot be opened.
+    """
+    if not names.addresses:
+        return Check(NAME, OK, f"its addresses: {names.no_address}")
+    query = dns.message.make_query(f"{_LABEL}.{names.domain}", "A")
+    #: By the server's address, and by whether the clients are containers.
+    probes: dict[tuple[str, bool], list[Probe]] = {}
+    for text in names.addresses[:_ADDRESSES_MAX]:
+        server, port = _server(text)
+        clients = [(host, server)]
+        clients += [
+            (one, each.ip) for one in senders for each in one.addresses if server in each.network
+        ]
+        for client, source in clients:
+            if (sock := client.open(source, socket.SOCK_DGRAM)) is not None:
+                probe = Probe(sock, query.to_wire(), (str(server), port), partial(_answers, query))
+                probes.setdefault((text, client is not host), []).append(probe)
+    exchange((probe for each in probes.values() for probe in each), _TIMEOUT_S)
+    for (text, from_containers), sent in probes.items():
+        counted = [each for each in sent if not (from_containers and each.is_refused)]
+        if counted and not any(each.is_answered for each in counted):
+            return _failure(text, host.ifname, from_containers=from_containers)
+    return Check(NAME, OK, f"it responds at {list_some(names.addresses)}")
+
+
+def _server(text: str) -> tuple[Address, int]:
+    host, port = split_host_port(text)
+    address = ip_address(host)
+    return _LOOPBACK[address.version] if address.is_unspecified else address, int(port or PORT)
+
+
+def _answers(query: dns.message.Message, data: bytes) -> bool:
+    try:
+        response = dns.message.from_wire(data)
+    except dns.exception.DNSException:
+        return False
+    return query.is_response(response) and response.rcode() in (
+        dns.rcode.NOERROR,
+        dns.rcode.NXDOMAIN,
+    )
+
+
+def _failure(address: str, bridge: str, *, from_containers: bool) -> Check:
+    clients = "containers" if from_containers else "this host"
+    return Check(
+        NAME,
+        FAIL,
+        f"queries from {clients} to {address} get no response",
+        f"let this host's firewall accept DNS from {bridge if from_containers else 'lo'}; "
+        "'nft list ruleset' shows its rules",
+    )

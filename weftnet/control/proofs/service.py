@@ -1,0 +1,260 @@
+"""The service behind ``POST /doctor``: all proofs at once, and each within a time limit.
+
+Source of truth: docs/troubleshoot/README.md#what-the-doctor-proves.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+import anyio
+
+from weftnet.api.node_view import NodeView
+from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.base.ip import Address, Family, Interface
+from weftnet.base.names import PeerName
+from weftnet.base.threads import run_in_thread
+from weftnet.containers.records import Attachment, has_link
+from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.control.ping.network import Network, address_in
+from weftnet.control.ping.sockets import open_prober
+from weftnet.control.proofs import containers, names, outbound, peers
+from weftnet.control.proofs.containers import THIS_HOST, Findings, Target
+from weftnet.control.proofs.exchange import Sender, open_senders
+from weftnet.control.proofs.peers import Outcome
+from weftnet.doctor.check import FAIL, OK, WARN, Check
+from weftnet.host.files import HostFiles
+from weftnet.host.firewall.ruleset import table_name
+from weftnet.host.route_checks import bridge_subnets, diversion
+from weftnet.host.service import HostService
+from weftnet.linux.interface_names import GATEWAY_BRIDGE
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.iptables import legacy_tables
+from weftnet.state.store import StateStore
+
+#: ``weft doctor`` waits a second longer.
+DEADLINE_S: Final = 3.5
+_STATE: Final = "state file"
+_ROUTER: Final = "router"
+_ROUTE: Final = "route"
+_SEE_LOG: Final = "see 'weft status' and the node's log"
+
+#: Returns the present state of the node.
+Look = Callable[[], Awaitable[Network]]
+
+
+class Parts(NamedTuple):
+    """What a node in a mesh has, unlike one with a peers file.
+
+    ``running`` lists its containers. ``has_policy`` is true if network policy may apply to them.
+    """
+
+    store: StateStore
+    host: HostService
+    files: HostFiles
+    running: Callable[[], Sequence[Attachment]]
+    ask: peers.Ask
+    has_policy: bool
+
+
+async def prove(look: Look, parts: Parts | None) -> list[dict[str, str]]:
+    """Return the records of the checks, in a fixed order."""
+    return [check.record() for check in await _Run(look, parts).run()]
+
+
+class _Run:
+    def __init__(self, look: Look, parts: Parts | None) -> None:
+        self._look, self._parts = look, parts
+        self._deadline = anyio.current_time() + DEADLINE_S
+        self._results: dict[str, list[Check]] = {_ROUTER: []}
+        self._outcomes: dict[PeerName, Outcome] = {}
+        self._peers_probed = anyio.Event()
+
+    async def run(self) -> list[Check]:
+        async with anyio.create_task_group() as tasks:
+
+            def start(name: str, proof: Callable[[], Awaitable[list[Check]]]) -> None:
+                self._results[name] = []
+                tasks.start_soon(self._limited, name, proof)
+
+            if (parts := self._parts) is not None:
+                start(_STATE, partial(_write_state, parts.store))
+            network = await self._look()
+            view = network.view
+            self._results[_ROUTER] = [_router(view)]
+            # a hung router has used up the time, and would only make every other proof fail
+            if view.ready is not None and view.report is not None:
+                start(peers.NAME, partial(self._peers, network))
+                if parts is not None:
+                    local = _Local(parts, view.ready.bridge, view.ready.mtu)
+                    start(containers.NAME, partial(self._containers, network, local))
+                    start(_ROUTE, partial(_in_thread, local.prove_routes))
+                    start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
+                    start(outbound.NAME, partial(local.prove_outbound, network))
+        return [check for checks in self._results.values() for check in checks]
+
+    async def _limited(self, name: str, proof: Callable[[], Awaitable[list[Check]]]) -> None:
+        """Make a proof. One that cannot be made, or does not end in time, is a failure."""
+        overdue = f"the test has not ended within {DEADLINE_S:g} s"
+        suspect = "disk" if name == _STATE else "CPU"
+        result = [Check(name, FAIL, overdue, f"check the load on this host's {suspect}")]
+        with anyio.CancelScope(deadline=self._deadline):
+            try:
+                result = await proof()
+            except (OSError, PlatformError) as err:
+                result = [Check(name, FAIL, f"the test cannot be made: {err}", _SEE_LOG)]
+        self._results[name] = result
+
+    async def _peers(self, network: Network) -> list[Check]:
+        ready, ask = network.view.ready, None if self._parts is None else self._parts.ask
+        assert ready is not None
+        try:
+            if not ready.pings:
+                detail = "this node's router is of an earlier release, which sends no pings"
+                return [Check(peers.NAME, WARN, detail, "finish the upgrade: restart the router")]
+            if network.routes:
+                async with open_prober(network.ourself, ready.interface, ready.bridge) as prober:
+                    self._outcomes = await peers.probe_peers(network, prober, ask, ready.mtu)
+        finally:
+            self._peers_probed.set()
+        if Outcome.FRAMES_LOST in self._outcomes.values():  # the router may have learned more
+            network = await self._look()
+        return await peers.judge_peers(network, self._outcomes, ready.mtu)
+
+    async def _containers(self, network: Network, local: _Local) -> list[Check]:
+        endpoints = {} if network.view.networks is None else network.view.networks.endpoints
+        hosts = [peer for peer in endpoints if peer in network.routes]
+        hosts = random.sample(hosts, min(len(hosts), containers.HOSTS_MAX))
+        remote = list(_targets(network, hosts))
+        findings = await run_in_thread(local.probe_containers, remote, abandon_on_cancel=True)
+        if not findings.local and not findings.pairs:
+            return [Check(containers.NAME, OK, "none runs on this host")]
+        await self._peers_probed.wait()
+        if not all(each.works for each in findings.pairs):  # a container may just have ended
+            good = (Outcome.REACHED, Outcome.HEARD, Outcome.UNTESTED)
+            hosts = [each for each in hosts if self._outcomes.get(each, Outcome.UNTESTED) in good]
+            remote = list(_targets(await self._look(), hosts))
+        present = local.addresses() | {each.address.ip for each in remote}
+        judge = partial(containers.judge_containers, findings, local.bridge, present.__contains__)
+        return [await run_in_thread(judge)]
+
+
+class _Local:
+    """This host's bridge and containers, as they are at the start of a run."""
+
+    def __init__(self, parts: Parts, bridge: str, mtu: int) -> None:
+        self.bridge, self._parts, self._mtu = bridge, parts, mtu
+        self._exposed = parts.host.exposed
+        records = self._attached()
+        self._records = random.sample(records, len(records))
+
+    def _attached(self) -> list[Attachment]:
+        records = (each for each in self._parts.running() if each.bridge == self.bridge)
+        return [each for each in records if each.addresses and each.under_way is None]
+
+    def addresses(self) -> set[Address]:
+        """Return the present addresses of the host and of its containers."""
+        found = {one.ip for each in self._attached() if has_link(each) for one in each.addresses}
+        return found | {each.address.ip for each in self._exposed}
+
+    @contextmanager
+    def _senders(self) -> Iterator[tuple[Sender, list[Sender]]]:
+        """Yield the host as a sender, and some of its containers."""
+        exposed = tuple(each.address for each in self._exposed)
+        with ExitStack() as held, open_senders(self._records, self._parts.files) as senders:
+            yield Sender(THIS_HOST, self.bridge, exposed, self._mtu, held), senders
+
+    def probe_containers(self, remote: Sequence[Target]) -> Findings:
+        with self._senders() as (host, senders):
+            with_echoes = not self._parts.has_policy
+            return containers.probe_containers(
+                host, senders, self._records, remote, with_echoes=with_echoes
+            )
+
+    def prove_routes(self) -> list[Check]:
+        used: list[Interface] = [one for each in self._records for one in each.addresses]
+        subnets = bridge_subnets(self.bridge)
+        for subnet in subnets:
+            inside = [each.ip for each in used if each.ip in subnet][: containers.LOCAL_MAX]
+            if (fault := diversion(subnet, self.bridge, inside)) is not None:
+                return [Check(_ROUTE, FAIL, *fault, WarningCode.RANGE_OVERLAP)]
+        if not subnets:
+            return [Check(_ROUTE, OK, "none is needed: this host has no address on the overlay")]
+        listed = ", ".join(map(str, subnets[:3]))
+        return [Check(_ROUTE, OK, f"the kernel routes {listed} to {self.bridge}")]
+
+    def prove_names(self, view: NodeView) -> list[Check]:
+        if view.names is None:
+            return []
+        with self._senders() as (host, senders):
+            return [names.prove_names(view.names, host, senders)]
+
+    async def prove_outbound(self, network: Network) -> list[Check]:
+        if not self._parts.host.settings.filters_packets:
+            return []
+        targets = filter(None, (address_in(each.addr) for each in network.links.values()))
+
+        def probe() -> tuple[list[outbound.Exit], list[Check]]:
+            plain = [each.address.network for each in self._exposed if not each.masquerade]
+            with self._senders() as (host, senders):
+                # an egress policy would count a pod's datagram as a denial
+                exits = outbound.find_exits(host, () if self._parts.has_policy else senders, plain)
+                return exits, outbound.prove_outbound(host, exits, list(targets))
+
+        exits, checks = await run_in_thread(probe, abandon_on_cancel=True)
+        if checks:
+            return checks
+        if not exits:
+            return [Check(outbound.NAME, OK, "no container leaves the overlay by this host")]
+        for one in exits:
+            if not await self._has_nat_chain(one):
+                return [outbound.untranslated(one)]
+        detail = "its chains are installed; no packet was sent, since no other host can take it"
+        return [Check(outbound.NAME, OK, detail)]
+
+    async def _has_nat_chain(self, one: outbound.Exit) -> bool:
+        """Return whether the owner of an exit, Docker or this node, has a chain for source NAT."""
+        family, own = Family.of(one.source).nft, table_name(self.bridge)
+        chains = (each["chain"] for each in await nft.list_chains("nat"))
+        tables = {
+            each["table"]
+            for each in chains
+            if each["family"] in (family, "inet") and each["hook"] == "postrouting"
+        }
+        if one.bridge == GATEWAY_BRIDGE:
+            return bool(tables - {own}) or "nat" in legacy_tables(family)
+        return own in tables
+
+
+async def _in_thread(proof: Callable[[], list[Check]]) -> list[Check]:
+    return await run_in_thread(proof, abandon_on_cancel=True)
+
+
+def _targets(network: Network, hosts: Sequence[PeerName]) -> Iterator[Target]:
+    endpoints = {} if network.view.networks is None else network.view.networks.endpoints
+    for peer in hosts:
+        for one in endpoints.get(peer, ()):
+            label = one.label or one.container[:12]
+            yield from (Target(network.label(peer), label, each) for each in one.addresses)
+
+
+def _router(view: NodeView) -> Check:
+    if view.report is not None and view.ready is not None:
+        return Check(_ROUTER, OK, f"it responds (pid {view.router_pid})")
+    if view.ready is None:
+        return Check(_ROUTER, FAIL, "it does not run, or cannot start", _SEE_LOG)
+    remedy = "the watchdog restarts a process that hangs for 30 s; if it does not, restart the node"
+    return Check(_ROUTER, FAIL, f"it does not respond (pid {view.router_pid})", remedy)
+
+
+async def _write_state(store: StateStore) -> list[Check]:
+    try:
+        await run_in_thread(store.probe, abandon_on_cancel=True)
+    except ConfigError as err:
+        warning = NodeWarning(WarningCode.STATE_NOT_WRITABLE, str(err), "check the disk")
+        return [Check.of(_STATE, warning)]
+    return [Check(_STATE, OK, f"{store.path} takes a write")]

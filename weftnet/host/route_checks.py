@@ -1,0 +1,102 @@
+"""Checks of the routes that the kernel chooses, to containers and to other hosts. Blocking.
+
+Source of truth: docs/reference/host.md#overlap-check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from ipaddress import ip_address
+from itertools import islice
+from typing import NamedTuple
+
+from weftnet.base.ip import Address, Network
+from weftnet.linux.addresses import list_addresses
+from weftnet.linux.links import find_device, find_link, find_link_of
+from weftnet.linux.routes import MAIN, find_route, table_to
+from weftnet.linux.rtnetlink import RouteSocket
+
+
+class RouteFault(NamedTuple):
+    """What is wrong with a route, and what to do."""
+
+    detail: str
+    remedy: str
+
+
+def bridge_subnets(bridge: str) -> list[Network]:
+    """List the subnets in which the host has an address on a bridge. Raises NetlinkError."""
+    with RouteSocket() as host:
+        link = find_link(host, bridge)
+        found = [] if link is None else list_addresses(host, link.index, in_networks=True)
+    subnets = (each.address.network for each in found if not each.address.is_link_local)
+    return [each for each in dict.fromkeys(subnets) if each.num_addresses > 1]
+
+
+def diversion(subnet: Network, bridge: str, used: Iterable[Address] = ()) -> RouteFault | None:
+    """Ask whether the host reaches a subnet, and the ``used`` addresses in it, by the bridge.
+
+    Raises:
+        NetlinkError: the kernel refused to show a link.
+    """
+    with RouteSocket() as host:
+        if (link := find_link(host, bridge)) is None or not link.up:
+            return None  # it has no routes, and other checks report it
+        for address in (*map(ip_address, map(str, islice(subnet.hosts(), 2))), *used):
+            path = find_route(str(address))
+            if path is None or not (path.local or path.interface == link.index):
+                fault = _wrong_route(host, address, subnet, bridge)
+                return fault._replace(detail=f"the host does not reach its containers: {fault[0]}")
+    return None
+
+
+def underlay_fault(address: Address) -> RouteFault | None:
+    """Return what keeps this host's packets from another host, as far as its routes show it.
+
+    Raises:
+        NetlinkError: the kernel refused to show a link or an address.
+    """
+    path = find_route(str(address))
+    if path is not None and path.local:
+        return None
+    with RouteSocket() as host:
+        on_link = [each for each in list_addresses(host) if address in each.address.network]
+        indexes = [each.index for each in on_link]
+        index = path.interface if path and (path.interface in indexes or not indexes) else 0
+        link = find_link_of(host, index or indexes[0]) if index or indexes else None
+        if link is None:
+            return RouteFault(
+                f"this host has no route to {address}", "see 'ip route' and 'ip rule'"
+            )
+        if not link.up:
+            return RouteFault(f"{link.name} is down", f"run 'ip link set {link.name} up'")
+        if not index:
+            return _wrong_route(host, address, on_link[0].address.network, link.name)
+        if (device := find_device(host, link.name)) is not None and not device.has_carrier:
+            detail = f"the route to {address} is by {link.name}, which has no carrier"
+            return RouteFault(detail, "check that link, or the program that provides it")
+    return None
+
+
+def _wrong_route(host: RouteSocket, address: Address, subnet: Network, device: str) -> RouteFault:
+    """Describe the route to an address of a subnet that is attached to ``device``."""
+    ip = "ip" if subnet.version == 4 else "ip -6"
+    if (path := find_route(str(address))) is None:
+        return RouteFault(
+            f"the kernel has no usable route to {address}",
+            f"look for a blackhole with '{ip} route show table all' and '{ip} rule'; if the route "
+            f"is missing, run '{ip} route add {subnet} dev {device}'",
+        )
+    other, table = find_link_of(host, path.interface), table_to(str(address))
+    detail = f"the kernel routes {address} by {other.name if other else 'another device'}"
+    if table != MAIN:
+        return RouteFault(
+            f"{detail} (table {table}), not by {device}",
+            f"run '{ip} rule add to {subnet} lookup main priority 1', which exempts that subnet "
+            "from other routing tables",
+        )
+    return RouteFault(
+        f"{detail}, not by {device}",
+        f"find that route with '{ip} route get fibmatch {address}' and remove it; if it is a wider "
+        f"one, run '{ip} route add {subnet} dev {device}'",
+    )
