@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.errors import CniError, ConfigError, WeftError
+from weftnet.base.errors import CniError, ConfigError, WeftError, WriteError
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.cni import fields
@@ -187,6 +187,8 @@ class CniNetworks:
         if action is Action.CREATE:
             try:
                 return await self.references.acquire(request, CNI)
+            except WriteError:
+                raise  # a full disk is no reason to go without isolation
             except ConfigError as err:
                 known = self._known(config.name)
                 action, request, warning = without_isolation(config, known, str(err))

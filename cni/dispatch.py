@@ -23,10 +23,10 @@ from weftnet.base.errors import (
     CniError,
     ConfigError,
     NftError,
-    NotStoredError,
     OutOfBoundsError,
     PoolExhaustedError,
     WeftError,
+    WriteError,
 )
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
@@ -56,7 +56,6 @@ from weftnet.linux.errors import (
     NetnsGoneError,
     lacks_resources,
 )
-from weftnet.state.store import StateWriteError
 
 log = logging.getLogger(__name__)
 
@@ -339,8 +338,8 @@ def translate(error: WeftError) -> CniError:
             code = Code.INTERFACE_EXISTS
         case BridgeMissingError():
             code = Code.BRIDGE_MISSING
-        case NotStoredError() | StateWriteError():
-            code = Code.IO_FAILURE
+        case WriteError():
+            code = Code.TRY_AGAIN
         case OutOfBoundsError() | ConfigError():
             code = Code.INVALID_CONFIG
         case PoolExhaustedError():

@@ -29,7 +29,6 @@ from weftnet.host.firewall.expressions import TCP_OR_UDP, address_type, match, p
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.policy_routing import replace_next_hops
-from weftnet.state.store import StateWriteError
 
 _DNS_PORT: Final = 53
 #: After the node's DNS server in the container, and before the container's own translations.
@@ -47,9 +46,7 @@ class HostMoves:
         self._plan = attachments.allocations.mapping.plan
         self._on_bridge = on_bridge
         self._unrecorded: deque[Move] = deque()
-        self._rounds = Reconciler(
-            "record the host's new address", self._record, expected=(StateWriteError,)
-        )
+        self._rounds = Reconciler("record the host's new address", self._record)
         on_bridge.networks.followers.append(self._follow)
 
     async def run(self) -> None:

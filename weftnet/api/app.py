@@ -86,6 +86,9 @@ class Commands(Protocol):
         """Keep connected to ``peers`` (``host[:port]``), with ``replace`` to no others.
 
         Returns a sentence for each peer that was refused; the others are taken.
+
+        Raises:
+            ConfigError: the change could not be stored; nothing was changed.
         """
 
     async def forget(self, peers: list[str]) -> None:

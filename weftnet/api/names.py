@@ -31,7 +31,6 @@ from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import NUMBERS, Name, State, parse_address
 from weftnet.nameserver.status import NamesView
-from weftnet.state.store import StateWriteError
 
 if TYPE_CHECKING:
     from weftnet.nameserver.service import NameService
@@ -73,13 +72,10 @@ class _Handlers:
         fields = fields_of(await read_body(request), request.url.query)
         given = dict(reversed(fields))
         name = given.get("fqdn", "")
-        try:
-            added = bool(name) and await self._names.local.add(container, name, address)
-            check = added and given.get("check-alive") == "true"
-            if check and await self._names.local.runs(container) is False:
-                await self._names.local.remove(container, name, address)
-        except StateWriteError as err:
-            return _error(str(err), 503)
+        added = bool(name) and await self._names.local.add(container, name, address)
+        check = added and given.get("check-alive") == "true"
+        if check and await self._names.local.runs(container) is False:
+            await self._names.local.remove(container, name, address)
         return Response(status_code=204)
 
     async def name_container(self, request: Request) -> Response:
@@ -99,10 +95,7 @@ class _Handlers:
             return _bad_address(request)
         fields: Mapping[str, str] = dict(fields_of(b"", request.url.query))
         container = request.path_params.get("container")
-        try:
-            await self._names.local.remove(container, fields.get("fqdn") or None, address)
-        except StateWriteError as err:
-            return _error(str(err), 503)
+        await self._names.local.remove(container, fields.get("fqdn") or None, address)
         return Response(status_code=204)
 
     async def entries(self, request: Request) -> Response:

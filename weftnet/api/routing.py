@@ -29,9 +29,9 @@ from weftnet.base.errors import (
     NotStoredError,
     OutOfBoundsError,
     PlatformError,
+    WriteError,
 )
 from weftnet.linux.errors import InterfaceExistsError, lacks_resources
-from weftnet.state.store import StateWriteError
 
 JSON: Final = "application/json"
 #: The status of a request whose client has disconnected, as in nginx.
@@ -105,7 +105,7 @@ _STATUSES: Final[Mapping[type[Exception], tuple[int | None, int, int]]] = {
     ClaimConflictError: (400, 400, 400),
     NoAddressError: (503, 503, 503),
     NotStoredError: (503, 503, 503),
-    StateWriteError: (503, 503, 503),
+    WriteError: (503, 503, 503),
     AllocationError: (400, 400, 503),
     InterfaceExistsError: (None, 409, 503),
     PlatformError: (None, 500, 503),

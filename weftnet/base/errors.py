@@ -25,6 +25,8 @@ class WeftError(Exception):
 
     #: Whether the cause is a lack of privilege.
     denied = False
+    #: Whether the state store's own warning reports the cause, so that no other should.
+    has_warning = False
 
 
 class ConfigError(WeftError):
@@ -53,6 +55,10 @@ class StartRefusedError(ConfigError):
     """A start that would lose a setting, or cannot work. The units do not retry after EX_CONFIG."""
 
     exit_code = 78
+
+
+class WriteError(ConfigError):
+    """A change that a file in the state directory did not take; a later attempt may succeed."""
 
 
 class AccessDeniedError(ConfigError):
@@ -189,3 +195,5 @@ class TakeOverRefusedError(AllocationError):
 
 class NotStoredError(AllocationError):
     """A change that could not be stored and was undone; the text ends with the reason."""
+
+    has_warning = True

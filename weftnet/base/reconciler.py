@@ -5,8 +5,8 @@ A :class:`Reconciler` runs rounds of work that compare a desired state with the 
 Both log the first failure and the recovery, and back off in between.
 
 An owner that has a warning of its own for some errors names them as ``expected``, and reads
-``last_error``. All other errors are listed by :func:`failing_tasks`, for the warning
-``task-failing``.
+``last_error``. The state store warns of its failed writes. All other errors are listed by
+:func:`failing_tasks`, for the warning ``task-failing``.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class _Failures:
             fields = kv(task=self.name, err=text)
             log.warning("task failed; retrying", extra=fields, exc_info=raised if is_bug else None)
         self.last_error = text
-        if isinstance(err, self._expected):
+        if isinstance(err, self._expected) or (isinstance(err, WeftError) and err.has_warning):
             self.withdraw()
         else:
             _unreported[self] = None

@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.attempts import attempt_all
-from weftnet.base.errors import ConfigError, NftError, NotStoredError
+from weftnet.base.errors import ConfigError, NftError
 from weftnet.base.ip import Address, Interface
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.reconciler import Reconciler
@@ -33,7 +33,6 @@ from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall.ports import Published
 from weftnet.ipam.mapping import number_of
 from weftnet.networks.service import NetworkService
-from weftnet.state.store import StateWriteError
 
 ATTACH: Final = "attach"
 CNI: Final = "cni"
@@ -80,7 +79,7 @@ class NetworkReferences:
             lambda: attempt_all(step() for step in (self.drop_unused, self._keep_used)),
             debounce_s=_PAUSE_S,
             retry_s=(_PAUSE_S, _JOIN_S),
-            expected=(NftError, NotStoredError, StateWriteError),
+            expected=(NftError,),
         )
         self._registry.changed.connect(lambda _: self._rounds.request())
         service.changed.connect(self._rounds.request)

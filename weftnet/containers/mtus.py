@@ -35,7 +35,7 @@ from weftnet.linux.errors import lacks_resources
 from weftnet.linux.links import Link, find_link, find_link_of, nsid_of
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.state.store import StateStore, StateWriteError
+from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
 
@@ -134,10 +134,7 @@ class MtuKeeper:
         self._unstored: set[Key] = set()
         self._usual: Callable[[], int] = int
         self._rounds = Reconciler(
-            "change the MTU of containers",
-            self._reconcile,
-            interval_s=_POLL_S,
-            expected=(StateWriteError,),
+            "change the MTU of containers", self._reconcile, interval_s=_POLL_S
         )
 
     def request_check(self) -> None:

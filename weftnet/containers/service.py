@@ -13,7 +13,7 @@ import anyio
 from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
-from weftnet.base.errors import NotStoredError, WeftError
+from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler, keep_running
@@ -48,7 +48,7 @@ from weftnet.linux.routes import list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.networks.service import NetworkService
 from weftnet.options.node import ControlOptions
-from weftnet.state.store import StateStore, StateWriteError
+from weftnet.state.store import StateStore
 
 _RETRY_S: Final = (1.0, 5.0)
 
@@ -159,10 +159,7 @@ class ContainerService:
         await allocations.other_ipams.release_earlier_boots(allocations.allocator)
         recovery = Recovery(self._found, self.attachments, self.releases.release_further)
         retries = Reconciler(
-            "finish the recovery of containers",
-            recovery.reconcile,
-            retry_s=_RETRY_S,
-            expected=(NotStoredError, StateWriteError),
+            "finish the recovery of containers", recovery.reconcile, retry_s=_RETRY_S
         )
         try:
             await recovery.reconcile()

@@ -181,6 +181,12 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
         return {**msgspec.to_builtins(self), "Severity": self.code.severity.value}
 
 
+def not_writable(cause: str) -> NodeWarning:
+    """Return the warning for a failed write to the state directory."""
+    remedy = "free some space on that disk, or repair it"
+    return NodeWarning(WarningCode.STATE_NOT_WRITABLE, cause.removeprefix("--db-prefix: "), remedy)
+
+
 def from_report(report: Mapping[str, Any]) -> list[NodeWarning]:
     """Read the warnings of a node's JSON report. Codes of a newer release are left out."""
     known = set(WarningCode)

@@ -45,6 +45,7 @@ from weftnet.containers.recovery import Recovered
 from weftnet.containers.service import ContainerService, find_containers
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
+from weftnet.contract.warnings import NodeWarning, not_writable
 from weftnet.control.control import Control, Part
 from weftnet.control.floods import FloodService
 from weftnet.control.mac_history import HistoryKeeper
@@ -112,6 +113,7 @@ class MeshControl(Control):
         self._subsystems = Subsystems()
         self._router_ready = Signal[[]]()
 
+        self._add_store()
         self._add_mesh()
         self._add_password_record()
         self._add_members()
@@ -134,6 +136,13 @@ class MeshControl(Control):
             self._add_network_users(self.ipam, networks, docker)
 
     # --- the subsystems, in the order in which they are made -------------------------------------
+
+    def _add_store(self) -> None:
+        def warnings() -> list[NodeWarning]:
+            return [not_writable(problem)] if (problem := self._store.problem()) else []
+
+        self._subsystems.run(Stage.WATCHERS, Part(self._store.keep_writable))
+        self._subsystems.mesh_warnings.append(warnings)
 
     def _add_mesh(self) -> None:
         mesh, link, plane = self.mesh, self.link, self.mesh.data_plane
@@ -498,9 +507,12 @@ class MeshControl(Control):
 
     def cni_problem(self) -> Problem | None:
         """Return the problem that keeps this node from serving containers; None without one."""
-        if error := self._store.stall_reason() or self.host.protection_problem():
+        if error := self.host.protection_problem():
             return Problem(Code.UNAVAILABLE, error)
-        return cni_problem(self.link.core.ready is not None, self.ipam, self.mesh.node)
+        found = cni_problem(self.link.core.ready is not None, self.ipam, self.mesh.node)
+        if (error := self._store.problem()) and not (found and found.is_grave):
+            return Problem(Code.UNAVAILABLE, error)
+        return found
 
     def bridge_mtu(self) -> int:
         """Return the bridge's MTU; 0 without a router."""
@@ -631,10 +643,7 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Pro
     connected = any(one.state == "established" or one.is_silent for one in mesh.connections())
     if peers > 1 and not connected:
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
-    if ipam is not None:
-        if ipam.store_error is not None:
-            return Problem(Code.UNAVAILABLE, f"addresses cannot be recorded: {ipam.store_error}")
-        if (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
-            reason = f"no address can be allocated: {state.value}"
-            return Problem(Code.UNAVAILABLE, reason, is_grave=state is State.STOPPED)
+    if ipam is not None and (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
+        reason = f"no address can be allocated: {state.value}"
+        return Problem(Code.UNAVAILABLE, reason, is_grave=state is State.STOPPED)
     return None

@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from weftnet.base.errors import WeftError
+from weftnet.base.errors import NotStoredError, WeftError, WriteError
 from weftnet.base.log import kv
 from weftnet.docker.endpoints import Endpoints
 from weftnet.docker.messages import (
@@ -91,6 +91,7 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlet
             return _respond(await handler(message))
         except WeftError as err:
             log.warning("request of Docker failed", extra=kv(call=call, err=err))
-            return _respond({"Err": str(err)}, 503 if lacks_resources(err) else 500)
+            may_pass = lacks_resources(err) or isinstance(err, WriteError | NotStoredError)
+            return _respond({"Err": str(err)}, 503 if may_pass else 500)
 
     return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])

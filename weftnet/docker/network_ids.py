@@ -295,7 +295,7 @@ class Networks:
             text = f"the network \"{network.name}\" got no subnet in time; see 'weft status ipam'"
             raise NoAddressError(text) from err
         except ConfigError as err:
-            if ident in self._known:
+            if ident in self._known and not err.has_warning:
                 self._refusals[ident] = str(err)
             raise
         self._refusals.pop(ident, None)

@@ -115,7 +115,6 @@ class IpamService:
         plan: AddressPlan = IPV4_ONLY,
         mesh: Mesh | None = None,
         disk_error: Callable[[], str | None] = lambda: None,
-        has_recovered: Callable[[], bool] = lambda: False,
         forwarding: Callable[[], Container[int]] = frozenset,
         rng: random.Random | None = None,
     ) -> None:
@@ -126,7 +125,6 @@ class IpamService:
 
         Without a ``mesh`` no other peer is reachable.
         ``disk_error`` returns the reason why nothing can be recorded now, or None.
-        ``has_recovered`` returns whether the disk's last write has succeeded, whoever made it.
         ``forwarding`` returns the peers whose containers are reached while their control is down.
 
         Raises:
@@ -150,8 +148,6 @@ class IpamService:
         self.default_subnet = IPv4Network(tuple(options.default_subnet or options.universe))
         #: The number of changes made durable, and of changes that failed.
         self.commits = self.failures = 0
-        self._store_error: str | None = None
-        self._has_recovered = has_recovered
         self._forwarding = forwarding
         self._disk_error = disk_error
         #: The ranges that this peer owns, at the start and after every change of them.
@@ -549,11 +545,6 @@ class IpamService:
 
     # --- status ----------------------------------------------------------------------------------
 
-    @property
-    def store_error(self) -> str | None:
-        """Why the last commit has failed; None if it has not, or the disk takes writes again."""
-        return None if self._has_recovered() else self._store_error
-
     def view(self) -> IpamView:
         """Return a snapshot for the API; never wait."""
         return IpamView(
@@ -612,27 +603,20 @@ class IpamService:
             try:
                 await run_in_thread(self._store.commit, change, limiter=self._threads)
             except WeftError as err:
-                self._not_stored(str(err))
+                self.failures += 1
+                self.allocator.rollback(str(err))
             except BaseException:
                 # cancelled before the thread took the change: no caller is left to get a result
                 self.allocator.rollback("the node is shutting down")
                 raise
             else:
                 self.commits += 1
-                self._store_error = None
                 self.allocator.committed()
                 self.committed.emit(change)
                 if self._owned.apply(change):
                     self.ranges_changed.emit(self._owned.ranges())
         self._publish()
         self._worked.notify_all()
-
-    def _not_stored(self, reason: str) -> None:
-        self.failures += 1
-        if reason != self._store_error:
-            log.error("addresses cannot be recorded", extra=kv(reason=reason))
-        self._store_error = reason
-        self.allocator.rollback(reason)
 
     def _publish(self) -> None:
         for event in self.allocator.take_events():
@@ -696,6 +680,5 @@ def make_ipam(
         plan=plan,
         mesh=mesh,
         disk_error=state.stall_reason,
-        has_recovered=lambda: not state.write_error,
         forwarding=forwarding,
     )

@@ -27,7 +27,7 @@ from weftnet.base.reconciler import Reconciler
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.timer_scale import scaled
-from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode, not_writable
 from weftnet.control.password import OLD_VARIABLE, VARIABLE, Password, take_password
 from weftnet.kube_pod.secret import COPY_KEY_VARIABLE, DIRECTORY_VARIABLE, read_secret, read_volume
 from weftnet.options.variables import SETTINGS
@@ -158,8 +158,7 @@ class StoredSettings:
                 replace_file(self._copy, self._box.encrypt(msgspec.msgpack.encode(self._passwords)))
                 self._saved = self._passwords
             except OSError as err:
-                text = f"{self._copy} cannot be written: {err.strerror}"
-                yield NodeWarning(WarningCode.STATE_NOT_WRITABLE, text, "check the disk")
+                yield not_writable(f"cannot write {self._copy}: {err.strerror}")
 
 
 def _changed_variables(environ: Mapping[str, str]) -> Iterator[NodeWarning]:

@@ -27,7 +27,7 @@ from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.members import TOKEN_SHOWN_LEN, Joined, MembersView
-from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import NodeWarning, not_writable
 from weftnet.members import admission, joining, status, storage
 from weftnet.members.host_names import HostNames, Renamed
 from weftnet.members.invitations import Invitations
@@ -223,9 +223,7 @@ class MemberService:
         if not mesh.connection_count and (outsider := self.outsider()):
             found.append(outsider)
         if self.write_error:
-            found.append(
-                NodeWarning(WarningCode.STATE_NOT_WRITABLE, self.write_error, "check the disk")
-            )
+            found.append(not_writable(self.write_error))
         return found
 
     # --- changes, with the lock held -------------------------------------------------------------

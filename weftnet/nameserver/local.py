@@ -26,7 +26,6 @@ from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain, is_hostname
 from weftnet.nameserver.registry import NameRegistry, Row
 from weftnet.nameserver.store import NameStore
-from weftnet.state.store import StateWriteError
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +80,7 @@ class LocalNames:
         #: An owner registers a name, maybe one that it has already.
         self.registered = Signal[[str]]()
         #: Repeats a write that has failed; the service runs it.
-        self.saver = Reconciler("store DNS records", self._save, expected=(StateWriteError,))
+        self.saver = Reconciler("store DNS records", self._save)
         self._channels = channels
         self._domain = domain
         self._store = store

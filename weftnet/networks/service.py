@@ -35,7 +35,6 @@ from weftnet.networks.custom import CheckRoutes, CustomNetworks
 from weftnet.networks.store import NetworkStore
 from weftnet.networks.subnets import Space
 from weftnet.networks.wire import Settings, is_name
-from weftnet.state.store import StateWriteError
 
 log = logging.getLogger(__name__)
 
@@ -77,9 +76,7 @@ class NetworkService:
         self._store = None if node is None else node.store
         stored = Stored() if self._store is None else self._store.load()
         self._work = Trigger()
-        self._saver = Reconciler(
-            "store the networks", self._save, pause_s=SAVE_S, expected=(StateWriteError,)
-        )
+        self._saver = Reconciler("store the networks", self._save, pause_s=SAVE_S)
         self._names, self._writing = KeyedLocks(), anyio.Lock()
         self._saved_earlier = stored.earlier
         self._saved = Notification()

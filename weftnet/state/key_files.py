@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, WriteError
 from weftnet.base.files import replace_file, sync_directory
 from weftnet.state.file import make_directory
 
@@ -70,7 +70,7 @@ def write(path: Path, content: bytes) -> None:
         make_directory(path.parent)
         replace_file(path, content)
     except OSError as err:
-        raise ConfigError(f"--db-prefix: cannot write {path}: {err.strerror}") from err
+        raise WriteError(f"--db-prefix: cannot write {path}: {err.strerror}") from err
 
 
 def remove(path: Path) -> None:
@@ -80,4 +80,4 @@ def remove(path: Path) -> None:
             path.unlink(missing_ok=True)
             sync_directory(path.parent)
     except OSError as err:
-        raise ConfigError(f"--db-prefix: cannot remove {path}: {err.strerror}") from err
+        raise WriteError(f"--db-prefix: cannot remove {path}: {err.strerror}") from err

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import WriteError
 from weftnet.base.files import sync_directory
 from weftnet.state.file import make_directory, make_private
 
@@ -40,4 +40,4 @@ class PasswordRecord:
                 self.path.unlink()
             sync_directory(self.path.parent)
         except OSError as err:
-            raise ConfigError(f"--db-prefix: cannot write {self.path}: {err.strerror}") from err
+            raise WriteError(f"--db-prefix: cannot write {self.path}: {err.strerror}") from err

@@ -30,7 +30,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, WriteError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
@@ -60,8 +60,10 @@ _RETRY_S: Final = 2.0
 _ROOM_BYTES: Final = 256 * 1024
 
 
-class StateWriteError(ConfigError):
+class StateWriteError(WriteError):
     """A change that was not made: the disk refused it (full, read-only), or the file is gone."""
+
+    has_warning = True
 
 
 def state_path(prefix: str) -> Path:
@@ -389,11 +391,7 @@ class StateStore:
                 await run_in_thread(self.probe)
 
         retries = Reconciler(
-            "write its state file",
-            retry,
-            interval_s=_RETRY_S,
-            retry_s=(_RETRY_S, _RETRY_S),
-            expected=(StateWriteError,),
+            "write its state file", retry, interval_s=_RETRY_S, retry_s=(_RETRY_S, _RETRY_S)
         )
         await retries.run()
 
@@ -470,6 +468,8 @@ class StateStore:
 
     def _failed(self, reason: str) -> StateWriteError:
         """Record why a write has failed, and return the error for its caller."""
+        if not self.write_error and not self._is_copy:  # a command may only read the copy
+            log.error("state file cannot be written", extra=kv(reason=reason))
         self.write_error = reason
         return StateWriteError(f"--db-prefix: {reason}")
 

@@ -48,7 +48,9 @@ def _add_and_remove(node: Node, disk: Path) -> None:
     first, second = node.pod("first"), node.pod("second")
     node.call("ADD", None, first).result  # noqa: B018
     filler = fill(disk)
-    assert node.call("ADD", None, second).code == 5
+    refused = node.call("ADD", None, second)
+    assert refused.code == 11
+    assert "disk is full" in refused.error["msg"]
     assert second.links() == {"lo"}
     outcome = node.call("DEL", None, first)
     if outcome.status:  # the log of the state file may have had room left

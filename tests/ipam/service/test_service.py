@@ -163,7 +163,7 @@ async def test_a_full_disk_is_reported_and_the_service_continues(tmp_path: Path)
         failed = len(reasons)
         assert failed
         assert all("disk is full" in reason for reason in reasons)
-        assert "disk is full" in (service.store_error or "")
+        assert "disk is full" in (state.problem() or "")
         assert service.failures == failed
         assert await service.lookup("c1") == [first]
         assert await service.allocate("c1") == first
@@ -173,7 +173,7 @@ async def test_a_full_disk_is_reported_and_the_service_continues(tmp_path: Path)
         with state.change() as connection:
             connection.execute("PRAGMA max_page_count = 100000")
         await service.allocate(f"{long}z")
-        assert service.store_error is None
+        assert state.problem() is None
         promised = held(service)
     async with serving(tmp_path) as (service, _):
         assert held(service) == promised

@@ -48,6 +48,9 @@ def warnings(view: NodeView) -> list[NodeWarning]:
             found += (_with_nicks(each, view) for each in part.warnings)
     if any(each.code is WarningCode.NOT_A_MEMBER for each in found):
         found = [each for each in found if each.code not in _MISLEADING]
+    # the files next to the state file share its disk
+    for repeated in [each for each in found if each.code is WarningCode.STATE_NOT_WRITABLE][1:]:
+        found.remove(repeated)
     order = list(Severity)
     return sorted(map(view.remedies.adapt, found), key=lambda each: order.index(each.code.severity))
 

@@ -126,14 +126,14 @@ class ConfiguredPeers:
         """Add configured peers, or with ``replace`` put them in the place of all others.
 
         Returns a sentence for each peer that was refused. With ``replace`` all are taken or none.
+
+        Raises:
+            ConfigError: the change could not be stored; nothing was changed.
         """
         found, errors = await resolve_all(peers)
         if errors and replace:
             return errors
-        try:
-            await self._store_peers([*(() if replace else self.texts()), *(p.text for p in found)])
-        except ConfigError as err:
-            return [str(err)]
+        await self._store_peers([*(() if replace else self.texts()), *(p.text for p in found)])
         if replace:
             self._retired.clear()
         for peer in found:  # the user may have put another host at a former member's address

@@ -144,7 +144,7 @@ class MeshService:
         """Return the state of the mesh for status and reports."""
         streams = self.data_plane.streams
         streaming = () if streams is None else streams.planner.streaming
-        warnings = self._warnings.current(self._store.problem(), streaming)
+        warnings = self._warnings.current(streaming)
         return membership(self.node, warnings, self._peer_views)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
@@ -172,7 +172,6 @@ class MeshService:
             self.signals.started.emit()
             await self._check_name(peers)
             self._store.begin_run(self._settings.peers or (), self.configured.texts())
-            tasks.start_soon(self._store.keep_writable)
             tasks.start_soon(self._neighbours.run)
             tasks.start_soon(self.configured.run)
             task_status.started()

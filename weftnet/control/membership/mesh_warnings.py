@@ -92,15 +92,12 @@ class MeshWarnings:
         """List the warnings about the options; in a locked network the password admits nobody."""
         return [*(self._of_password if self._mesh.accepts_keyless else ()), *self._fixed]
 
-    def current(self, disk_trouble: str | None, streaming: Sequence[Link]) -> list[NodeWarning]:
+    def current(self, streaming: Sequence[Link]) -> list[NodeWarning]:
         """List all warnings. ``streaming`` are the links whose frames go over TCP."""
         mesh, now = self._mesh, self._mesh.now()
-        found = [*self.of_options(), *self._recent.current(now)]
-        if disk_trouble is not None:
-            text = f"addresses cannot be recorded: {disk_trouble}"
-            found.append(NodeWarning(WarningCode.STATE_NOT_WRITABLE, text, "check the disk"))
         return [
-            *found,
+            *self.of_options(),
+            *self._recent.current(now),
             *over_tcp(mesh, streaming),
             *self._silent.warnings(now),
             *unreached(mesh),

@@ -14,7 +14,7 @@ import anyio.lowlevel
 from anyio.abc import TaskStatus
 
 from weftnet.base.attempts import attempt_all
-from weftnet.base.errors import NetlinkError, NftError, NotStoredError, ShuttingDownError, WeftError
+from weftnet.base.errors import NetlinkError, NftError, ShuttingDownError, WeftError
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.log import kv
 from weftnet.base.names import Mac
@@ -41,7 +41,7 @@ from weftnet.linux.devices import index_of
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.settings.ipv6 import ipv6_problem
-from weftnet.state.store import SET_SETTING, StateStore, StateWriteError
+from weftnet.state.store import SET_SETTING, StateStore
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +103,7 @@ class BridgeAddresses:
             self.reconcile,
             pause_s=_PAUSE_S,
             retry_s=(_PAUSE_S, _CONFLICTS_S),
-            expected=(NftError, NotStoredError, StateWriteError),
+            expected=(NftError,),
         )
 
     # Requests ------------------------------------------------------------------------------------
