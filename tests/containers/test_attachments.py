@@ -412,7 +412,9 @@ async def test_a_fault_anywhere_leaves_nothing(
 ) -> None:
     fault = Fault()
     async with running(tmp_path) as node:
-        monkeypatch.setattr(AttachmentStore, "put", fault.around(AttachmentStore.put, late=True))
+        monkeypatch.setattr(
+            AttachmentStore, "write", fault.around(AttachmentStore.write, late=True)
+        )
         monkeypatch.setattr(Attacher, "attach", fault.around(Attacher.attach))
         with new_netns() as one:
             for step in range(1, 10):

@@ -14,7 +14,7 @@ import pytest
 
 from tests.sim.mesh.net import name_of
 from tests.waiting import until
-from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.base.errors import ConfigError, StartRefusedError, WriteError
 from weftnet.contract.members import Role
 from weftnet.contract.warnings import WarningCode
 from weftnet.members import commands, join_client, roster, service, status, storage
@@ -161,6 +161,8 @@ async def test_an_admission_that_cannot_be_stored_is_not_made(tmp_path):
         token, newcomer = await admin.invite(), await Host(tmp_path, 2).start(tasks)
         blocked = admin.files.members.with_name(f".{admin.files.members.name}.new")
         blocked.mkdir()
+        with pytest.raises(WriteError, match="cannot write"):  # which the API turns into 503
+            await admin.invite()
         with pytest.raises(ConfigError, match="the inviter cannot store the admission"):
             await newcomer.do.join(token)
         assert admin.roles() == {1: Role.ADMIN}

@@ -29,9 +29,8 @@ def _write(store: StateStore, number: int) -> None:
     IpamStore(store).commit(Change(False, IDENTITY, (NAME,), entries=(Entry(1, 2, 3, number),)))
     IpamStore(store).commit(Change(allocations=(holding,)))
     address = ipaddress.ip_interface("10.32.0.1/12")
-    AttachmentStore(store).put(
-        Attachment(f"c{number}", "ethwe", f"c{number}", "weave", "vethwepl1", addresses=(address,))
-    )
+    one = Attachment(f"c{number}", "ethwe", f"c{number}", "weave", "vethwe1", addresses=(address,))
+    AttachmentStore(store).write({one.key: one})
 
 
 def _content(store: StateStore) -> tuple[object, ...]:

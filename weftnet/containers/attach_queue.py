@@ -1,9 +1,10 @@
 """The order of concurrent attaches: the oldest first, and only a few at a time.
 
-An attach has several steps, each of which waits for a worker thread or the disk. If all attaches
+An attach has several steps, each of which waits for a worker thread or the kernel. If all attaches
 took turns step by step, all would finish last; on a node that is short of CPU time, after their
 timeouts. So an attach needs one of a few slots, which go to the oldest that waits. It holds none
-while it waits for something that others do not need, such as an address from a peer.
+while it waits for something that takes no CPU time: for an address from a peer, or for the disk,
+whose flushes the waiting attaches share.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ import anyio
 
 from weftnet.base.errors import RequestCancelledError
 
-#: Enough for disk writes to overlap with other work.
+#: Enough for calls of the kernel to overlap with other work.
 SLOTS: Final = 4
-#: The caller needs time after the attach, too: for a pod's firewall rules and policies.
-_MARGIN: Final = 4.0
+#: The caller needs time after the last slot, too: for its record, and for a pod's policies.
+_MARGIN: Final = 8.0
 
 
 class AttachQueue:
@@ -30,7 +31,7 @@ class AttachQueue:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self.clock = clock
-        #: How long the last attach took from its first slot on.
+        #: How long the last attach has held its last slot.
         self.last_duration_s = 0.0
         self._free = SLOTS
         self._numbers = itertools.count()
@@ -71,37 +72,30 @@ class Ticket:
 
     def __init__(self, queue: AttachQueue, arrived_at: float) -> None:
         self._queue = queue
-        self._arrived_at = self._begun_at = arrived_at
+        self._arrived_at = arrived_at
+        self._waited_s = 0.0
 
     @asynccontextmanager
-    async def first_slot(self) -> AsyncIterator[None]:
-        """Hold a slot for the steps with which the attach begins.
+    async def slot(self, *, is_last: bool = False) -> AsyncIterator[None]:
+        """Hold a slot for some steps; those of the last one create the interface.
 
         Raises:
-            RequestCancelledError: the wait took most of the caller's time, and the rest is too
-                short. Work and undo would only take the time of those that can still finish.
+            RequestCancelledError: the waits for slots took most of the caller's time, and the rest
+                is too short. Work and undo would only take the time of those that can still finish.
         """
         queue = self._queue
+        asked_at = queue.clock()
         has_waited = await queue.acquire(self._arrived_at)
         try:
-            self._begun_at = queue.clock()
-            waited_s = self._begun_at - self._arrived_at
-            left_s = anyio.current_effective_deadline() - self._begun_at
-            if has_waited and left_s < min(waited_s, _MARGIN * queue.last_duration_s):
+            begun_at = queue.clock()
+            self._waited_s += begun_at - asked_at
+            left_s = anyio.current_effective_deadline() - begun_at
+            if has_waited and left_s < min(self._waited_s, _MARGIN * queue.last_duration_s):
                 raise RequestCancelledError(
                     "the node is too busy with earlier containers; try again, or give it more CPU"
                 )
             yield
-        finally:
-            queue.release()
-
-    @asynccontextmanager
-    async def last_slot(self) -> AsyncIterator[None]:
-        """Hold a slot for the steps with which the attach ends."""
-        queue = self._queue
-        await queue.acquire(self._arrived_at)
-        try:
-            yield
-            queue.last_duration_s = queue.clock() - self._begun_at
+            if is_last:
+                queue.last_duration_s = queue.clock() - begun_at
         finally:
             queue.release()

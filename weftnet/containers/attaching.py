@@ -155,18 +155,18 @@ class Attaching:
     async def _run(self, ticket: Ticket) -> Attachment:
         begun: Attachment | None = None
         try:
-            async with ticket.first_slot():
+            async with ticket.slot():
                 if self._before is not None and await self._host.run(self._is_here, self._before):
                     self._known = self._before
                 begun = await self._draft()
-                await self._locked.stage(begun)
+            await self._locked.stage(begun)
             await self._obtain()
-            async with ticket.last_slot():
+            async with ticket.slot(is_last=True):
                 record = await self._create(begun)
-                surplus = self._surplus(record)
-                if not surplus:
-                    record = record.finished()
-                await self._locked.stage(record)
+            surplus = self._surplus(record)
+            if not surplus:
+                record = record.finished()
+            await self._locked.stage(record)
         except BaseException:  # also a cancellation: nothing may be left half done
             if begun is not None:
                 with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):

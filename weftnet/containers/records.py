@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -34,6 +35,8 @@ _COLUMNS: Final = (
 )
 _NAMES: Final = ", ".join(_COLUMNS)
 _MARKS: Final = ", ".join("?" * len(_COLUMNS))
+_PUT: Final = f"INSERT OR REPLACE INTO attachment ({_NAMES}) VALUES ({_MARKS})"
+_DELETE: Final = "DELETE FROM attachment WHERE container = ? AND ifname = ?"
 
 
 #: Container id and interface name.
@@ -120,19 +123,18 @@ class AttachmentStore:
                 log.warning("damaged record ignored", extra=kv(container=row[0], err=err))
         return records
 
-    def put(self, record: Attachment) -> None:
-        """Write a record; it replaces the one with the same key."""
+    def write(self, changes: Mapping[Key, Attachment | None]) -> None:
+        """Replace records, and delete those that are None, in one transaction."""
         with self._state.change() as connection:
-            connection.execute(
-                f"INSERT OR REPLACE INTO attachment ({_NAMES}) VALUES ({_MARKS})", _encode(record)
-            )
+            for key, record in changes.items():
+                if record is None:
+                    connection.execute(_DELETE, key)
+                else:
+                    connection.execute(_PUT, _encode(record))
 
-    def delete(self, record: Attachment) -> None:
-        """Delete the record with the same key."""
-        with self._state.change() as connection:
-            connection.execute(
-                "DELETE FROM attachment WHERE container = ? AND ifname = ?", record.key
-            )
+    def is_stalled(self) -> bool:
+        """Return whether the disk has stopped responding. Never blocks."""
+        return self._state.stall_reason() is not None
 
 
 def _encode(record: Attachment) -> tuple[object, ...]:

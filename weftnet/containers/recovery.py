@@ -332,7 +332,7 @@ class Recovery:
                 left = await host.run(allocations.other_ipams.release, [record]) if is_left else ()
                 if left:
                     raise AllocationError(f"host-local keeps the addresses of {record.container}")
-                await host.run(self._found.store.delete, record)
+                await host.run(self._found.store.write, {record.key: None})
                 log.info("container is gone, its addresses are free", extra=_fields(record))
         del self._gone[record.key]
 

@@ -2,6 +2,7 @@
 
 Any task may read the registry. A record changes only through the :class:`LockedContainer` that
 :meth:`AttachmentRegistry.lock` yields, and it is on disk before readers and watchers see it.
+Changes that wait for the disk together share one transaction.
 
 Source of truth: docs/protocol/attachments.md#records-and-recovery.
 """
@@ -11,8 +12,10 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
+from typing import Final
 
 import anyio
+import anyio.lowlevel
 
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.signals import Signal
@@ -20,10 +23,21 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.host.firewall.ports import Port, Ports
 
+_STALL_POLL_S: Final = 0.5
+
 
 def ports_of(records: Iterable[Attachment]) -> dict[str, Port]:
     """Return what the packet filter knows of attachments, by the names of their host ends."""
     return {one.host_ifname: Port(one.mac, tuple(one.addresses), one.bridge) for one in records}
+
+
+class _Batch:
+    """The changes of one transaction; None deletes a record."""
+
+    def __init__(self) -> None:
+        self.changes: dict[Key, Attachment | None] = {}
+        self.ended = anyio.Event()
+        self.is_stored = False
 
 
 class AttachmentRegistry:
@@ -41,6 +55,8 @@ class AttachmentRegistry:
         #: Container → number of tasks that are in :meth:`lock`, or wait to enter it.
         self._changing = Counter[str]()
         self._watchers: list[Callable[[Ports], None]] = []
+        self._next = _Batch()
+        self._writing: _Batch | None = None
 
     def open(self, records: Iterable[Attachment]) -> None:
         """Load the recovered attachments, and start to grant locks."""
@@ -115,6 +131,34 @@ class AttachmentRegistry:
         """Return whether a task is in :meth:`lock` for this container, or waits to enter it."""
         return container in self._changing
 
+    async def _write(self, key: Key, record: Attachment | None) -> None:
+        """Write a change with the next transaction. A cancellation waits for the outcome."""
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        batch = self._next
+        batch.changes[key] = record
+        with anyio.CancelScope(shield=True):
+            while not batch.ended.is_set():
+                if self._writing is None:
+                    await self._write_next()
+                elif batch is self._next and self._store.is_stalled():
+                    del batch.changes[key]
+                    break
+                else:
+                    with anyio.move_on_after(_STALL_POLL_S):
+                        await self._writing.ended.wait()
+            if not batch.is_stored:  # alone, it gets its own error, or none
+                await self._host.run(self._store.write, {key: record})
+
+    async def _write_next(self) -> None:
+        batch = self._writing = self._next
+        self._next = _Batch()
+        try:
+            await self._host.run(self._store.write, batch.changes)
+            batch.is_stored = True
+        finally:
+            self._writing = None
+            batch.ended.set()
+
     def _notify(self, *keys: Key) -> None:
         self._idents = {record.ident for record in self._records.values()}
         for key in keys:
@@ -153,7 +197,7 @@ class LockedContainer:
     async def stage(self, record: Attachment) -> None:
         """Write a record to disk only; readers still see the earlier one."""
         registry = self._checked(record)
-        await registry._host.run(registry._store.put, record)
+        await registry._write(record.key, record)
 
     def publish(self, record: Attachment) -> None:
         """Show a staged record to readers, and notify the watchers."""
@@ -167,7 +211,7 @@ class LockedContainer:
         if (published := self.get(staged.ifname)) is not None:
             await self.stage(published)
         else:
-            await registry._host.run(registry._store.delete, staged)
+            await registry._write(staged.key, None)
 
     async def put(self, record: Attachment) -> None:
         """Stage and publish a record."""
@@ -177,7 +221,7 @@ class LockedContainer:
     async def forget(self, record: Attachment) -> None:
         """Delete a published record, and notify the watchers."""
         registry = self._checked(record)
-        await registry._host.run(registry._store.delete, record)
+        await registry._write(record.key, None)
         del registry._records[record.key]
         registry._notify(record.key)
 

@@ -468,7 +468,7 @@ class StateStore:
 
     def _failed(self, reason: str) -> StateWriteError:
         """Record why a write has failed, and return the error for its caller."""
-        if not self.write_error and not self._is_copy:  # a command may only read the copy
+        if not (self.problem() or self._is_copy):  # a command may only want to read the copy
             log.error("state file cannot be written", extra=kv(reason=reason))
         self.write_error = reason
         return StateWriteError(f"--db-prefix: {reason}")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
+from collections.abc import Mapping
 from pathlib import Path
 
 import anyio
@@ -22,7 +23,7 @@ from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.liveness.service import Liveness
-from weftnet.containers.records import Attachment, AttachmentStore
+from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.containers.recovery import Recovery, prepare
 from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService, HostSettings
@@ -36,10 +37,10 @@ class Disk(AttachmentStore):
         super().__init__(state)
         self._hang = directory / "hang"
 
-    def put(self, record: Attachment) -> None:
+    def write(self, changes: Mapping[Key, Attachment | None]) -> None:
         while self._hang.exists():
             time.sleep(0.02)
-        super().put(record)
+        super().write(changes)
 
 
 async def main(directory: Path, universe: str, default: str) -> None:

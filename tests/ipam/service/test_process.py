@@ -378,16 +378,16 @@ def test_a_full_disk(tmp_path: Path) -> None:
         assert refused.status_code == 503
         assert "full" in refused.text
         status = member.ask("GET", "/status").text
-        assert "Warning: addresses cannot be recorded: " in status
+        assert "Warning: cannot write " in status
         assert member.text("POST", "/ip/c0") == promised["c0"]
         assert member.text("GET", "/ip/c0") == promised["c0"]
         ballast.unlink()
         promised["later"] = member.text("POST", "/ip/later")
-        assert "cannot be recorded" not in member.ask("GET", "/status").text
+        assert "[state-not-writable]" not in member.ask("GET", "/status").text
         assert len(set(promised.values())) == len(promised)
         owned = member.ask("GET", "/ip").json()["owned"]
         assert {each["containerid"]: each["addrs"][0] for each in owned} == promised
-        assert member.stderr.count("addresses cannot be recorded") == 1
+        assert member.stderr.count("state file cannot be written") == 1
 
 
 @pytest.mark.root

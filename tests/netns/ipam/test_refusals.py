@@ -122,6 +122,32 @@ async def _small_state(host: Host) -> tuple[str, str]:
     return directory, f"{directory}/weft-"
 
 
+@pytest.mark.daily
+async def test_all_writers_share_one_warning_and_a_revocation_is_confirmed() -> None:
+    async with Lab(3, containers=0) as lab:
+        admin, full, revoked = lab.hosts
+        directory, prefix = await _small_state(full)
+        await admin.start_weft(peers=[])
+        await full.start_weft("--db-prefix", prefix, "--join", await admin.invite(), peers=[])
+        await revoked.start_weft("--join", await admin.invite(), peers=[])
+        await lab.converged()
+        await allocate(full, "first")
+        await full.run("sh", "-c", f"cat /dev/zero > {directory}/ballast", check=False)
+        await admin.ask_weft("revoke", revoked.peer_name)
+        for method, path in (
+            ("POST", "/ip/refused"),
+            ("POST", "/expose"),
+            ("PUT", "/name/c1/10.32.0.9?fqdn=c1.weave.local"),
+            ("POST", f"/connect?peer={admin.address}:7000"),
+        ):
+            response = await ask(full, method, path)
+            assert (response.status_code, "cannot write" in response.text) == (503, True), path
+        text = await status(full)
+        assert (text.count("[state-not-writable]"), text.count("cannot write")) == (1, 1), text
+        await full.run("rm", f"{directory}/ballast")
+        await until(partial(_warning_is, full, shown=False), "the warning ends")
+
+
 async def test_a_full_disk() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
@@ -137,7 +163,7 @@ async def test_a_full_disk() -> None:
             kept = {"g1": f"{guests[0].ipv4}/16"}
             refusal = await _fill(first, kept)
             assert "full" in refusal
-            assert "Warning: addresses cannot be recorded: " in await status(first)
+            assert "Warning: cannot write " in await status(first)
             # an attachment is all or nothing
             late = lab.new_guest(first, "late")
             argv = [*weft_argv(), "attach", "--http-addr", first.http_socket]
@@ -152,7 +178,7 @@ async def test_a_full_disk() -> None:
             kept |= {"late": f"{late.ipv4}/16", "later": await allocate(first, "later")}
         assert ping.missing == []
         assert _processes(first) == before
-        assert "cannot be recorded" not in await status(first)
+        assert "[state-not-writable]" not in await status(first)
         assert {ident: [address] for ident, address in kept.items()} == await owned(first)
         assert len(set(kept.values())) == len(kept)
         audit = await first.audit()
