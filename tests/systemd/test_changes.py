@@ -56,6 +56,31 @@ def connect(hosts: tuple[Machine, Machine]) -> str:
     return attach(two, "c1").partition("/")[0]
 
 
+@pytest.mark.daily
+def test_status_shows_restarts_by_systemd_but_no_planned_ones(
+    hosts: tuple[Machine, Machine],
+) -> None:
+    one, _ = hosts
+
+    def restarts() -> list[str]:
+        found = json.loads(one.ask("weft", "report").stdout or "{}").get("Restarts", [])
+        return [f"{each['Process']} {each['Reason'].partition(',')[0]}" for each in found]
+
+    one.run("weft", "launch", "--detach")
+    one.shell("weft set --dns-ttl 7; systemctl restart weft")
+    assert restarts() == []
+    one.shell(f"kill -KILL {main_pid(one)}")
+    until_sync(lambda: restarts() == ["node was killed by SIGKILL"], "the crash is shown")
+    one.shell("systemctl stop weft; systemctl start weft-control weft-router")
+    try:
+        one.run("systemctl", "kill", "--signal=SEGV", "weft-router")
+        one.run("systemctl", "kill", "--signal=KILL", "weft-control")
+        shown = ["control was killed by SIGKILL", "router was killed by SIGSEGV"]
+        until_sync(lambda: sorted(restarts()[1:]) == shown, "both crashes are shown")
+    finally:
+        one.run("systemctl", "stop", "weft-router", "weft-control")
+
+
 def test_options_change_without_a_lost_packet(hosts: tuple[Machine, Machine]) -> None:
     one, two = hosts
     address = connect(hosts)

@@ -22,7 +22,7 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.members import MembersView
 from weftnet.contract.networks import Endpoint, NamedNetwork
-from weftnet.contract.status import ConnectionRecord, PeerRecord
+from weftnet.contract.status import ConnectionRecord, PeerRecord, Restart
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamStatus, IpamView, State
@@ -140,10 +140,12 @@ class NodeView(msgspec.Struct, frozen=True):
     members: MembersView | None = None
     plan: AddressPlan = IPV4_ONLY
     remedies: Remedies = Remedies()
-    #: The warnings of the HTTP servers, and about the file of settings.
+    #: The warnings of the HTTP servers, about the file of settings, and about restarts.
     service_warnings: tuple[NodeWarning, ...] = ()
     #: The last error of each background task that has no warning of its own, by the task's name.
     failing_tasks: dict[str, str] = {}
+    #: The unplanned restarts of the last day, oldest first.
+    restarts: tuple[Restart, ...] = ()
 
     @property
     def is_ready(self) -> bool:

@@ -30,6 +30,7 @@ from weftnet.containers.records import AttachmentStore
 from weftnet.contract.members import LOST_ADMIN_REMEDY
 from weftnet.contract.networks import NETWORKS_COPY
 from weftnet.control.reset import Keep, clean
+from weftnet.control.restarts import RestartLog
 from weftnet.control.run_lock import RunLock
 from weftnet.host.addresses.reconciler import withdraw
 from weftnet.host.files import HostFiles
@@ -204,6 +205,7 @@ class Removal(msgspec.Struct, frozen=True):
                 self.warn(f"the stored options stay: {err}")
         stop(self.control_socket, lambda line: print(line, file=sys.stderr))
         RunLock(self.control_socket).forget()
+        RestartLog(self.control_socket).forget()
         LastReady(self.control_socket.with_name(CNI_SOCKET)).forget()
 
     def remove_state(self, bridge: str) -> None:

@@ -216,6 +216,22 @@ class ForwarderRecord(_OfPeer, frozen=True):
     loss: float | None = None
 
 
+class Restart(_Record, frozen=True):
+    """An unplanned restart of ``control``, the ``router`` or the whole ``node``.
+
+    ``time`` is that of the process's end, and ``reason`` ends a sentence about the process.
+    """
+
+    process: str
+    time: str
+    reason: str
+
+    @property
+    def subject(self) -> str:
+        """The process, as a sentence names it."""
+        return self.process if self.process == "control" else f"the {self.process}"
+
+
 def rfc3339(moment_s: float) -> str:
     """Format a moment (s since 1970) as ``2026-11-22T20:23:10Z``."""
     return f"{dt.datetime.fromtimestamp(int(moment_s), tz=dt.UTC):%Y-%m-%dT%H:%M:%SZ}"

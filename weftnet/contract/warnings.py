@@ -108,6 +108,7 @@ class WarningCode(StrEnum):
     LAN_LOOP = "lan-loop", _ERROR
     PORT_CHANGED = "port-changed", _WARNING
     TASK_FAILING = "task-failing", _WARNING
+    PROCESS_RESTARTED = "process-restarted", _WARNING
     SETTINGS_NOT_APPLIED = "settings-not-applied", _WARNING
 
     # Containers

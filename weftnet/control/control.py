@@ -20,6 +20,7 @@ from weftnet.base.signals import Signal
 from weftnet.base.stderr import log_problem
 from weftnet.base.version import VERSION
 from weftnet.contract.ipc import RouterReport, Snapshot
+from weftnet.control.restarts import RestartLog, restart_warnings
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.control.router_link.link_core import OverlayEvent, RouterJoined
 from weftnet.control.settings_check import SettingsCheck
@@ -57,6 +58,7 @@ class Control(abc.ABC):
         #: The router has become ready (True), or is gone (False).
         self.router_changed = Signal[[bool]]()
         self.link = LinkServer(snapshot, self.router_changed.emit, on_router_message)
+        self.restarts = RestartLog(options.control_socket)
         self._settings = SettingsCheck(Settings.take(os.environ))
 
     @abc.abstractmethod
@@ -91,6 +93,8 @@ class Control(abc.ABC):
             report = await self.link.request_report(macs_max)
         core = self.link.core
         log_failure = {"write its log": problem} if (problem := log_problem()) else {}
+        now_s = time.time()
+        exits = self.restarts.recent(now_s)
         return NodeView(
             version=VERSION,
             port=self.options.port,
@@ -101,8 +105,9 @@ class Control(abc.ABC):
             ready=core.ready,
             path_mtus=core.path_mtus,
             report=report,
-            now_s=time.time(),
+            now_s=now_s,
             remedies=self.remedies,
-            service_warnings=tuple(of_settings),
+            service_warnings=(*of_settings, *restart_warnings(exits, now_s)),
+            restarts=tuple(each.record() for each in exits),
             failing_tasks=failing_tasks() | log_failure | (report.failing_tasks if report else {}),
         )

@@ -68,6 +68,8 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
         notifier = Notifier()
         control.router_changed.connect(partial(_notify_router_state, notifier, control))
         link_socket = _link_socket(options, resources)
+        control.restarts.control_started()
+        resources.callback(control.restarts.control_stops)
         api = HttpServers(control, resources, is_first_launch=not has_run)
         listener = await SocketListener.from_socket(link_socket)
         parts = [
@@ -92,6 +94,7 @@ async def _run(options: ControlOptions, kind: MakeControl) -> None:
                 control.reload()
                 notifier.ready(_status(control))
             notifier.stopping()
+            control.restarts.control_stops()  # a slow stop may end with SIGKILL
             for part in parts:
                 if part.stop is not None:
                     await part.stop()

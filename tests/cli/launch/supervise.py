@@ -11,6 +11,7 @@ import anyio
 
 from weftnet.base import log
 from weftnet.cli.launch.supervisor import Supervisor
+from weftnet.control.restarts import RestartLog
 
 
 class _TakenLock:
@@ -41,5 +42,6 @@ if __name__ == "__main__":
         lock=_TakenLock() if "STANDS_BY" in os.environ else None,
         ready_file=Path(ready_file) if ready_file else None,
         hang_s=float(os.environ.get("HANG_S", "30")),
+        restarts=RestartLog(Path(ready_file)) if ready_file else None,
     )
     sys.exit(anyio.run(supervisor.run))

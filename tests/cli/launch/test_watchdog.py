@@ -82,6 +82,7 @@ def test_a_hung_child_is_replaced_alone(tmp_path: Path, name: str, other: str, f
         assert f"child hangs; ending it child={name}" in weft.stderr
         assert "in stage_fault" in weft.stderr, "the log says where it hung"
         assert "reason=SIGALRM" in weft.stderr
+        assert (tmp_path / f"{name}.exits").read_text().endswith(" watchdog killed ALRM\n")
         assert weft.notes.count(f"{other} start") == 1
         until_sync((tmp_path / "ready").exists, "ready again")
 

@@ -4,8 +4,8 @@ A list without elements is null in JSON, as in Weave Net (Targets, Connections, 
 of IPAM); the endpoints below ``/status``, which take their records from here too, keep ``[]``.
 
 Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
-BridgeRepairs, Sequence, Counters, Forwarders; in Router: MACsTotal; in each connection: the keys
-from Name on. Without a router these are empty or null.
+BridgeRepairs, Sequence, Counters, Forwarders, Restarts; in Router: MACsTotal; in each connection:
+the keys from Name on. Without a router these are empty or null.
 
 Source of truth: docs/reference/scripting.md#report; where its keys and the vectors differ
 (``Dest``, null for ``Targets``), the vectors win.
@@ -68,6 +68,7 @@ def build(view: NodeView) -> dict[str, Any]:
         "Sequence": {"Control": view.snapshot.seq, "Router": report.seq if report else None},
         "Counters": _counters(report.counters) if report else {},
         "Forwarders": forwarders(view),
+        "Restarts": list(view.restarts),
     }
 
 
@@ -117,6 +118,7 @@ def summary(view: NodeView) -> dict[str, Any]:
         **({} if view.docker is None else {"DockerDriver": msgspec.to_builtins(view.docker)}),
         **({} if view.networks is None else {"AllHosts": view.networks.counts()}),
         **_warnings(view),
+        "Restarts": list(view.restarts),
     }
 
 

@@ -8,6 +8,7 @@ only add to them. Text that other routers chose is escaped.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from weftnet.api.node_view import KnownNetworks, NodeView
 from weftnet.api.views.connections import (
@@ -27,6 +28,8 @@ from weftnet.contract import flow_cache, offloads
 from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, Route
 from weftnet.ipam.status import IpamStatus, PeerShare
 from weftnet.nameserver.status import NamesView
+
+_RESTARTS_MAX: Final = 3
 
 
 def _line(key: str, value: object) -> str:
@@ -66,9 +69,18 @@ def summary(view: NodeView) -> str:
         + (_line("FlowCache", printable(flow_cache.summary(cache))) if cache else "")
         + (_line("DockerDriver", view.docker.summary) if view.docker else "")
         + (_line("Networks", _networks(view.networks)) if view.networks else "")
+        + _restarts(view)
         + "".join(_line("Warning", printable(warning.line)) for warning in warnings(view))
         + (_ipam_summary(view.ipam.status, view.plan) if view.ipam is not None else "")
         + (_names_summary(view.names) if view.names is not None else "")
+    )
+
+
+def _restarts(view: NodeView) -> str:
+    """Return a line for each of the last restarts."""
+    return "".join(
+        _line("Restarted", printable(f"{each.time}, {each.subject} {each.reason}"))
+        for each in view.restarts[-_RESTARTS_MAX:]
     )
 
 

@@ -130,6 +130,7 @@ def _supervise(
     """Run a node in the foreground; ``given`` are the fields of the user's options."""
     from weftnet.cli.launch.supervisor import Supervisor
     from weftnet.control.node_lock import NodeLock
+    from weftnet.control.restarts import RestartLog
     from weftnet.migration.conflicts import check_devices
 
     with refusing_mistakes():
@@ -155,6 +156,7 @@ def _supervise(
             lock=lock,
             ready_file=options.ready_file,
             serves_pods=options.kubernetes,
+            restarts=RestartLog(options.control_socket),
         )
         if code := anyio.run(supervisor.run):
             raise typer.Exit(code)

@@ -37,6 +37,8 @@ class Child:
 
     def __init__(self, process: subprocess.Popen[bytes]) -> None:
         self._process = process
+        #: Whether the watchdog has ended the child.
+        self.has_hung = False
         self._is_watched: bool | None = None  # None until the first message
         self._keep_alives = Trigger()
         try:
@@ -144,6 +146,7 @@ class Child:
                     log.error("child is blocked in the kernel; check the disks", extra=fields)
                     on_hang()
         log.error("child hangs; ending it", extra=fields)
+        self.has_hung = True
         on_hang()
         self.signal(HANG_SIGNAL)
         self.signal(signal.SIGCONT)

@@ -58,6 +58,7 @@ from weftnet.cli.entry import SUPERVISED
 from weftnet.cli.errors import EXIT_USER_ERROR
 from weftnet.cli.launch.child import Child
 from weftnet.cli.launch.ready_file import ReadyFile
+from weftnet.control.restarts import RestartLog
 from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
 from weftnet.options.settings import LAUNCHED_WITH
@@ -147,7 +148,7 @@ class Supervisor:
 
     With ``lock`` the children begin once this node may run. ``ready_file`` exists while the node
     forwards or is on standby; with ``serves_pods`` control has to confirm that it serves them, too.
-    ``hang_s`` is the time-out of the children's watchdog.
+    ``hang_s`` is the time-out of the children's watchdog. ``restarts`` gets each crash.
     """
 
     def __init__(
@@ -158,7 +159,9 @@ class Supervisor:
         ready_file: Path | None = None,
         serves_pods: bool = False,
         hang_s: float = _HANG_S,
+        restarts: RestartLog | None = None,
     ) -> None:
+        self._restarts = restarts
         self._hang_s = hang_s
         self._lock = lock
         self._serves_pods = serves_pods
@@ -307,6 +310,8 @@ class Supervisor:
                 return
             if slot is self._control:
                 self._ready.control_died()
+            if self._restarts is not None:
+                self._restarts.add(slot.name, status, has_hung=slot.child.has_hung)
             delay_s = slot.delay.after(uptime_s)
             log.warning(
                 "child died; starting it again",
