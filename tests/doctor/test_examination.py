@@ -237,7 +237,6 @@ BROKEN = [
     ("bridge link set dev vethwe-bridge hairpin on", "hairpin", "fail"),
     ("bridge link set dev vethwe-bridge bcast_flood off", "router's port", "fail"),
     ("bridge link set dev vethwe-bridge isolated on", "router's port", "fail"),
-    ("nft delete table ip weave", "packet filter", "warn"),
     ("nft flush chain ip weave input; nft delete chain ip weave input", "packet filter", "fail"),
     ("iptables-nft -P FORWARD DROP", "forward policy", "fail"),
     ("iptables-legacy -P FORWARD DROP", "forward policy", "fail"),
@@ -260,6 +259,14 @@ def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
     install()
     sh(damage)
     assert found() == {name: state}
+
+
+@pytest.mark.slow
+@in_new_netns
+def test_a_table_is_missed_only_while_a_node_runs() -> None:
+    sh(WELL)
+    assert found() == {}
+    assert [(each.name, each.state) for each in faults()] == [("packet filter", "warn")]
 
 
 @pytest.mark.slow

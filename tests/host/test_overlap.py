@@ -173,8 +173,15 @@ def test_a_running_node_warns_of_the_routes_that_matter() -> None:
     watch = RangeWatch([RANGE], "weave", ())
     watch.check()
     (diverted,) = watch.warnings()
-    assert "10.32.0.0/12 by vpn7, not by weave" in diverted.text
-    sh(diverted.remedy.split("'")[3])
+    assert "/12: the kernel routes 10.32.0.2 by vpn7 (table 52), not by weave" in diverted.text
+    sh(diverted.remedy.split("'")[1])
+    assert warnings() == []
+
+    sh("ip rule del priority 1; ip rule del lookup 52; ip route del 10.32.0.0/12 dev weave")
+    watch.check()
+    (missing,) = watch.warnings()
+    assert "no usable route to 10.32.0.2" in missing.text
+    sh(missing.remedy.split("'")[-2])
     assert warnings() == []
 
 

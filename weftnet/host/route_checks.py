@@ -45,8 +45,10 @@ def diversion(subnet: Network, bridge: str, used: Iterable[Address] = ()) -> Rou
         for address in (*map(ip_address, map(str, islice(subnet.hosts(), 2))), *used):
             path = find_route(str(address))
             if path is None or not (path.local or path.interface == link.index):
-                fault = _wrong_route(host, address, subnet, bridge)
-                return fault._replace(detail=f"the host does not reach its containers: {fault[0]}")
+                cause, remedy = _wrong_route(host, address, subnet, bridge)
+                return RouteFault(
+                    f"the host cannot reach its containers in {subnet}: {cause}", remedy
+                )
     return None
 
 

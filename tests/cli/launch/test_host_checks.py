@@ -67,7 +67,7 @@ def test_doctor_names_an_old_kernel(
 ) -> None:
     boot(monkeypatch, "4.14.355")
     assert main(["doctor", "--weave-bridge=weave", f"--http-addr={tmp_path}/none.sock"]) == 1
-    assert "the kernel 4.14.355 is too old" in capsys.readouterr().out.splitlines()[0]
+    assert "the kernel 4.14.355 is too old" in capsys.readouterr().out.splitlines()[1]
 
 
 @pytest.mark.netns

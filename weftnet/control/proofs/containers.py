@@ -19,12 +19,14 @@ from typing import Final, NamedTuple
 
 from weftnet.base.ip import Address, Interface, Network
 from weftnet.base.text import list_some
+from weftnet.containers.inventory import container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import host_problems
 from weftnet.control.ping import frames
 from weftnet.control.ping.sockets import neighbour_socket
 from weftnet.control.proofs.exchange import Probe, Sender, exchange, label_of
 from weftnet.doctor.check import FAIL, OK, WARN, Check
+from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
 NAME: Final = "containers"
@@ -196,7 +198,7 @@ def judge_containers(findings: Findings, bridge: str, remains: Callable[[Address
         each for each in findings.pairs if remains(each.source) and remains(each.target.address.ip)
     ]
     if silent := [record for record, probes in local if not any(map(_is_answered, probes))]:
-        return _silent_containers(silent, bridge, are_all=len(silent) == len(local) > 1)
+        return _silent_containers(silent, bridge)
     by_host = _broken(pairs, lambda pair: (pair.target.host, pair.source.version))
     by_sender = _broken(pairs, lambda pair: (pair.source, pair.target.host == THIS_HOST))
     if broken := by_host or by_sender:
@@ -214,19 +216,32 @@ def _broken(pairs: Sequence[Pair], key: Callable[[Pair], object]) -> list[Pair]:
     return [each for each in pairs if key(each) not in working]
 
 
-def _silent_containers(silent: Sequence[Attachment], bridge: str, *, are_all: bool) -> Check:
-    first = silent[0]
+def _silent_containers(silent: Sequence[Attachment], bridge: str) -> Check:
+    """Explain containers that ignore the bridge; what they have done themselves is a warning."""
     with RouteSocket() as host:
+        changed = {each.key: _own_change(host, each) for each in silent}
+        cut_off = [each for each in silent if not changed[each.key]]
+        first = (cut_off or silent)[0]
         problems = host_problems(host, first.desired(), host_name=first.host_ifname)
-    named = list_some([f"{label_of(each)} ({each.addresses[0].ip})" for each in silent])
+    named = list_some([f"{label_of(each)} ({each.addresses[0].ip})" for each in cut_off or silent])
     detail = f"no response to ARP on {bridge} from {named}"
+    again = f"unless that is intended, restart {label_of(first)}, or attach it again"
+    if not cut_off:
+        return Check(NAME, WARN, f"{detail}: {changed[first.key]}", again)
     if problems:
-        remedy = f"see 'weft audit'; attach {label_of(first)} again, or restart it"
-        return Check(NAME, FAIL, f"{detail}: {'; '.join(problems)}", remedy)
-    if are_all:
-        return Check(NAME, FAIL, detail, _filters(bridge, first.host_ifname))
-    inside = f"check that {first.ifname} in {label_of(first)} is up and has its address"
-    return Check(NAME, WARN, detail, f"{inside}; then {_filters(bridge, first.host_ifname)}")
+        return Check(NAME, FAIL, f"{detail}: {'; '.join(problems)}", again)
+    return Check(NAME, FAIL, detail, _filters(bridge, first.host_ifname))
+
+
+def _own_change(host: RouteSocket, record: Attachment) -> str:
+    """Return what was changed inside a container, so that it cannot respond; "" if nothing."""
+    link = find_link(host, record.host_ifname)
+    if (inner := link and container_end(host, link)) is None:
+        return ""
+    if not inner.up:
+        return f"{inner.ifname} is down in {label_of(record)}"
+    has_address = record.addresses[0].ip in (each.ip for each in inner.addresses)
+    return "" if has_address else f"{inner.ifname} in {label_of(record)} lacks that address"
 
 
 def _broken_pairs(pairs: Sequence[Pair], bridge: str) -> Check:
@@ -243,7 +258,9 @@ def _broken_pairs(pairs: Sequence[Pair], bridge: str) -> Check:
         remedy = f"compare the MTUs of both containers and of 'ip link show master {bridge}'"
         return Check(NAME, FAIL, detail, there + remedy)
     if unresolved:
-        return Check(NAME, FAIL, f"not even ARP passes {route}", there + _filters(bridge))
+        return Check(
+            NAME, FAIL, f"not even ARP passes {route}", there + _filters(bridge, first.sender.port)
+        )
     remedy = (
         f"unless that container ignores pings, {there}look for a filter or a wrong neighbour entry "
         "with 'nft list ruleset', 'tc filter show' and 'ip neigh'"
@@ -251,8 +268,8 @@ def _broken_pairs(pairs: Sequence[Pair], bridge: str) -> Check:
     return Check(NAME, WARN, f"ARP passes, but pings are lost {route}", remedy)
 
 
-def _filters(bridge: str, port: str = "PORT") -> str:
+def _filters(bridge: str, port: str) -> str:
     return (
         f"look for what drops frames on {bridge}, with 'bridge -d link show', 'bridge vlan show', "
-        f"'nft list ruleset bridge' and 'tc filter show dev {port} ingress'"
+        f"'nft list ruleset', and 'tc filter show dev {port} ingress' or egress"
     )

@@ -84,11 +84,12 @@ def _receive(probes: Sequence[Probe], until: float) -> None:
 class Sender:
     """An interface on the overlay; ``netns`` is None for the host's own bridge.
 
-    Its sockets are closed with ``resources``.
+    ``port`` is the host's end of it. Its sockets are closed with ``resources``.
     """
 
     label: str
     ifname: str
+    port: str
     addresses: tuple[Interface, ...]
     mtu: int
     resources: ExitStack
@@ -134,7 +135,9 @@ def open_senders(records: Sequence[Attachment], files: HostFiles) -> Iterator[li
                 continue
             resources.enter_context(netns)
             label, mtu = label_of(record), record.mtu or end.mtu
-            senders.append(Sender(label, record.ifname, record.addresses, mtu, resources, netns))
+            senders.append(
+                Sender(label, record.ifname, end.name, record.addresses, mtu, resources, netns)
+            )
         yield senders
 
 

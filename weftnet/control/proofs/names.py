@@ -49,7 +49,7 @@ def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Ch
                 probe = Probe(sock, query.to_wire(), (str(server), port), partial(_answers, query))
                 probes.setdefault((text, client is not host), []).append(probe)
     exchange((probe for each in probes.values() for probe in each), _TIMEOUT_S)
-    for (text, from_containers), sent in probes.items():
+    for (text, from_containers), sent in sorted(probes.items(), key=lambda each: not each[0][1]):
         counted = [each for each in sent if not (from_containers and each.is_refused)]
         if counted and not any(each.is_answered for each in counted):
             return _failure(text, host.ifname, from_containers=from_containers)

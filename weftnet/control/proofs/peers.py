@@ -174,8 +174,9 @@ def _unreached(network: Network, outcomes: dict[PeerName, Outcome]) -> dict[str,
 
 
 def _underlay_faults(hosts: dict[str, Address]) -> dict[str, Check]:
+    code = WarningCode.LINK_SILENT
     return {
-        label: Check(NAME, FAIL, f"{label} is out of reach: {fault.detail}", fault.remedy)
+        label: Check(NAME, FAIL, f"{label} is unreachable: {fault.detail}", fault.remedy, code)
         for label, address in hosts.items()
         if (fault := underlay_fault(address)) is not None
     }

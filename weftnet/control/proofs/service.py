@@ -19,7 +19,7 @@ from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.names import PeerName
 from weftnet.base.threads import run_in_thread
 from weftnet.containers.records import Attachment, has_link
-from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.contract.warnings import WarningCode, not_writable
 from weftnet.control.ping.network import Network, address_in
 from weftnet.control.ping.sockets import open_prober
 from weftnet.control.proofs import containers, names, outbound, peers
@@ -94,7 +94,7 @@ class _Run:
                     start(containers.NAME, partial(self._containers, network, local))
                     start(_ROUTE, partial(_in_thread, local.prove_routes))
                     start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
-                    start(outbound.NAME, partial(local.prove_outbound, network))
+                    start(outbound.NAME, partial(self._outbound, network, local))
         return [check for checks in self._results.values() for check in checks]
 
     async def _limited(self, name: str, proof: Callable[[], Awaitable[list[Check]]]) -> None:
@@ -135,12 +135,21 @@ class _Run:
             return [Check(containers.NAME, OK, "none runs on this host")]
         await self._peers_probed.wait()
         if not all(each.works for each in findings.pairs):  # a container may just have ended
-            good = (Outcome.REACHED, Outcome.HEARD, Outcome.UNTESTED)
-            hosts = [each for each in hosts if self._outcomes.get(each, Outcome.UNTESTED) in good]
+            hosts = list(filter(self._has_passed, hosts))
             remote = list(_targets(await self._look(), hosts))
         present = local.addresses() | {each.address.ip for each in remote}
         judge = partial(containers.judge_containers, findings, local.bridge, present.__contains__)
         return [await run_in_thread(judge)]
+
+    async def _outbound(self, network: Network, local: _Local) -> list[Check]:
+        await self._peers_probed.wait()
+        links = (link for peer, link in network.links.items() if self._has_passed(peer))
+        return await local.prove_outbound([*filter(None, (address_in(one.addr) for one in links))])
+
+    def _has_passed(self, peer: PeerName) -> bool:
+        """Return False for a host whose fault the proof of the peers reports already."""
+        good = (Outcome.REACHED, Outcome.HEARD, Outcome.UNTESTED)
+        return self._outcomes.get(peer, Outcome.UNTESTED) in good
 
 
 class _Local:
@@ -166,7 +175,7 @@ class _Local:
         """Yield the host as a sender, and some of its containers."""
         exposed = tuple(each.address for each in self._exposed)
         with ExitStack() as held, open_senders(self._records, self._parts.files) as senders:
-            yield Sender(THIS_HOST, self.bridge, exposed, self._mtu, held), senders
+            yield Sender(THIS_HOST, self.bridge, self.bridge, exposed, self._mtu, held), senders
 
     def probe_containers(self, remote: Sequence[Target]) -> Findings:
         with self._senders() as (host, senders):
@@ -193,17 +202,16 @@ class _Local:
         with self._senders() as (host, senders):
             return [names.prove_names(view.names, host, senders)]
 
-    async def prove_outbound(self, network: Network) -> list[Check]:
+    async def prove_outbound(self, targets: Sequence[Address]) -> list[Check]:
         if not self._parts.host.settings.filters_packets:
             return []
-        targets = filter(None, (address_in(each.addr) for each in network.links.values()))
 
         def probe() -> tuple[list[outbound.Exit], list[Check]]:
             plain = [each.address.network for each in self._exposed if not each.masquerade]
             with self._senders() as (host, senders):
                 # an egress policy would count a pod's datagram as a denial
                 exits = outbound.find_exits(host, () if self._parts.has_policy else senders, plain)
-                return exits, outbound.prove_outbound(host, exits, list(targets))
+                return exits, outbound.prove_outbound(host, exits, targets)
 
         exits, checks = await run_in_thread(probe, abandon_on_cancel=True)
         if checks:
@@ -255,6 +263,5 @@ async def _write_state(store: StateStore) -> list[Check]:
     try:
         await run_in_thread(store.probe, abandon_on_cancel=True)
     except ConfigError as err:
-        warning = NodeWarning(WarningCode.STATE_NOT_WRITABLE, str(err), "check the disk")
-        return [Check.of(_STATE, warning)]
+        return [Check.of(_STATE, not_writable(str(err)))]
     return [Check(_STATE, OK, f"{store.path} takes a write")]
