@@ -39,7 +39,7 @@ BRIDGE: Final = "bridge"
 #: Chains are followed to this depth; nftables allows 16.
 DEPTH_MAX: Final = 32
 #: Hooks that packets between containers pass. At the others only the family bridge matters, where
-#: a drop also stops ARP; what the host itself accepts as packets is its own business.
+#: a drop also stops ARP. For the node's own packets, see the module chain_packets.
 _BETWEEN: Final = ("prerouting", FORWARD, "postrouting")
 _HOOKS: Final = (*_BETWEEN, "input", "output")
 #: Family → the protocols that containers always need.
@@ -59,6 +59,8 @@ class Chain(msgspec.Struct, frozen=True, order=True):
     name: str
     hook: str = FORWARD
     is_legacy: bool = False
+    #: The interfaces of a chain at the hook ingress.
+    devices: tuple[str, ...] = ()
 
     @property
     def ip_families(self) -> list[Family]:
@@ -98,14 +100,19 @@ class Chain(msgspec.Struct, frozen=True, order=True):
                 yield Flow(overlay, protocol, [DESTINATION])
 
 
-def third_party_chains(listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN) -> list[Chain]:
+def third_party_chains(
+    listing: nft.Listing, hooks: tuple[str, ...] = _BETWEEN, types: tuple[str, ...] = ("filter",)
+) -> list[Chain]:
     """Find the third-party chains that may drop frames, or packets at one of ``hooks``."""
     return sorted(
-        Chain(chain["family"], chain["table"], chain["name"], chain["hook"])
+        Chain(
+            *(chain[key] for key in ("family", "table", "name", "hook")),
+            devices=tuple(chain.get("dev", "").split()),
+        )
         for each in listing
         if (chain := each.get("chain")) is not None
-        and chain.get("type", "filter") == "filter"
-        and chain["family"] in _NEEDED
+        and chain.get("type", "filter") in types
+        and chain["family"] in (*_NEEDED, "netdev")
         and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else hooks)
         and chain["table"] not in (table_name(DEFAULT_BRIDGE), POLICY_TABLE, _KUBE_TABLE)
         and not chain["table"].startswith(table_name(""))

@@ -39,6 +39,7 @@ class Editor(Protocol):
     """A tool, and a table as it has read it."""
 
     table: Table
+    tool: str
 
     async def change(self, edits: Sequence[Edit]) -> None:
         """Make these changes. Read the table again afterwards: others may have changed it too.
@@ -92,11 +93,11 @@ class _Iptables:
     """An editor that uses iptables or ebtables."""
 
     def __init__(self, tool: str, chain: Chain, table: Table) -> None:
-        self._tool, self._chain, self.table = tool, chain, table
+        self.tool, self._chain, self.table = tool, chain, table
 
     def deletion(self, rule: Rule) -> str:
         """Return the command that deletes a rule of this table."""
-        where = (self._tool, "-t", self._chain.table, "-D", rule.chain)
+        where = (self.tool, "-t", self._chain.table, "-D", rule.chain)
         return shlex.join((*where, *split_words(str(rule))))
 
     async def change(self, edits: Sequence[Edit]) -> None:
@@ -117,7 +118,7 @@ class _Iptables:
                 where = ("-A", edit.chain) if is_end else ("-I", edit.chain, str(number))
                 early.append((*where, *to_words(rule)))
         for words in (*early, *late):
-            await run_iptables(self._tool, "-t", self._chain.table, *words)
+            await run_iptables(self.tool, "-t", self._chain.table, *words)
 
 
 class _IptablesNft(_Iptables):
@@ -132,7 +133,7 @@ class _IptablesNft(_Iptables):
         for edit in edits:
             known = [each.listed for each in self.table.chains[edit.chain]]
             kernel = await nft.list_rules(chain.family, chain.table, edit.chain)
-            current = [each.listed for each in await _list(self._tool, chain, edit.chain)]
+            current = [each.listed for each in await _list(self.tool, chain, edit.chain)]
             if current != known or len(kernel) != len(known):
                 return
             handles = [each.handle for each in kernel]
@@ -142,6 +143,8 @@ class _IptablesNft(_Iptables):
 
 class _Nft:
     """An editor that uses nft."""
+
+    tool = "nft"
 
     def __init__(self, chain: Chain, table: Table) -> None:
         self._chain, self.table = chain, table

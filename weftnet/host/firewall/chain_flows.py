@@ -117,20 +117,20 @@ class Flow:
         if not self._is_inside(each):
             return self._match_uplinks(each)
         ours = PORTS if self._sees_ports and each.key in (IN, OUT) else self._overlay.bridge
-        every = any(_covers(value, ours) for value in each.values)
-        found = _of(each, some=every or any(_covers(ours, one) for one in each.values), every=every)
+        every = any(covers(value, ours) for value in each.values)
+        found = _of(each, some=every or any(covers(ours, one) for one in each.values), every=every)
         # a container whose port is denied has no traffic left
         return Match.ALL if found and rule.refuses else found
 
     def _match_uplinks(self, each: Condition) -> Match:
         if each.values == (self._overlay.bridge,):
             return _of(each, some=False, every=False)
-        found = (any(_covers(one, name) for one in each.values) for name in self._overlay.uplinks)
+        found = (any(covers(one, name) for one in each.values) for name in self._overlay.uplinks)
         return Match.SOME if any(is_in != each.negated for is_in in found) else Match.PERHAPS
 
     def _match_addresses(self, each: Condition) -> Match:
         try:
-            spans = [one[1:] for one in map(_span, each.values) if one[0] == self._protocol]
+            spans = [one[1:] for one in map(address_span, each.values) if one[0] == self._protocol]
         except (OSError, ValueError):  # a named set, a MAC address, or a mask with gaps
             return Match.PERHAPS
         if not spans:
@@ -154,7 +154,7 @@ def _are_within(inner: list[tuple[int, int]], outer: list[tuple[int, int]]) -> b
     return all(any(first <= a and b <= last for first, last in outer) for a, b in inner)
 
 
-def _span(text: str) -> _Span:
+def address_span(text: str) -> _Span:
     """Parse addresses faster than ipaddress does, since ban lists are long."""
     start, _, end = text.partition("-")
     address, _, length = start.partition("/")
@@ -167,7 +167,7 @@ def _span(text: str) -> _Span:
     return protocol, first, first | (1 << bits - int(length or bits)) - 1
 
 
-def _covers(pattern: str, name: str) -> bool:
+def covers(pattern: str, name: str) -> bool:
     """Return whether ``pattern`` matches all that ``name``, a name or a pattern, matches."""
     if pattern.endswith("*"):
         return name.rstrip("*").startswith(pattern[:-1])

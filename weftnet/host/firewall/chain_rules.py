@@ -30,10 +30,17 @@ IN, OUT, BRIDGE_IN, BRIDGE_OUT = "iifname", "oifname", "ibrname", "obrname"
 SOURCE, DESTINATION = "saddr", "daddr"
 #: Key of the condition about the protocol, with the values ``ip``, ``ip6`` and ``arp``.
 PROTOCOL: Final = "protocol"
-#: Key of the conditions about transport protocols and ports; their values are not kept.
+#: Key of the conditions about transport protocols and ports; their values are in their parts.
 TRANSPORT: Final = "transport"
 #: Key of the condition about the state of the connection.
 STATE: Final = "state"
+#: Keys of parts: a transport protocol by its name, and ports as ``PORT``, ``FIRST-LAST``, ``@SET``.
+L4_PROTOCOL, SOURCE_PORT, DESTINATION_PORT = "l4proto", "sport", "dport"
+#: Key of the part about TCP's flags, with two values: the flags to examine, and those that are set.
+FLAGS: Final = "flags"
+#: Keys of parts: the mark of packet or connection, the type of the destination address (``local``,
+#: ``multicast``), and the type of the frame (``host``, ``broadcast``).
+MARK, ADDRESS_TYPE, FRAME_TYPE = "mark", "addrtype", "pkttype"
 
 ACCEPT, DROP, REJECT, RETURN, JUMP, GOTO = "accept", "drop", "reject", "return", "jump", "goto"
 #: In place of a verdict: the rule only logs or counts; its verdict cannot be read.
@@ -45,6 +52,19 @@ _INTERFACES: Final = {"iif": IN, "oif": OUT} | {
     key: key for key in (IN, OUT, BRIDGE_IN, BRIDGE_OUT)
 }
 _PROTOCOLS: Final = {"ipv4": "ip", "ipv6": "ip6"}
+#: Without /etc/protocols, the tools list numbers.
+_L4_NUMBERS: Final = {"6": "tcp", "17": "udp"}
+_L4_HEADERS: Final = ("tcp", "udp", "udplite", "sctp", "dccp", "icmp", "icmpv6", "igmp", "esp")
+#: Option of iptables → key of its part.
+_PARTS: Final = {
+    "--dport": DESTINATION_PORT,
+    "--dports": DESTINATION_PORT,
+    "--sport": SOURCE_PORT,
+    "--sports": SOURCE_PORT,
+    "--mark": MARK,
+    "--dst-type": ADDRESS_TYPE,
+    "--pkt-type": FRAME_TYPE,
+}
 _SPELLINGS: Final = {
     IN: ("-i",),
     OUT: ("-o",),
@@ -68,6 +88,7 @@ _TARGETS: Final = {each.upper(): each for each in _VERDICTS} | {
 #: Modules of iptables whose options say all about them.
 _MODULES: Final = frozenset(
     {"comment", "conntrack", "icmp", "icmp6", "iprange", "multiport", "sctp", "state", "tcp", "udp"}
+    | {"addrtype", "connmark", "mark", "pkttype", "set"}
 )
 _BUILT_IN: Final = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 _HEAD: Final = re.compile(r"(?:-[PN]|Bridge chain:) (\S+?),?(?: (?:.* )?(\S+))?$")
@@ -77,12 +98,15 @@ _LINE: Final = re.compile(r"(?:-A (\S+) ?)?((?:(-[sd]) ([\d.:a-f/]+) )?(.*))", r
 class Condition(msgspec.Struct, frozen=True, gc=False):
     """A condition: the property ``key`` of a packet has one of ``values``, or none if ``negated``.
 
-    A ``*`` at the end of a name stands for any text. ``key`` is "" if the condition is not known.
+    A ``*`` at the end of a name stands for any text. ``key`` is "" if the condition is not known
+    for a whole flow of containers. For a single packet, ``parts`` may still decide it: all of them
+    have to hold.
     """
 
     key: str = ""
     values: tuple[str, ...] = ()
     negated: bool = False
+    parts: tuple[Condition, ...] = ()
 
 
 def condition(key: str, value: str, *, negated: bool = False) -> Condition:
@@ -92,13 +116,14 @@ def condition(key: str, value: str, *, negated: bool = False) -> Condition:
 
 #: The conditions of the node's accept rules on a host with Docker. A new connection to a guarded
 #: port has a mark and DNAT, so it meets neither.
-UNMARKED: Final = Condition(values=("unmarked",))
+UNMARKED: Final = Condition(values=("unmarked",), parts=(condition(MARK, "0"),))
 UNTRANSLATED: Final = condition(STATE, "dnat", negated=True)
 #: The two conditions as iptables and nft write them.
 _WORDS: Final = {UNMARKED: "-m mark --mark 0x0 ", UNTRANSLATED: "-m conntrack ! --ctstate DNAT "}
 _STATEMENTS: Final = {UNMARKED: match(PACKET_MARK, 0), UNTRANSLATED: NOT_DNATED}
 #: The form in which nft may list UNTRANSLATED: ``ct status ! dnat``.
 _NO_DNAT_FLAG: Final = match({"ct": {"key": "status"}}, "dnat", "!")
+_TCP_FLAGS: Final = payload("tcp", "flags")
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
@@ -121,6 +146,13 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     def refuses(self) -> bool:
         """True if the rule drops or rejects the packets that match it."""
         return self.verdict in REFUSALS
+
+    @property
+    def alters(self) -> bool:
+        """True if the rule may set a mark or exempt from conntrack, whatever its verdict is."""
+        statements = self.listed if isinstance(self.listed, list) else ()
+        is_named = any("mangle" in each or "notrack" in each for each in statements)
+        return is_named or self.verdict in ("", UNKNOWN)
 
     def __str__(self) -> str:
         return "".join(each if each.isprintable() else "?" for each in _text(self.listed)).strip()
@@ -190,6 +222,8 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
             case _ if statement in (NOT_DNATED, _NO_DNAT_FLAG):
                 conditions.append(UNTRANSLATED)
             case {"match": {"op": "==" | "!=" | "in" as op, "left": left, "right": right}}:
+                if op == "in" and left == _TCP_FLAGS:  # any of them is set
+                    left, right, op = {"&": [left, right]}, [], "!="
                 conditions.append(_nft_condition(left, right, negated=op == "!="))
             case {"counter": _} | {"log": _} | {"xt": {"type": "match", "name": "comment"}}:
                 pass
@@ -205,7 +239,8 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
             case {"vmap": _}:  # a named map, which may lead to any chain
                 outcomes = [Rule((Condition(),), JUMP)]
             case {"reject": {"type": "tcp reset"}}:
-                outcomes = [Rule((Condition(TRANSPORT),), REJECT)]
+                is_tcp = Condition(TRANSPORT, parts=(condition(L4_PROTOCOL, "tcp"),))
+                outcomes = [Rule((is_tcp,), REJECT)]
             case _:
                 outcomes = [Rule((), *_nft_verdict(statement))]
                 conditions += [Condition()] if outcomes[0].verdict == UNKNOWN else []
@@ -235,6 +270,8 @@ def _nft_verdict(statement: Any) -> tuple[str, str]:
 
 def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
     key = ""
+    right = right.get("set", right) if isinstance(right, dict) else right
+    values = [_text(each) for each in (right if isinstance(right, list) else [right])]
     match left:
         case {"meta": {"key": str(name)}} if name in _INTERFACES:
             key = _INTERFACES[name]
@@ -251,12 +288,43 @@ def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
             | {"payload": {"field": "protocol" | "nexthdr" | "sport" | "dport"}}
             | {"payload": {"protocol": "icmp" | "icmpv6", "field": "type"}}
         ):
-            return Condition(TRANSPORT)
-    right = right.get("set", right) if isinstance(right, dict) else right
-    values = [_text(each) for each in (right if isinstance(right, list) else [right])]
-    if not key or (key not in (SOURCE, DESTINATION) and any(one[:1] == "@" for one in values)):
-        return Condition()
+            key = TRANSPORT
+    if key in ("", TRANSPORT):
+        return Condition(key, parts=tuple(_nft_parts(left, tuple(values), negated=negated)))
+    if any(one[:1] == "@" for one in values):
+        if key not in (SOURCE, DESTINATION):
+            return Condition()
+        in_set = Condition(key, tuple(values), negated)
+        return replace(in_set, parts=(condition(PROTOCOL, left["payload"]["protocol"]), in_set))
     return Condition(key, tuple(_PROTOCOLS.get(each, each) for each in values), negated)
+
+
+def _nft_parts(left: Any, values: tuple[str, ...], *, negated: bool) -> Iterator[Condition]:
+    """Yield the parts of a match, with the protocols that it implies."""
+    protocols = Condition(L4_PROTOCOL, tuple(_L4_NUMBERS.get(one, one) for one in values), negated)
+    match left:
+        case {"meta": {"key": "l4proto"}}:
+            yield protocols
+        case {"payload": {"protocol": "ip" | "ip6" as header, "field": "protocol" | "nexthdr"}}:
+            yield from (condition(PROTOCOL, header), protocols)
+        case {"payload": {"protocol": header, "field": name}} if header in (*_L4_HEADERS, "th"):
+            if header != "th":
+                yield condition(L4_PROTOCOL, header)
+            is_port = name in (SOURCE_PORT, DESTINATION_PORT)
+            yield Condition(name, values, negated) if is_port else Condition()
+        case {"&": [field, mask]} if field == _TCP_FLAGS:
+            yield condition(L4_PROTOCOL, "tcp")
+            yield Condition(FLAGS, (_text(mask), " ".join(values)), negated)
+        case {"meta": {"key": "mark"}} | {"ct": {"key": "mark"}}:
+            yield Condition(MARK, values, negated)
+        case {"&": [{"meta": {"key": "mark"}} | {"ct": {"key": "mark"}}, _]}:
+            yield Condition(MARK, values, negated)
+        case {"ct": {"key": "status"}} if values == ("dnat",):
+            yield Condition(STATE, values, negated)
+        case {"fib": {"result": "type", "flags": ["daddr"] | ["daddr", "iif"]}}:
+            yield Condition(ADDRESS_TYPE, values, negated)
+        case {"meta": {"key": "pkttype"}}:
+            yield Condition(FRAME_TYPE, values, negated)
 
 
 def _text(part: Any) -> str:
@@ -337,8 +405,24 @@ def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
             conditions.append(condition(key, re.sub(r"\+$", "*", value), negated=negated))
         # a module such as "socket" is a condition even without options
         elif (option != "-m" or value not in _MODULES) and not option.startswith("--log"):
-            conditions.append(Condition(key))
+            conditions.append(Condition(key, parts=_parts(option, values, negated=negated)))
     return tuple(conditions), JUMP, "", comment
+
+
+def _parts(option: str, words: list[str], *, negated: bool) -> tuple[Condition, ...]:
+    """Return the parts of an option of iptables. The name of an ipset begins with ``@@``."""
+    match option, words:
+        case "--match-set", [name, "src" | "dst" as end]:
+            key, values = SOURCE if end == "src" else DESTINATION, [f"@@{name}"]
+        case "--tcp-flags", [_, _]:
+            key, values = FLAGS, [each.lower().replace(",", " ") for each in words]
+        case "-p", [word]:
+            key, values = L4_PROTOCOL, [_L4_NUMBERS.get(word, word)]
+        case _, [word] if option in _PARTS:
+            key, values = _PARTS[option], word.lower().replace(":", "-").split(",")
+        case _:
+            return ()
+    return (Condition(key, tuple(values), negated),)
 
 
 def _options(words: list[str]) -> Iterator[tuple[str, list[str], bool]]:

@@ -25,20 +25,21 @@ from weftnet.linux.packet_filter.nft_events import FAMILIES, SUBSYSTEM, request_
 
 _GET_TABLE, _GET_CHAINS, _GET_RULES = (SUBSYSTEM << 8 | each for each in (1, 4, 7))
 _FLAGS, _TABLE_HANDLE = 2, 4
-_OWNER: Final = 2
+_DORMANT, _OWNER = 1, 2
 _CHAIN, _HANDLE, _EXPRESSIONS = 2, 3, 4
 #: Expressions at which the evaluation of a rule never stops. nft always lists "objref".
 _UNCONDITIONAL: Final = ("comment", "counter", "immediate", "log", "objref", "reject", "target")
 _TABLE, _NAME, _HOOK, _TYPE = 1, 3, 4, 7
-_HOOK_NUMBER: Final = 1
+_HOOK_NUMBER, _DEVICES = 1, 4
 _ATTRIBUTES_AT: Final = HEADER.size + 4
 _FAMILY_NAMES: Final = {number: name for name, number in FAMILIES.items()}
 _HOOKS: Final = dict(enumerate(("prerouting", "input", "forward", "output", "postrouting")))
+_DEVICE_HOOKS: Final = dict(enumerate(("ingress", "egress")))
 _DUMPS_MAX: Final = 3
 
 
 def dump_chains(of_type: str) -> list[dict[str, str]]:
-    """List the chains of the families for IP and bridges, with the keys of nft's JSON. Blocks.
+    """List the chains of all families but arp, with the keys of nft's JSON. Blocks.
 
     With ``of_type``, only base chains of that type are listed.
 
@@ -65,8 +66,12 @@ def _decode(message: bytes) -> dict[str, str]:
         "name": text_of(found[_NAME]),
     }
     if _HOOK in found:
-        hook = int.from_bytes(read_attributes(found[_HOOK])[_HOOK_NUMBER], "big")
-        chain |= {"type": text_of(found[_TYPE]), "hook": _HOOKS.get(hook, "ingress")}
+        hook = read_attributes(found[_HOOK])
+        names = _DEVICE_HOOKS if chain["family"] == "netdev" else _HOOKS
+        number = int.from_bytes(hook[_HOOK_NUMBER])
+        chain |= {"type": text_of(found[_TYPE]), "hook": names.get(number, "ingress")}
+        if _DEVICES in hook:
+            chain["dev"] = " ".join(text_of(each) for _, each in each_attribute(hook[_DEVICES]))
     return chain
 
 
@@ -122,6 +127,11 @@ def has_chain(family: str, table: str, chain: str) -> bool:
 def has_owner(family: str, table: str) -> bool:
     """Return whether only one program can change a table. Blocks; raises OSError."""
     return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _OWNER)
+
+
+def is_dormant(family: str, table: str) -> bool:
+    """Return whether a table's chains are taken off their hooks. Blocks; raises OSError."""
+    return bool(int.from_bytes(_read_table(family, table).get(_FLAGS, b"")) & _DORMANT)
 
 
 def read_handles(family: str, table: str, chains: Iterable[str] = ("",)) -> list[int]:

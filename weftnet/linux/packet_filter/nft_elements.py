@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -97,6 +98,23 @@ def read_keys(family: str, table: str, name: str) -> list[Key]:
             found.append(Interval(key, last, is_concatenated=True) if last else key)
         elif found and isinstance(first := found[-1], bytes):  # nft also writes an end at 0
             found[-1] = Interval(first, _shifted(key, -1))
+    return found
+
+
+def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[bytes]:
+    """Return those of ``keys`` that a set or one of its intervals has, however large it is. Blocks.
+
+    Raises:
+        OSError: the kernel refused, as it does if the set has keys of another length.
+    """
+    head, found = _head(family, table, name), set[bytes]()
+    with NetlinkSocket(NETFILTER) as kernel:
+        for key in keys:
+            with suppress(FileNotFoundError):
+                kernel.request(
+                    SUBSYSTEM << 8 | _GET_ELEMENTS, head + _nest(_elements(key), _ELEMENTS)
+                )
+                found.add(key)
     return found
 
 

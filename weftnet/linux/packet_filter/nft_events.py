@@ -27,7 +27,7 @@ from weftnet.linux.netlink import (
 )
 
 #: The numbers of the families, by their names in nft.
-FAMILIES: Final = {"inet": 1, "ip": 2, "bridge": 7, "ip6": 10}
+FAMILIES: Final = {"inet": 1, "ip": 2, "netdev": 5, "bridge": 7, "ip6": 10}
 #: NFNLGRP_NFTABLES, the seventh group, as a mask.
 _GROUP_NFTABLES: Final = 1 << 6
 SUBSYSTEM: Final = 10
