@@ -359,7 +359,7 @@ def _listeners(
     for each in ports.listeners:
         host, port = split_host_port(each)
         text = _address(host or "::")
-        if not text or ip_address(text).is_loopback or not port.isdecimal():
+        if not (text and port.isdecimal()) or ip_address(text).is_loopback:
             continue
         families = list(Family) if text == "::" else [Family.of(text)]
         anyone = firewall.anyone(ports.bridge, families)
