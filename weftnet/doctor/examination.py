@@ -32,6 +32,7 @@ from weftnet.doctor.check import FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
+from weftnet.doctor.ports import NodePorts, examine_ports
 from weftnet.doctor.weave_docker import examine_docker, examine_docker_host, examine_docker_version
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
@@ -71,10 +72,10 @@ class DoctorOptions(msgspec.Struct, frozen=True):
 
     ``range_`` is the overlay's address range, which routes into ``allowed`` may overlap. ``files``
     translates paths of the host into those that this process sees. ``node`` is the JSON report of
-    the node that runs here, None if none does. ``api`` are the addresses of its HTTP API.
-    ``plan`` has the IPv6 prefix, and the families for which the host is checked. ``launch`` are
-    the node's options. ``has_served`` is true if a node has run here, and ``has_own_range`` if
-    ``range_`` is that node's.
+    the node that runs here, None if none does. ``api`` are the addresses of its HTTP API,
+    ``listeners`` those of its status and metrics. ``plan`` has the IPv6 prefix, and the families
+    for which the host is checked. ``launch`` are the node's options. ``has_served`` is true if a
+    node has run here, and ``has_own_range`` if ``range_`` is that node's.
     """
 
     bridge: str
@@ -83,6 +84,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     files: HostFiles = msgspec.field(default_factory=HostFiles)
     node: dict[str, Any] | None = None
     api: tuple[str, ...] = ()
+    listeners: tuple[str, ...] = ()
     plan: AddressPlan = IPV4_ONLY
     launch: LaunchOptions = msgspec.field(default_factory=LaunchOptions)
     has_served: bool = False
@@ -131,6 +133,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
         checks += await _guarded("nftables", _nftables, options)
         checks += await _guarded("forward policy", _forward_policy, options)
+        checks += await _guarded("ports", _ports, options)
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)
     checks += examine_docker(options.files)
@@ -285,7 +288,8 @@ async def _bridge(options: DoctorOptions) -> list[Check]:
         ),
     ]
     # a missing module fails in a check of its own
-    for family in options.plan.families if bridge_netfilter.is_loaded() else ():
+    is_filtered = bridge_netfilter.is_loaded() and options.launch.static is None
+    for family in options.plan.families if is_filtered else ():
         tool = bridges.FILTERS[family]
         checks.append(
             either(
@@ -439,6 +443,11 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
         detail, remedy = f"{each.chain}: {each.detail}", "" if result == OK else each.remedy
         checks.append(Check(name, result, detail, remedy, is_repairable=each.is_liftable))
     return checks
+
+
+async def _ports(options: DoctorOptions) -> list[Check]:
+    port, listeners = options.launch.port, options.listeners
+    return await examine_ports(NodePorts.of(options.node, port, listeners, options.bridge))
 
 
 async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:

@@ -123,7 +123,7 @@ def _settings(
     """
     from msgspec.structs import replace
 
-    from weftnet.api.http_addr import parse_http_addrs
+    from weftnet.api.http_addr import TcpAddr, parse_http_addrs
     from weftnet.base.address_plan import parse_plan
     from weftnet.cli.commands.ranges import last_run
     from weftnet.doctor.examination import DoctorOptions
@@ -146,6 +146,12 @@ def _settings(
         has_served=report is not None or (last is not None and last.has_served),
         has_own_range=range_ is None,
         api=tuple(map(str, parse_http_addrs(http_addr))),
+        listeners=tuple(
+            str(each)
+            for text in (own.status_addr, own.metrics_addr)
+            for each in parse_http_addrs(text)
+            if isinstance(each, TcpAddr)
+        ),
         plan=parse_plan(
             prefix or ipam.get("Prefix6") or own.ipalloc_range6,
             families or ipam.get("IPFamilies") or own.ip_families,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from functools import partial
 import re
 from http import HTTPStatus
 from typing import Annotated, Any, Final
@@ -133,14 +134,18 @@ def dns_lookup(
 ) -> None:
     """Resolve a name with this node's DNS server."""
     response = client.get(http_addr, "/dns-address-port")
-    if response.status == 503:
-        raise ConfigError(f"dns-lookup: the DNS server has no address: {response.text.strip()}")
-    client.check(response)
+    has_address = response.status != 503 and client.check(response).is_success
     name = _qualified(http_addr, name)
-    found = _resolve(response.text, name, "A") if ipv4 or not ipv6 else []
+    if has_address:
+        resolve = partial(_resolve, response.text, name)
+    elif _is_local(http_addr, name):
+        resolve = partial(_listed, http_addr, name)
+    else:
+        raise ConfigError(f"dns-lookup: the DNS server has no address: {response.text.strip()}")
+    found = resolve("A") if ipv4 or not ipv6 else []
     # for the names of the internet, scripts expect IPv4 alone
     if ipv6 or (not ipv4 and (not found or _is_local(http_addr, name))):
-        found += _resolve(response.text, name, "AAAA")
+        found += resolve("AAAA")
     if not found:  # no error: scripts read the output
         notify(f"no address record for {name}")
     for address in found:
@@ -175,6 +180,15 @@ def _resolve(server: str, name: str, kind: str) -> list[str]:
         raise ConfigError(f"dns-lookup: {name}: no response from {server}: {err}") from err
     wanted = query.question[0].rdtype
     return [str(each) for rrset in reply.answer if rrset.rdtype == wanted for each in rrset]
+
+
+def _listed(http_addr: str, name: str, kind: str) -> list[str]:
+    """Return a name's addresses of one record type from the node's table of names."""
+    full = f"{name.rstrip('.').lower()}."
+    full += client.get(http_addr, "/domain").text.lower() if full.count(".") == 1 else ""
+    records = json.loads(client.get(http_addr, "/status/dns", client.JSON).text)
+    found = (each["Address"] for each in records if each["Hostname"].lower() == full)
+    return [each for each in dict.fromkeys(found) if (":" in each) == (kind == "AAAA")]
 
 
 def _is_local(http_addr: str, name: str) -> bool:
