@@ -58,7 +58,7 @@ def test_a_node_runs_in_it(podman: Podman) -> None:
     script = """
         weft launch --detach >&2
         weft expose -h gate
-        until weft dns-lookup gate.weave.local | grep .; do sleep 0.2; done
+        until weft dns-lookup gate.weave.local 2>&1 | head -n 1 | grep '^[0-9]'; do sleep 0.2; done
         weft stop >&2
     """
     rights = ("--cap-add=NET_ADMIN,NET_RAW,SYS_ADMIN", "--security-opt=unmask=/proc/sys")

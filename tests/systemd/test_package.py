@@ -119,7 +119,8 @@ def test_version_maintainer_and_documents(hosts: tuple[Machine, Machine]) -> Non
 
 def resolves(host: Machine, name: str, address: str) -> bool:
     """Whether the node's DNS server answers a query."""
-    return host.ask("weft", "dns-lookup", name).stdout.split() == [address]
+    done = host.ask("weft", "dns-lookup", name)
+    return done.stdout.split() == [address] and not done.stderr
 
 
 @pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
@@ -144,7 +145,7 @@ def test_a_unit_without_the_capability_for_dns_names_it(hosts: tuple[Machine, Ma
     try:
         host.shell("systemctl daemon-reload; weft launch --detach")
         address = host.run("weft", "expose", "-h", "gate.weave.local")
-        until_sync(lambda: host.ask("weft", "dns-lookup", "gate").stdout == address, "the name")
+        until_sync(lambda: resolves(host, "gate", address.strip()), "the name")
         assert "CAP_NET_BIND_SERVICE" not in host.run("weft", "status")
 
         host.shell("weft stop; weft launch --detach --no-packet-filter")

@@ -33,7 +33,7 @@ from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
-from weftnet.lab.process import Process
+from weftnet.lab.process import CommandError, Process
 
 pytestmark = netns()
 
@@ -244,3 +244,14 @@ async def test_a_replaced_weave_net_host_resolves_names_as_before() -> None:
 
             await until(known, "its names are known elsewhere")
         assert "10.40.0.2" in await dig(first, "@172.17.0.1", "db.weave.local")
+
+
+async def test_a_name_is_looked_up_on_a_host_without_an_address() -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        await host.start_weft(peers=[], attach=False)
+        web = lab.new_guest(host, "web")
+        await web.attach()
+        assert await host.ask_weft("dns-lookup", "web") == f"{web.address}\n"
+        with pytest.raises(CommandError, match="run 'weft expose'"):
+            await host.ask_weft("dns-lookup", "nobody")

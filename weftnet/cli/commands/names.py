@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 import json
-from functools import partial
 import re
+from functools import partial
 from http import HTTPStatus
 from typing import Annotated, Any, Final
 from urllib.parse import quote
@@ -134,14 +134,16 @@ def dns_lookup(
 ) -> None:
     """Resolve a name with this node's DNS server."""
     response = client.get(http_addr, "/dns-address-port")
-    has_address = response.status != 503 and client.check(response).is_success
+    if response.status != 503:
+        client.check(response)
     name = _qualified(http_addr, name)
-    if has_address:
-        resolve = partial(_resolve, response.text, name)
-    elif _is_local(http_addr, name):
+    resolve = partial(_resolve, response.text, name)
+    if not response.is_success:
+        problem = f"the DNS server has no address: {response.text.strip()}"
         resolve = partial(_listed, http_addr, name)
-    else:
-        raise ConfigError(f"dns-lookup: the DNS server has no address: {response.text.strip()}")
+        if not (resolve("A") or resolve("AAAA")):
+            raise ConfigError(f"dns-lookup: {problem}")
+        notify(f"this result is from the node's table, since {problem}")
     found = resolve("A") if ipv4 or not ipv6 else []
     # for the names of the internet, scripts expect IPv4 alone
     if ipv6 or (not ipv4 and (not found or _is_local(http_addr, name))):
