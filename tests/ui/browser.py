@@ -32,6 +32,9 @@ KEYS: Final = {"Tab": "\ue004", "Enter": "\ue007", "Escape": "\ue00c", "End": "\
     "Right": "\ue014",
     "Shift": "\ue008",
 }
+#: A script that returns the cells of the table of hosts.
+HOST_ROWS: Final = """return [...document.querySelectorAll("#list tbody tr")].map(
+  (row) => [...row.cells].map((cell) => cell.textContent))"""
 
 
 def missing() -> str:

@@ -50,3 +50,9 @@ def test_shortened_names_keep_both_ends(name: str, length: int) -> None:
         head, _, tail = short.partition("…") if "…" not in name else ("", "", "")
         assert name.startswith(head)
         assert name.endswith(tail)
+
+
+def test_a_long_name_loses_its_domain_first() -> None:
+    assert shortened("worker-17.eu.example.com", 20) == "worker-17"
+    assert shortened("db.example.com", 20) == "db.example.com"
+    assert shortened("192.168.100.200", 13) == "192.16…00.200"

@@ -118,18 +118,37 @@ def test_texts_are_readable(serve: Serve, chromium: Browser, scheme: str) -> Non
     assert (ground == "rgb(13, 19, 24)") == (scheme == "dark")
 
 
-def test_a_phone_shows_fifty_hosts_at_a_readable_size(serve, chromium):
-    site = serve(Network.of(50))
+@pytest.mark.parametrize("size", [2, 6, 13, 50, 300])
+def test_a_phone_shows_all_hosts_at_a_readable_size(serve, chromium, size):
+    network = Network.of(size)
+    network.nicks = [f"worker-eu-central-{nick}" for nick in network.nicks]
+    site = serve(network)
     chromium.resize(390, 844)
     try:
         chromium.open(site.page)
-        chromium.until_text("#live", "Live")
+        chromium.until("return document.querySelector('#frame.narrow')")
+        chromium.until("return !document.getAnimations().length")
         assert chromium.run("return document.documentElement.scrollWidth") <= 390
+        outside = """
+        const frame = document.querySelector("#frame").getBoundingClientRect();
+        return [...document.querySelectorAll("#frame .dot, #frame text")].filter((each) => {
+          const box = each.getBoundingClientRect();
+          return box.left < frame.left - 1 || box.right > frame.right + 1;
+        }).map((each) => each.parentElement.textContent);
+        """
+        assert chromium.run(outside) == []
+        assert chromium.run("return document.querySelectorAll('#frame .dot').length") == size
         texts = "[...document.querySelectorAll('#map text')]"
         heights = chromium.run(f"return {texts}.map((one) => one.getBoundingClientRect().height)")
         assert min(heights) >= 10
         tables = "[...document.querySelectorAll('.table')]"
         assert chromium.run(f"return {tables}.filter((t) => t.scrollWidth > t.clientWidth)") == []
+        chromium.click("#list tbody tr:last-child a")
+        chromium.until_text("#chosen", "Close")
+        top = chromium.run("return document.querySelector('#chosen').getBoundingClientRect().top")
+        assert -1 < top < 844, "the details of the chosen host are in view"
+        chromium.resize(1360, 900)
+        chromium.until("return !document.querySelector('#frame.narrow')")
     finally:
         chromium.resize(1360, 900)
 

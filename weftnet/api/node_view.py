@@ -77,6 +77,8 @@ class Membership(msgspec.Struct, frozen=True):
     is_thin: bool = False
     #: The neighbours that are Weave Net routers with its fast datapath, and their nicknames.
     weave_fast: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
+    #: What the other peers run, in words, as far as that is known.
+    releases: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
 
 
 class KnownNetworks(msgspec.Struct, frozen=True):

@@ -71,7 +71,8 @@ class WebUi:
 
     async def page(self, request: Request) -> Response:
         """Return the HTML, or 304 if the client has it already."""
-        query = Query(request.query_params.get("host", ""), request.query_params.get("find", ""))
+        asked = request.query_params
+        query = Query(asked.get("host", ""), asked.get("find", ""), "narrow" in asked)
         node = await self._observe(0)
         view = self._sample(node, query.chosen, query.find)
         networks = None if self._networks is None else self._networks.view(node).tables(query)

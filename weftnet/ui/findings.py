@@ -33,12 +33,16 @@ class Finding(msgspec.Struct, frozen=True):
 def findings(view: Overview) -> list[Finding]:
     """Return unreachable hosts, then errors, then faults of paths and other warnings."""
     down = [each for each in view.warnings if each.code in _HOST_DOWN]
+    # the sentence about a host says more than this warning, and takes its remedy
+    has_silent = any(host.is_silent for host in view.hosts)
+    silent = [each for each in view.warnings if each.code is WarningCode.LINK_SILENT and has_silent]
+    others = [each for each in view.warnings if each not in (*down, *silent)]
     found = [
         *(_warning(view, each, Level.BAD) for each in down),
         *_never_reached(view, {each.subject for each in down}),
-        *_degraded(view),
+        *_degraded(view, silent[0] if silent else None),
         *_slow(view),
-        *(_warning(view, w, _LEVELS[w.code.severity]) for w in view.warnings if w not in down),
+        *(_warning(view, each, _LEVELS[each.code.severity]) for each in others),
     ]
     urgency = list(Level)[::-1]
     return sorted(found, key=lambda each: urgency.index(each.level))
@@ -52,29 +56,35 @@ def _warning(view: Overview, warning: NodeWarning, level: Level) -> Finding:
 
 
 def _never_reached(view: Overview, warned: set[str]) -> Iterator[Finding]:
-    """Yield the failing targets that the node does not warn of yet."""
+    """Yield the failing targets and the members without addresses that have no warning."""
     hosts = [
         host
         for host in view.hosts
         if host.state is State.UNREACHABLE
-        and host.degraded
+        and not host.owned
         and not warned & {host.key, host.address}
     ]
     for host in hosts[:_EACH_MAX]:
-        yield Finding(Level.BAD, f"{host.name} is unreachable: {host.degraded}")
+        yield Finding(Level.BAD, f"{host.name} is {host.condition}")
     yield from _more(hosts, Level.BAD, "are unreachable")
 
 
-def _degraded(view: Overview) -> Iterator[Finding]:
+def _degraded(view: Overview, silence: NodeWarning | None) -> Iterator[Finding]:
     hosts = [
         host
         for host in view.hosts
-        if host.state is State.PENDING or (host.is_direct and host.degraded)
+        if host.state is State.PENDING or (host.degraded and host.level is Level.WARN)
     ]
+    hosts.sort(key=lambda host: not host.is_silent)
     for host in hosts[:_EACH_MAX]:
-        state = "is not connected yet" if host.state is State.PENDING else "has a degraded path"
-        yield Finding(Level.WARN, f"{host.name} {state}: {host.degraded}".removesuffix(": "))
-    yield from _more(hosts, Level.WARN, "are degraded or not connected yet")
+        state = (
+            f"has a degraded path: {host.degraded}" if host.is_direct else f"is {host.condition}"
+        )
+        if silence is not None and host is hosts[0]:
+            yield Finding(Level.WARN, f"{host.name} {state}; {silence.remedy}", silence.code)
+        else:
+            yield Finding(Level.WARN, f"{host.name} {state}")
+    yield from _more(hosts, Level.WARN, "have no connection that works well")
 
 
 def _slow(view: Overview) -> Iterator[Finding]:
@@ -118,7 +128,8 @@ def _hosts_changed(before: Overview, after: Overview) -> Iterator[str]:
 def _host_changed(old: Host, new: Host) -> Iterator[str]:
     if old.state is not new.state:
         is_back = State.UNREACHABLE in (old.state, new.state) and new.state is not State.UNREACHABLE
-        yield f"{new.name} is {'back' if is_back else new.state.value}"
+        state = new.condition if new.state is State.RELAYED else new.state.value
+        yield f"{new.name} is {'back' if is_back else state}"
     elif new.slow and not old.slow:
         yield f"{new.name} became slow: {latency(new.rtt_ms or 0.0)}"
     elif old.slow and not new.slow:

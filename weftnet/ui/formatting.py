@@ -12,6 +12,7 @@ _STEPS: Final = ("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
 #: Less than this is gossip and heartbeats, which go on in an idle network.
 QUIET_BPS: Final = 20_000
 _ID: Final = re.compile(r"[0-9a-f]{64}")
+_WITH_DOMAIN: Final = re.compile(r"([\w-]+)(?:\.[\w-]+)*\.[A-Za-z]{2,}")
 _DIGITS: Final = re.compile(r"(\d+)")
 
 
@@ -51,7 +52,9 @@ def natural(name: str) -> tuple[tuple[str, int], ...]:
 
 
 def shortened(name: str, length: int) -> str:
-    """Return a name of at most ``length`` characters, without its middle if it is longer."""
+    """Cut a name to at most ``length`` characters: first its domain goes, then its middle."""
+    if len(name) > length and (found := _WITH_DOMAIN.fullmatch(name)):
+        name = found[1]
     if len(name) <= length:
         return name
     tail = (length - 1) // 2
@@ -68,6 +71,8 @@ def short_id(ident: str) -> str:
 
 def figures(host: Host) -> str:
     """Return the state of a host in a few words: its fault, or its latency and throughput."""
+    if host.state is State.RELAYED:
+        return f"through {shortened(host.via_name, 16)}"
     if not host.is_direct:
         return host.state.value
     parts = [headline(host)]
@@ -78,8 +83,8 @@ def figures(host: Host) -> str:
 
 def headline(host: Host) -> str:
     """Return the one fact about a host that matters most, in at most 13 characters."""
-    if host.state is State.PENDING:
-        return "pending"
+    if host.state in (State.PENDING, State.SILENT):
+        return host.state.name.lower()
     if not host.is_direct:
         return host.state.value
     if host.degraded:
@@ -89,12 +94,13 @@ def headline(host: Host) -> str:
 
 def spoken(host: Host) -> str:
     """Return a host's description for those who do not see the picture."""
-    parts = [host.state.value]
+    is_relayed = host.state is State.RELAYED
+    parts = [host.condition if is_relayed else host.state.value]
     if host.rtt_ms is not None:
         parts.append(f"{'slow, ' if host.slow else ''}latency {latency(host.rtt_ms)}")
     if host.traffic is not None and host.traffic.total >= QUIET_BPS:
         parts += [f"sends {rate(host.traffic.sent)}", f"receives {rate(host.traffic.received)}"]
-    if host.degraded:
+    if host.degraded and not is_relayed:
         parts.append(host.degraded)
     if host.owned:
         parts.append(f"{host.used:,} of {count(host.owned, 'address', 'addresses')} in use")

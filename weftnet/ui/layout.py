@@ -4,6 +4,9 @@ Up to NAMED_MAX hosts are on its left and right, in rows of equal height, so tha
 its name. More are on an ellipse around it, in several rows, one outside the other: each host has a
 direction of its own, so its line to the middle can be distinguished from the others. There they are
 gathered in groups by their names, with gaps between. Three hosts in all form a triangle.
+
+A narrow picture, as on a phone, has room for one column of names. Up to DETAILED_MAX hosts are in
+it, below this host. More are dots on an ellipse.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from weftnet.ui.formatting import natural
 NAMED_MAX: Final = 56
 DETAILED_MAX: Final = 12
 WIDTH: Final = 960.0
+NARROW_WIDTH: Final = 360.0
 #: Least height of a host with its name, next to others.
 _ROW_HEIGHT_PX: Final = 28.0
 _MARGIN_PX: Final = 14.0
@@ -55,12 +59,23 @@ class Group(msgspec.Struct, frozen=True):
 
 
 class Layout(msgspec.Struct, frozen=True):
-    """A picture's height, the places of the hosts in the order in which they were given, groups."""
+    """A picture's size, the places of the hosts in the order in which they were given, groups."""
 
     height: float
     middle: Point
     places: tuple[Point, ...]
     groups: tuple[Group, ...] = ()
+    width: float = WIDTH
+
+    @property
+    def is_narrow(self) -> bool:
+        """True for the picture of a phone."""
+        return self.width < WIDTH
+
+    @property
+    def has_names(self) -> bool:
+        """True if every host has room for its name."""
+        return len(self.places) <= (DETAILED_MAX if self.is_narrow else NAMED_MAX)
 
 
 class _Ellipse:
@@ -91,8 +106,10 @@ class _Ellipse:
         )
 
 
-def arrange(names: Sequence[str]) -> Layout:
+def arrange(names: Sequence[str], *, narrow: bool = False) -> Layout:
     """Place hosts, given by their names in the order of :func:`weftnet.ui.formatting.natural`."""
+    if narrow:
+        return _column(len(names)) if len(names) <= DETAILED_MAX else _ring(len(names))
     if len(names) > NAMED_MAX:
         return _in_groups(names)
     if len(names) == 2:
@@ -105,6 +122,22 @@ def arrange(names: Sequence[str]) -> Layout:
         *(_beside(middle, row, len(names) - right, -1) for row in range(len(names) - right)[::-1]),
     ]
     return Layout(height, middle, tuple(places))
+
+
+def _column(count: int) -> Layout:
+    """Place hosts one below the other, and this one above them on the left."""
+    top, row = Point(44.0, 24.0, 0.0, 0.0), 44.0
+    places = tuple(Point(132.0, 76.0 + row * index, 1.0, 0.0) for index in range(count))
+    return Layout(60.0 + row * count, top, places, width=NARROW_WIDTH)
+
+
+def _ring(count: int) -> Layout:
+    """Place hosts without their names on an upright ellipse."""
+    middle = Point(NARROW_WIDTH / 2, 212.0, 0.0, 0.0)
+    ellipse, apart = _Ellipse(middle, 158.0, 198.0), 13.0
+    rows = min(math.ceil(count * apart / ellipse.length), 4)
+    places = (ellipse.place((at + 0.5) / count, -(at % rows) * apart) for at in range(count))
+    return Layout(2 * middle.y, middle, tuple(places), width=NARROW_WIDTH)
 
 
 def _triangle() -> Layout:

@@ -9,13 +9,13 @@ larger, nearly full mesh only the missing ones. In a large network the hosts are
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from weftnet.ui.formatting import QUIET_BPS, figures, headline, shortened, spoken
-from weftnet.ui.layout import DETAILED_MAX, NAMED_MAX, Group, Layout, Point, arrange, in_order
+from weftnet.ui.layout import DETAILED_MAX, Group, Layout, Point, arrange, in_order
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Host, Level, Overview, State
 
@@ -42,16 +42,26 @@ def draw_labels(
     parent: Element,
     hosts: Sequence[Host],
     places: Mapping[str, Point],
-    middle: Point,
+    layout: Layout,
     chosen: str,
 ) -> None:
     """Draw the labels into ``parent``. The host with the key ``chosen`` has one in any case.
 
-    They stand in two columns between the middle and the hosts, each with a line to its host.
+    They stand between the middle and the hosts, each with a line to its host.
     """
     labels = add(parent, "g", aria_hidden="true")
     leaders = add(labels, "g")
-    wanted = notable(hosts, chosen)
+    place = _above_and_below if layout.is_narrow else _in_columns
+    for host, x, y in place(notable(hosts, chosen), places, layout.middle):
+        words, at = f"label {host.level.value} {host.state.name.lower()}", places[host.key]
+        path = f"M{x:.1f} {y:.1f}L{at.x:.1f} {at.y:.1f}"
+        add(leaders, "path", class_=f"{words} leader", id=f"leader-{host.key}", d=path)
+        _draw_label(add(labels, "g", class_=words, id=f"label-{host.key}"), host, x, y)
+
+
+def _in_columns(
+    wanted: Sequence[Host], places: Mapping[str, Point], middle: Point
+) -> Iterator[tuple[Host, float, float]]:
     for side in (1, -1):
         column = [host for host in wanted if (places[host.key].cos >= 0) == (side > 0)]
         column = sorted(column[:_COLUMN_MAX], key=lambda host: places[host.key].y)
@@ -61,12 +71,24 @@ def draw_labels(
             middle.y - _DOWN,
             middle.y + _DOWN,
         )
-        x = middle.x + side * _ACROSS
-        for host, y in zip(column, ys, strict=True):
-            words, at = f"label {host.level.value} {host.state.name.lower()}", places[host.key]
-            path = f"M{x:.1f} {y:.1f}L{at.x:.1f} {at.y:.1f}"
-            add(leaders, "path", class_=f"{words} leader", id=f"leader-{host.key}", d=path)
-            _draw_label(add(labels, "g", class_=words, id=f"label-{host.key}"), host, x, y)
+        yield from (
+            (host, middle.x + side * _ACROSS, y) for host, y in zip(column, ys, strict=True)
+        )
+
+
+def _above_and_below(
+    wanted: Sequence[Host], places: Mapping[str, Point], middle: Point
+) -> Iterator[tuple[Host, float, float]]:
+    """Place the first labels, up to three on each side of the middle, near their hosts."""
+    free = [middle.y + step * (_LABEL_HEIGHT + _LABEL_GAP) for step in (-3, -2, -1, 1, 2, 3)]
+    for host in wanted[: len(free)]:
+        at = places[host.key].y
+        near = [each for each in free if (each < middle.y) == (at < middle.y)]
+        if not near:
+            continue
+        _, y = min((abs(each - at), each) for each in near)
+        free.remove(y)
+        yield host, middle.x, y
 
 
 def notable(hosts: Sequence[Host], chosen: str) -> list[Host]:
@@ -136,10 +158,10 @@ class _Scale(msgspec.Struct, frozen=True):
     line: float
 
     @classmethod
-    def of(cls, others: int) -> _Scale:
-        if others <= DETAILED_MAX:
+    def of(cls, layout: Layout) -> _Scale:
+        if len(layout.places) <= DETAILED_MAX:
             return cls(13.0, 1.0)
-        return cls(8.0, 0.7) if others <= NAMED_MAX else cls(4.5, 0.4)
+        return cls(8.0, 0.7) if layout.has_names else cls(4.5, 0.4)
 
     def width(self, bits_per_second: float) -> float:
         """Return the width of a line, in few steps by the logarithm of the throughput."""
@@ -147,52 +169,64 @@ class _Scale(msgspec.Struct, frozen=True):
         return round(2 * (1.5 + 2.2 * math.log10(busy))) / 2 * self.line
 
 
-def draw_mesh(parent: Element, view: Overview, focus: Focus, link: HostLink | None) -> float:
+def draw_mesh(
+    parent: Element, view: Overview, focus: Focus, link: HostLink | None, *, narrow: bool = False
+) -> float:
     """Draw the mesh into ``parent`` and return the height of the drawing.
 
-    With ``link`` the hosts can be chosen.
+    With ``link`` the hosts can be chosen. A ``narrow`` drawing is for a phone.
     """
     others = [view.hosts[1 + index] for index in in_order([h.name for h in view.hosts[1:]])]
-    layout = arrange([host.name for host in others])
+    layout = arrange([host.name for host in others], narrow=narrow)
     places = dict(zip((host.key for host in others), layout.places, strict=True))
     places[view.here.key] = layout.middle
-    scale = _Scale.of(len(others))
+    scale = _Scale.of(layout)
     lines = add(parent, "g", aria_hidden="true")
-    _draw_links(lines, view, focus, places, layout.middle)
+    _draw_links(lines, view, focus, places, layout)
     for host in others:
         if host.state not in (State.RELAYED, State.IDLE):
-            _draw_line(lines, host, focus, scale, layout.middle, places[host.key])
+            _draw_line(lines, host, focus, scale, layout, places[host.key])
     for group in layout.groups:
         _draw_title(parent, group)
-    _draw_hosts(parent, [view.here, *others], focus, link, scale, layout)
-    if len(others) > NAMED_MAX:
+    if not layout.has_names:
         wanted = [host for host in others if not focus.leaves_out(host)]
-        draw_labels(parent, wanted, places, layout.middle, focus.chosen)
-    legend, width = _draw_legend(parent, scale, layout.height + 10, gaps=bool(view.gaps))
-    if link is not None:  # a narrow screen shows the middle of the picture
-        legend.set("transform", f"translate({layout.middle.x - width / 2:.1f} 0)")
-    return layout.height + _LEGEND_HEIGHT
+        draw_labels(parent, wanted, places, layout, focus.chosen)
+    _draw_hosts(parent, [view.here, *others], focus, link, scale, layout)
+    return _draw_legend(parent, scale, layout, gaps=bool(view.gaps))
 
 
 # Lines ------------------------------------------------------------------------------------------
 
 
 def _draw_links(
-    parent: Element, view: Overview, focus: Focus, places: dict[str, Point], middle: Point
+    parent: Element, view: Overview, focus: Focus, places: dict[str, Point], layout: Layout
 ) -> None:
-    """Draw the connections and gaps between other hosts, bent around the middle."""
-    words = "link chosen many" if len(view.hosts) > NAMED_MAX else "link chosen"
-    for one, other in sorted(view.links):
+    """Draw the connections, gaps and relays between other hosts, bent around the middle."""
+
+    def draw(kind: str, words: str, one: str, other: str) -> None:
         if one in places and other in places:
-            add(
-                *(parent, "path"),
-                class_=words if focus.chosen in (one, other) else "link",
-                id=f"link-{one}-{other}",
-                d=_bent(places[one], places[other], middle),
-            )
+            path = _between(places[one], places[other], layout)
+            add(parent, "path", class_=words, id=f"{kind}-{one}-{other}", d=path)
+
+    for one, other in sorted(view.links):
+        if focus.chosen in (one, other):
+            draw("link", "link chosen" if layout.has_names else "link chosen many", one, other)
+        elif not layout.is_narrow:
+            draw("link", "link", one, other)
     for one, other in sorted(view.gaps):
-        path = _bent(places[one], places[other], middle)
-        add(parent, "path", class_="link gap", id=f"gap-{one}-{other}", d=path)
+        draw("gap", "link gap", one, other)
+    for host in view.hosts:
+        is_shown = layout.has_names or host.degraded or host.key == focus.chosen
+        if host.state is State.RELAYED and is_shown:
+            draw("relay", f"link relay {host.level.value}", host.via, host.key)
+
+
+def _between(start: Point, end: Point, layout: Layout) -> str:
+    """Return the path of a line between two other hosts."""
+    if not (layout.is_narrow and layout.has_names):
+        return _bent(start, end, layout.middle)
+    x, y = start.x - min(50 + abs(start.y - end.y) / 4, 110), (start.y + end.y) / 2
+    return f"M{start.x:.1f} {start.y:.1f}Q{x:.1f} {y:.1f} {end.x:.1f} {end.y:.1f}"
 
 
 def _bent(start: Point, end: Point, middle: Point) -> str:
@@ -207,24 +241,26 @@ def _bent(start: Point, end: Point, middle: Point) -> str:
 
 
 def _draw_line(
-    parent: Element, host: Host, focus: Focus, scale: _Scale, start: Point, end: Point
+    parent: Element, host: Host, focus: Focus, scale: _Scale, layout: Layout, end: Point
 ) -> None:
     """Draw the connection between this host in the middle and another one."""
     faint = " faint" if focus.leaves_out(host) else ""
+    start = layout.middle
+    way = f"Q{start.x:.1f} {end.y:.1f} " if layout.is_narrow and layout.has_names else "L"
     add(
         *(parent, "path"),
         class_=f"line {host.level.value} {host.state.name.lower()}{faint}",
         id=f"line-{host.key}",
-        d=f"M{start.x:.1f} {start.y:.1f}L{end.x:.1f} {end.y:.1f}",
+        d=f"M{start.x:.1f} {start.y:.1f}{way}{end.x:.1f} {end.y:.1f}",
         stroke_width=scale.width(host.traffic.total if host.traffic else 0.0),
     )
 
 
-def _draw_legend(parent: Element, scale: _Scale, y: float, *, gaps: bool) -> tuple[Element, float]:
-    """Draw the legend at the left edge; return it and its width."""
+def _draw_legend(parent: Element, scale: _Scale, layout: Layout, *, gaps: bool) -> float:
+    """Draw the legend below the hosts, and return where it ends."""
     legend = add(parent, "g", class_="legend", aria_hidden="true")
-    x = 18.0
-    for bits_per_second, text in _LEGEND:
+    x, y = 18.0, layout.height + 10
+    for bits_per_second, text in _LEGEND[:: 2 if layout.is_narrow else 1]:
         add(
             *(legend, "path"),
             class_="line good",
@@ -234,10 +270,11 @@ def _draw_legend(parent: Element, scale: _Scale, y: float, *, gaps: bool) -> tup
         add(legend, "text", text, x=x + 38, y=y + 4)
         x += 60 + 6.4 * len(text)
     if gaps:
+        if layout.is_narrow:
+            x, y = 18.0, y + _LEGEND_HEIGHT
         add(legend, "path", class_="link gap", d=f"M{x:g} {y:g}h24")
         add(legend, "text", "no direct connection", x=x + 34, y=y + 4)
-        x += 180
-    return legend, x
+    return y - 10 + _LEGEND_HEIGHT
 
 
 # Hosts ------------------------------------------------------------------------------------------
@@ -274,20 +311,21 @@ def _draw_hosts(
         )
         add(shape, "title", spoken(host))
         if host is hosts[0]:
-            _draw_here(shape, host)
+            _draw_here(shape, host, place)
         else:
-            _draw_other(shape, host, scale.radius, place, len(hosts) - 1)
+            _draw_other(shape, host, scale.radius, place, layout)
 
 
-def _draw_here(shape: Element, host: Host) -> None:
+def _draw_here(shape: Element, host: Host, place: Point) -> None:
     name = shortened(host.name, _NAME_LEN)
     width = max(56.0, 8.4 * len(name) + 28)
-    add(shape, "rect", class_="dot", x=-width / 2, y=-17.0, width=width, height=34.0, rx=17.0)
-    add(shape, "text", name, class_="middle", y=5.0)
+    left = max(-width / 2, 16 - place.x)  # next to the edge, a long name extends to the right
+    add(shape, "rect", class_="dot", x=left, y=-17.0, width=width, height=34.0, rx=17.0)
+    add(shape, "text", name, class_="middle", x=left + width / 2, y=5.0)
 
 
-def _draw_other(shape: Element, host: Host, radius: float, place: Point, others: int) -> None:
-    if others > NAMED_MAX:
+def _draw_other(shape: Element, host: Host, radius: float, place: Point, layout: Layout) -> None:
+    if not layout.has_names:
         add(shape, "circle", class_="dot", r=radius if host.level is Level.GOOD else radius + 2)
         return
     add(shape, "circle", class_="dot", r=radius)
@@ -298,7 +336,7 @@ def _draw_other(shape: Element, host: Host, radius: float, place: Point, others:
     side = 1 if place.cos > 0 else -1
     words = "start" if side > 0 else "end"
     x = side * (radius + 7)
-    if others <= DETAILED_MAX:
+    if len(layout.places) <= DETAILED_MAX:
         add(shape, "text", shortened(host.name, _NAME_LEN), class_=f"name {words}", x=x, y=-3.5)
         add(shape, "text", figures(host), class_=f"remark {words}", x=x, y=12.5)
         return

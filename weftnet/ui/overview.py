@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.contract.members import MembersView
+from weftnet.contract.members import Member
 from weftnet.contract.warnings import NodeWarning
 
 #: A path is slow if its latency is this many times the median of all paths, and at least SLOW_MS.
@@ -32,10 +32,12 @@ class State(StrEnum):
     HERE = "this host"
     CONNECTED = "connected"
     PENDING = "not connected yet"
+    SILENT = "not responding"
     DIRECT = "direct path"
     RELAYED = "relayed"
     IDLE = "idle"
     UNREACHABLE = "unreachable"
+    FORMER = "no longer a member"
 
 
 class Level(StrEnum):
@@ -64,7 +66,10 @@ class Host(msgspec.Struct, frozen=True):
     ``key`` is the peer's name, or the address of a host that was never reached. ``degraded`` says
     what is wrong with the path, "" if nothing is. ``rtt_ms`` and ``traffic``, seen from this node,
     are None when they are not known. ``path`` are further properties of the connection, each with
-    its name. ``owned`` and ``used`` count addresses.
+    its name. ``owned`` and ``used`` count addresses. ``via`` is the key of the host that relays
+    its frames, and ``via_name`` the name; for such a host, ``degraded`` says why its own connection
+    is not used. ``release`` and ``encryption`` are "" if they are not known, and ``member`` is its
+    entry in the member list.
     """
 
     key: str
@@ -78,6 +83,27 @@ class Host(msgspec.Struct, frozen=True):
     path: tuple[tuple[str, str], ...] = ()
     owned: int = 0
     used: int = 0
+    via: str = ""
+    via_name: str = ""
+    release: str = ""
+    encryption: str = ""
+    member: Member | None = None
+    #: UDP from the host has stopped on a connection that had worked.
+    is_silent: bool = False
+
+    @property
+    def condition(self) -> str:
+        """The state in words, with the relay and the fault."""
+        if self.state is State.RELAYED:
+            since = f", since {self.degraded}" if self.degraded else ""
+            return f"reached through {self.via_name}{since}"
+        state = self.state.value + (", slow" if self.slow else "")
+        return f"{state}: {self.degraded}" if self.degraded else state
+
+    @property
+    def former_name(self) -> str:
+        """The nickname with which the host has joined, if it has another now."""
+        return self.member.nick_name if self.member and self.member.renamed_to else ""
 
     @property
     def is_direct(self) -> bool:
@@ -89,7 +115,7 @@ class Host(msgspec.Struct, frozen=True):
         """The urgency of the host's state."""
         if self.state is State.UNREACHABLE:
             return Level.BAD
-        if self.state is State.PENDING or self.slow or self.degraded:
+        if self.state in (State.PENDING, State.SILENT) or self.slow or self.degraded:
             return Level.WARN
         return Level.GOOD
 
@@ -156,7 +182,8 @@ class Overview(msgspec.Struct, frozen=True):
     pairs of them without one, as pairs of keys. Only the informative ones are there: those of the
     chosen host, the gaps of a nearly full mesh, the links of a small sparse one. ``records`` are
     the DNS names that a search found. ``addresses`` and ``containers`` are None if the node manages
-    none, and ``members`` without host keys.
+    none. ``members`` sums up the member list, and is "" without host keys. ``former`` are the
+    revoked and lapsed hosts that are not among ``hosts``.
     """
 
     version: str
@@ -168,7 +195,8 @@ class Overview(msgspec.Struct, frozen=True):
     warnings: tuple[NodeWarning, ...] = ()
     addresses: Addresses | None = None
     containers: tuple[Container, ...] | None = None
-    members: MembersView | None = None
+    members: str = ""
+    former: tuple[Host, ...] = ()
 
     @property
     def here(self) -> Host:
@@ -177,7 +205,7 @@ class Overview(msgspec.Struct, frozen=True):
 
     def host(self, key: str) -> Host | None:
         """Return the host with this key, None if there is none."""
-        return next((host for host in self.hosts if host.key == key), None)
+        return next((host for host in (*self.hosts, *self.former) if host.key == key), None)
 
     def free(self, *, unreachable: bool = False) -> int:
         """Count the free addresses of reachable hosts, or those of ``unreachable`` ones.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from typing import Final
 from urllib.parse import urlencode
@@ -10,10 +11,10 @@ from urllib.parse import urlencode
 import msgspec
 
 from weftnet.base.ip import split_host_port
-from weftnet.contract.members import KEY_SHOWN_LEN, MembersView, Role
+from weftnet.contract.members import KEY_SHOWN_LEN
 from weftnet.ui.findings import findings
 from weftnet.ui.formatting import count, latency, natural, rate, short_id
-from weftnet.ui.layout import WIDTH
+from weftnet.ui.layout import NARROW_WIDTH, WIDTH
 from weftnet.ui.markup import Element, add, html, new
 from weftnet.ui.mesh_map import Focus, draw_mesh
 from weftnet.ui.overview import (
@@ -33,16 +34,9 @@ _COMMAND: Final = re.compile(r"'((?:weft|docker|podman|sysctl|modprobe|ip) [^']+
 #: The pictures' own margins, which the page does not need.
 _MARGIN: Final = 12
 _HOSTS_SHOWN: Final = 6
-_MEMBERS_SHOWN: Final = 100
-_HOST_COLUMNS: Final = (
-    "Host",
-    "State",
-    "Latency",
-    "Sends",
-    "Receives",
-    "Addresses in use",
-    "Address",
-)
+_FORMER_SHOWN: Final = 100
+_MEMBER_COLUMNS: Final = ("Role", "Key")
+_PATH_COLUMNS: Final = ("Latency", "Sends", "Receives", "Addresses in use", "Address")
 _CONTAINER_COLUMNS: Final = ("Container", "Addresses", "Sends", "Receives", "Interface", "ID")
 _DENIAL_COLUMNS: Final = (
     "Time (UTC)",
@@ -56,10 +50,14 @@ _DENIAL_COLUMNS: Final = (
 
 
 class Query(msgspec.Struct, frozen=True):
-    """The reader's request: the key of a host, and a text to search for; "" for neither."""
+    """The reader's request: the key of a host, and a text to search for; "" for neither.
+
+    ``narrow``: the script has found that the screen is that of a phone.
+    """
 
     chosen: str = ""
     find: str = ""
+    narrow: bool = False
 
     def link(self, key: str) -> str:
         """Return the address of the page with another host chosen."""
@@ -79,7 +77,7 @@ def page(
     networks: NetworkList | None = None,
 ) -> str:
     """Return the page as text. ``changes`` are a time and a sentence each, the last one first."""
-    hosts = [host for host in view.hosts if query.matches(host.name, host.key, host.address)]
+    hosts = [host for host in view.hosts if query.matches(*_search_texts(host))]
     containers = [
         one for one in view.containers or () if query.matches(one.name, one.ident, *one.addresses)
     ]
@@ -108,9 +106,13 @@ def page(
     if view.containers is not None:
         _add_containers(main, view.containers, containers)
     _add_hosts(main, view, query, hosts)
-    if view.members is not None:
-        _add_members(main, view.members, query)
     return html(root)
+
+
+def _search_texts(host: Host) -> Iterator[str]:
+    yield from (host.name, host.former_name, host.key, host.address, host.release)
+    if host.member is not None:
+        yield from (host.member.key, host.member.role)
 
 
 def _add_head(root: Element, view: Overview) -> None:
@@ -132,7 +134,9 @@ def _facts(view: Overview) -> Iterator[tuple[str, str]]:
     unreachable = sum(host.state is State.UNREACHABLE for host in view.hosts)
     slow = sum(host.slow for host in view.hosts)
     degraded = sum(host.is_direct and bool(host.degraded) for host in view.hosts)
-    pending = sum(host.state is State.PENDING for host in view.hosts)
+    relayed = sum(host.state is State.RELAYED and bool(host.degraded) for host in view.hosts)
+    if len(releases := {host.release for host in view.hosts} - {""}) > 1:
+        yield "", count(len(releases), "release")
     if direct := sum(host.state is State.DIRECT for host in view.hosts):
         yield "", count(direct, "direct path")
     if unreachable:
@@ -141,8 +145,11 @@ def _facts(view: Overview) -> Iterator[tuple[str, str]]:
         yield "warn", f"{slow} slow"
     if degraded:
         yield "warn", f"{degraded} degraded"
-    if pending:
-        yield "warn", f"{pending} not connected yet"
+    if relayed:
+        yield "warn", f"{relayed} relayed"
+    for state in (State.SILENT, State.PENDING):
+        if number := sum(host.state is state for host in view.hosts):
+            yield "warn", f"{number} {state}"
     if view.range_level is not Level.GOOD:
         yield view.range_level.value, count(view.free(), "free address", "free addresses")
 
@@ -201,19 +208,22 @@ def _add_sentence(parent: Element, text: str) -> None:
 
 def _add_map(main: Element, view: Overview, query: Query, focus: Focus) -> None:
     section = _section(main, "map", "Network")
-    frame = add(section, "div", id="frame")  # scrolls where the picture would get too small to read
+    frame = add(section, "div", id="frame", class_="narrow" if query.narrow else None)
+    width = (NARROW_WIDTH if query.narrow else WIDTH) - 2 * _MARGIN
     picture = add(frame, "svg", class_="picture", role="group", aria_labelledby="map-title")
-    height = draw_mesh(picture, view, focus, query.link)
-    picture.set("viewBox", f"{_MARGIN} 0 {WIDTH - 2 * _MARGIN:g} {height:g}")
+    height = draw_mesh(picture, view, focus, query.link, narrow=query.narrow)
+    picture.set("viewBox", f"{_MARGIN} 0 {width:g} {height:g}")
     if view.addresses is not None and is_worth_drawing(view):
         bar = add(
             *(frame, "svg"),
             class_="picture",
             role="img",
             aria_label=f"Addresses {view.addresses.range}: {summary(view)}",
-            viewBox=f"{_MARGIN} 0 {WIDTH - 2 * _MARGIN:g} {RANGE_HEIGHT:g}",
+            viewBox=f"{_MARGIN} 0 {width:g} {RANGE_HEIGHT:g}",
         )
-        draw_range(bar, view, query.chosen)
+        draw_range(bar, view, query.chosen, narrow=query.narrow)
+        if query.narrow:
+            add(section, "p", summary(view), class_="quiet")
     elif view.addresses is not None and view.addresses.pieces:
         add(section, "p", f"{view.addresses.range}: {summary(view)}", class_="quiet")
     else:
@@ -234,15 +244,18 @@ def _add_chosen(main: Element, view: Overview, query: Query) -> None:
 
 
 def _properties(view: Overview, host: Host) -> Iterator[tuple[str, str]]:
-    yield "State", host.state.value
-    if host.degraded:
-        yield "Fault", host.degraded
+    yield "State", host.condition
     if host.address:
         yield "Address", host.address
     if split_host_port(host.key)[0] != host.address:
         yield "Peer name", host.key
+    known = {"Joined as": host.former_name, "Release": host.release}
+    if host.member is not None:
+        known |= {"Role": _role(host), "Key": _key(host), "Signed by": host.member.signer}
+    known["Encryption"] = host.encryption
+    yield from ((name, text) for name, text in known.items() if text)
     if host.rtt_ms is not None:
-        yield "Latency", latency(host.rtt_ms) + (", slow" if host.slow else "")
+        yield "Latency", latency(host.rtt_ms)
     if host.traffic is not None:
         yield f"Sends to {view.here.name}", rate(host.traffic.sent)
         yield f"Receives from {view.here.name}", rate(host.traffic.received)
@@ -363,32 +376,58 @@ def _add_records(main: Element, view: Overview, query: Query) -> None:
 
 
 def _add_hosts(main: Element, view: Overview, query: Query, found: Sequence[Host]) -> None:
-    section = _section(main, "list", f"Hosts ({_share(found, view.hosts)})")
-    rows = _table(section, _HOST_COLUMNS)
+    """Add a row for each host. Former members have one only if the search finds them."""
+    former = [each for each in view.former if query.find and query.matches(*_search_texts(each))]
+    title = f"Hosts ({_share(found, view.hosts)})"
+    if former:
+        title += f" and former members ({_share(former[:_FORMER_SHOWN], view.former)})"
+    section = _section(main, "list", title)
+    if view.members:
+        _add_member_counts(section, view, query)
+    of_members = _MEMBER_COLUMNS if view.members else ()
+    rows = _table(section, ("Host", "State", "Release", *of_members, "Encryption", *_PATH_COLUMNS))
     urgency = list(Level)[::-1]
-    for host in sorted(found, key=lambda host: (urgency.index(host.level), natural(host.name))):
-        row = add(rows, "tr", id=f"row-{host.key}", class_=host.level.value)
-        add(add(row, "th", scope="row"), "a", host.name, href=query.link(host.key))
-        state = host.state.value + (", slow" if host.slow else "")
-        add(row, "td", f"{state}: {host.degraded}" if host.degraded else state)
-        add(row, "td", "–" if host.rtt_ms is None else latency(host.rtt_ms))
-        _add_traffic(row, host.traffic)
-        add(row, "td", f"{host.used:,} of {host.owned:,}" if host.owned else "–")
-        add(row, "td", host.address or "–")
+    for hosts in (found, former[:_FORMER_SHOWN]):
+        for host in sorted(hosts, key=lambda one: (urgency.index(one.level), natural(one.name))):
+            _add_host(rows, view, query, host)
 
 
-def _add_members(main: Element, view: MembersView, query: Query) -> None:
-    found = [one for one in view.members if query.matches(one.label, one.name, one.key)]
-    # of a long list, the hosts that are no ordinary members matter most
-    found = sorted(found, key=lambda one: one.role is Role.MEMBER)[:_MEMBERS_SHOWN]
-    section = _section(main, "members", f"Members ({_share(found, view.members)})")
-    add(section, "p", f"{view.summary}.", class_="quiet")
-    rows = _table(section, ("Host", "Name", "Key", "Role", "Signed by"))
-    for one in sorted(found, key=lambda one: (list(Role).index(one.role), natural(one.label))):
-        row = add(rows, "tr", id=f"member-{one.name}-{one.key}")
-        add(row, "th", one.label or "–", scope="row")
-        for text in (one.name, one.key[:KEY_SHOWN_LEN], one.role.value, one.signer):
-            add(row, "td", text or "–")
+def _add_member_counts(section: Element, view: Overview, query: Query) -> None:
+    line = add(section, "p", f"{view.members}. ", class_="quiet")
+    for role, number in Counter(each.member.role for each in view.former if each.member).items():
+        link = Query(find=role).link(query.chosen)
+        add(line, "a", f"Show {count(number, f'{role} host')}", href=link).tail = " "
+
+
+def _add_host(rows: Element, view: Overview, query: Query, host: Host) -> None:
+    def cell(kind: str, text: str) -> None:
+        add(row, "td", text or "–", class_=kind if text else "none")
+
+    row = add(rows, "tr", id=f"row-{host.key}", class_=host.level.value)
+    heading = add(row, "th", scope="row")
+    add(heading, "a", host.name, href=query.link(host.key))
+    if host.former_name:
+        add(heading, "small", f" (joined as {host.former_name})")
+    cell("state", host.condition)
+    cell("fact" if host.release == view.version else "fact other", host.release)
+    if view.members:
+        cell("fact", _role(host))
+        cell("fact key", _key(host))
+    cell("fact encryption", host.encryption)
+    cell("latency", "" if host.rtt_ms is None else latency(host.rtt_ms))
+    _add_traffic(row, host.traffic)
+    add(row, "td", f"{host.used:,} of {host.owned:,}" if host.owned else "–")
+    add(row, "td", host.address or "–")
+
+
+def _role(host: Host) -> str:
+    if host.member is None:
+        return ""
+    return host.member.role + (", replaced" if host.member.replaced else "")
+
+
+def _key(host: Host) -> str:
+    return host.member.key[:KEY_SHOWN_LEN] if host.member else ""
 
 
 def _table(section: Element, columns: Sequence[str]) -> Element:

@@ -9,7 +9,7 @@ import itertools
 from typing import Final
 
 from weftnet.ui.formatting import count, shortened
-from weftnet.ui.layout import WIDTH
+from weftnet.ui.layout import NARROW_WIDTH, WIDTH
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Addresses, Host, Level, Overview, Piece, State
 
@@ -45,16 +45,16 @@ def is_worth_drawing(view: Overview) -> bool:
     return known.used >= _DRAWN_FROM * known.size or view.range_level is not Level.GOOD
 
 
-def draw_range(parent: Element, view: Overview, chosen: str) -> None:
-    """Draw the address range into ``parent``; without a ring there is nothing to draw."""
+def draw_range(parent: Element, view: Overview, chosen: str, *, narrow: bool = False) -> None:
+    """Draw the address range into ``parent``, if it has a ring; a ``narrow`` one lacks figures."""
     known = view.addresses
     if known is None or not known.pieces:
         return
-    level = view.range_level
+    level, right = view.range_level, (NARROW_WIDTH if narrow else WIDTH) - _LEFT
     add(parent, "text", f"Addresses {known.range.split()[0]}", class_="title", x=_LEFT, y=20.0)
-    words = f"figure end {level.value}"
-    add(parent, "text", summary(view), class_=words, x=WIDTH - _LEFT, y=20.0)
-    scale = (WIDTH - 2 * _LEFT) / known.size
+    if not narrow:
+        add(parent, "text", summary(view), class_=f"figure end {level.value}", x=right, y=20.0)
+    scale = (right - _LEFT) / known.size
     hosts = {host.key: host for host in view.hosts}
     named_to = 0.0
     for piece in joined(known):
@@ -65,7 +65,7 @@ def draw_range(parent: Element, view: Overview, chosen: str) -> None:
         if piece.owner == chosen:
             shape.set("class", f"{shape.get('class')} chosen")
         urgent = piece.owner == chosen or owner.state is State.UNREACHABLE
-        named_to = _draw_owner(shape, owner.name, x, width, named_to, urgent=urgent)
+        named_to = _draw_owner(shape, owner.name, x, width, named_to, right, urgent=urgent)
 
 
 def joined(known: Addresses) -> list[Piece]:
@@ -100,19 +100,26 @@ def _draw_piece(
 
 
 def _draw_owner(
-    shape: Element, name: str, x: float, width: float, named_to: float, *, urgent: bool
+    shape: Element,
+    name: str,
+    x: float,
+    width: float,
+    named_to: float,
+    right: float,
+    *,
+    urgent: bool,
 ) -> float:
     """Write the owner below its part of the bar if there is room; return where the text ends.
 
     An ``urgent`` name may be wider than the part, but not cover the one before, which ends at
-    ``named_to``.
+    ``named_to``, nor pass the bar's ``right`` end.
     """
     letters = int(width / _LETTER)
     if letters < min(len(name), _LETTERS_MIN) and urgent:
         letters = 2 * _LETTERS_MIN
     text = shortened(name, letters)
     half = len(text) * _LETTER / 2
-    middle = min(max(x + width / 2, _LEFT + half), WIDTH - _LEFT - half)
+    middle = min(max(x + width / 2, _LEFT + half), right - half)
     if letters < min(len(name), _LETTERS_MIN) or middle - half < named_to:
         return named_to
     add(shape, "text", text, class_="owner middle", x=middle, y=_TOP + _BAR + 18)

@@ -19,8 +19,10 @@ from anyio.abc import ByteReceiveStream, ByteSendStream, ByteStream
 
 from tests.http_clients import async_unix_transport
 from tests.netns.support import netns
-from tests.ui.browser import browser, missing
+from tests.ui.browser import HOST_ROWS, browser, missing
 from tests.waiting import until
+from weftnet.base.version import VERSION
+from weftnet.contract.members import KEY_SHOWN_LEN
 from weftnet.lab.demo.addresses import seed_ring
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -88,6 +90,45 @@ async def test_a_browser_shows_the_containers_of_a_running_node(tmp_path: Path) 
         await guest.attach()
         async with on_loopback(lab.hosts[0]) as address:
             await anyio.to_thread.run_sync(find_container, address)
+
+
+@pytest.mark.daily
+async def test_each_host_has_one_row_with_its_relay_release_and_role(tmp_path: Path) -> None:
+    def read(address: str) -> None:
+        with browser(tmp_path) as chromium:
+            for width in (1360, 390):
+                chromium.resize(width, 900)
+                chromium.open(f"http://{address}/ui")
+                chromium.until_text("#attention", ", since UDP to it has stopped")
+                chromium.until_text(".facts", "1 unreachable")
+                rows = {cells[0]: cells[1:6] for cells in chromium.run(HOST_ROWS)}
+                assert list(rows) == ["h4", "h3", "db (joined as h2)", "h1", "h6"]
+                assert rows["h1"][:3] == ["this host", VERSION, "admin"]
+                assert rows["h3"][0].startswith("reached through ")
+                assert rows["h4"][:3] == ["unreachable", "–", "member"]
+                assert rows["h6"] == ["connected", VERSION, "member", key, cipher]
+                assert "not connected yet" not in chromium.text("body")
+            chromium.click("#list > p a")
+            chromium.until_text("#list tbody", "h5no longer a member")
+            assert chromium.complaints() == []
+
+    async with Lab(6, containers=0) as lab:
+        first, renamed, relayed, down, revoked, plain = lab.hosts
+        await first.start_weft(peers=[])
+        for host in lab.hosts[1:]:
+            await host.start_weft("--join", await first.invite(), peers=[])
+        await first.wait_established(5)
+        await first.ask_weft("revoke", "--gone", revoked.name)
+        for host in (revoked, down, renamed):
+            await host.stop_weft()
+        await renamed.start_weft("--nickname=db", peers=[first.address])
+        await first.wait_established(3)
+        (own,) = (one for one in await first.connections() if one["Name"] == plain.peer_name)
+        key, cipher = own["HostKey"][:KEY_SHOWN_LEN], own["Cipher"]
+        rule = f"type filter hook input priority -10; ip saddr {first.address} ip protocol udp drop"
+        await relayed.run("nft", f"table ip block {{ chain input {{ {rule}; }}; }}")
+        async with on_loopback(first) as address:
+            await anyio.to_thread.run_sync(read, address)
 
 
 @pytest.mark.daily

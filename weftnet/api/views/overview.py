@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network
 from operator import attrgetter
 from typing import Final
@@ -20,12 +20,13 @@ from weftnet.base.ip import split_host_port
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
 from weftnet.contract import flow_cache
-from weftnet.contract.members import MembersView
+from weftnet.contract.ipc import ForwarderReport
+from weftnet.contract.members import Member, Role
 from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, Route
 from weftnet.ipam.status import IpamStatus
 from weftnet.policy.watch.fair_log import fair_selection
 from weftnet.policy.watch.records import ClusterDenials, Denial
-from weftnet.ui.formatting import short_id
+from weftnet.ui.formatting import short_id, shortened
 from weftnet.ui.layout import DETAILED_MAX
 from weftnet.ui.overview import (
     Addresses,
@@ -57,6 +58,7 @@ _ALL_LINKS_MAX: Final = 5
 _Pairs = frozenset[tuple[str, str]]
 
 _DENIALS_MAX: Final = 50
+_RELEASE_LEN: Final = 24
 
 
 def overview(
@@ -72,7 +74,9 @@ def overview(
     interface; see :func:`counts`. ``chosen`` is the key of the host whose connections are wanted in
     a large network, and ``find`` the text to search for in DNS names.
     """
-    hosts = _with_addresses(_hosts(view, traffic), view)
+    members = _members(view)
+    hosts = list(_with_addresses(_hosts(view, traffic, members), view))
+    listed = {host.key for host in hosts}
     links, gaps = _links(view, chosen)
     return Overview(
         version=view.version,
@@ -89,21 +93,27 @@ def overview(
         containers=None
         if attached is None
         else tuple(_container(each, traffic) for each in attached),
-        members=view.members and _members(view.members),
+        members=view.members.summary if view.members else "",
+        former=tuple(
+            Host(name, _nick(name, each.current_nick), State.FORMER, member=each)
+            for name, each in members.items()
+            if name not in listed
+        ),
     )
 
 
-def _members(view: MembersView) -> MembersView:
-    rows = (
-        replace(
+def _members(view: NodeView) -> dict[str, Member]:
+    """Return one entry for each peer name; that of a host that has joined again is its new one."""
+    found: dict[str, Member] = {}
+    rank = {role: index for index, role in enumerate(Role)}
+    for each in sorted(view.members.members if view.members else (), key=lambda m: -rank[m.role]):
+        found[each.name] = replace(
             each,
             nick_name=printable(each.nick_name),
             signer=printable(each.signer),
             renamed_to=printable(each.renamed_to),
         )
-        for each in view.members
-    )
-    return replace(view, members=tuple(rows))
+    return found
 
 
 def counts(
@@ -132,39 +142,97 @@ def counts(
 # Hosts ------------------------------------------------------------------------------------------
 
 
-def _hosts(view: NodeView, traffic: Mapping[str, Traffic]) -> list[Host]:
-    """Return all hosts that this node knows or dials, itself first."""
+def _hosts(
+    view: NodeView, traffic: Mapping[str, Traffic], members: Mapping[str, Member]
+) -> list[Host]:
+    """Return each host that this node knows or dials once, itself first."""
     own = own_connections(view)
-    connections = {each.name: each for each in own}
-    slow_ms = slow_from(each.rtt_ms for each in own if each.rtt_ms)
-    here = view.snapshot.name.hex(":")
+    found = {host.key: host for host in (_here(view), *_peers(view, own, traffic))}
+    for name, nick in _absent(view, members):
+        found.setdefault(name, Host(name, _nick(name, nick), State.UNREACHABLE))
+    remembered = {str(name): address for name, address in view.membership.remembered.items()}
+    likely = {each.likely_name: printable(each.address) for each in own if each.likely_name}
+    hosts = [
+        replace(
+            host,
+            address=host.address or likely.get(name) or remembered.get(name, ""),
+            member=members.get(name),
+        )
+        for name, host in found.items()
+    ]
+    hosts += _unreached(
+        own, {each for host in hosts for each in (host.address, remembered.get(host.key, ""))}
+    )
+    # the port of an inbound connection is an ephemeral one
+    return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
+
+
+def _here(view: NodeView) -> Host:
     exposed = ", ".join(view.host.exposed) if view.host else ""
     path = [("Exposed as", exposed)] if exposed else []
     if cache := flow_cache.record(view.report):
         path.append(("Flow cache", printable(flow_cache.summary(cache))))
-    nick = printable(view.snapshot.nick)
-    found = {here: Host(here, nick, State.HERE, _own_address(view), path=tuple(path))}
-    paths_to_peers = {each.name: each for each in peer_paths(view)}
+    if view.restarts:
+        last = view.restarts[-1]
+        path.append(("Last restart", printable(f"{last.time}, {last.subject} {last.reason}")))
+    return Host(
+        view.snapshot.name.hex(":"),
+        printable(view.snapshot.nick),
+        State.HERE,
+        _own_address(view),
+        path=tuple(path),
+        release=view.version,
+        encryption="enabled" if view.membership.encryption else "none",
+    )
+
+
+def _peers(
+    view: NodeView, own: Sequence[ConnectionRecord], traffic: Mapping[str, Traffic]
+) -> Iterator[Host]:
+    """Yield the other peers of the mesh, by the way that frames take to them."""
+    connections = {each.name: each for each in own}
+    slow_ms = slow_from(each.rtt_ms for each in own if each.rtt_ms)
+    reports = {each.peer.hex(":"): each for each in (view.report.forwarders if view.report else ())}
+    paths = {each.name: each for each in peer_paths(view)}
     for peer in view.membership.peers:
-        if peer.name == here:
+        if (way := paths.get(peer.name)) is None:
             continue
-        peer_path = paths_to_peers[peer.name]
-        if (connection := connections.get(peer.name)) is not None:
+        connection, report = connections.get(peer.name), reports.get(peer.name)
+        host = Host(peer.name, _nick(peer.name, peer.nick), State.PENDING)
+        if way.path is not None and (connection is None or connection.state != "established"):
+            host = _neighbour(way.path, peer, State.DIRECT, slow_ms)
+        elif way.via is not None and way.path is None:
+            host = replace(
+                host,
+                state=_STATES[way.route],
+                address=printable(connection.address) if connection else "",
+                degraded=_why_relayed(report) if connection else "",
+                via=way.via,
+                via_name=_nick(way.via, way.via_nick or ""),
+                encryption="hop by hop" if view.membership.encryption else "none",
+            )
+        elif connection is not None and report is not None and report.silent:
+            host = _neighbour(connection, peer, State.SILENT, slow_ms)
+            host = replace(host, degraded=_why_relayed(report), rtt_ms=None, slow=False)
+        elif connection is not None:
             state = State.CONNECTED if connection.state == "established" else State.PENDING
             host = _neighbour(connection, peer, state, slow_ms)
-        elif peer_path.path is not None:
-            host = _neighbour(peer_path.path, peer, State.DIRECT, slow_ms)
-        else:
-            state = _STATES.get(peer_path.route, State.PENDING)
-            host = Host(peer.name, _nick(peer.name, peer.nick), state)
-        facts = (*_describe(peer_path), *host.path)
-        found[peer.name] = replace(host, path=facts, traffic=traffic.get(host.key))
-    for lost, nick in _lost(view):
-        name, address = str(lost), view.membership.remembered.get(lost, "")
-        found.setdefault(name, Host(name, _nick(name, nick), State.UNREACHABLE, address))
-    hosts = [*found.values(), *_unreached(own, {host.address for host in found.values()})]
-    # the port of an inbound connection is an ephemeral one
-    return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
+        yield replace(
+            host,
+            path=(*_describe(way), *host.path),
+            traffic=traffic.get(host.key),
+            is_silent=report is not None and report.silent and host.state is not State.DIRECT,
+            release=shortened(printable(view.membership.releases.get(peer.peer, "")), _RELEASE_LEN),
+        )
+
+
+def _why_relayed(report: ForwarderReport | None) -> str:
+    """Say why frames do not take the connection to a neighbour."""
+    if report is not None and report.silent:
+        return "UDP to it has stopped"
+    if report is not None and report.lossy:
+        return "its connection loses many packets"
+    return "UDP to it does not get through"
 
 
 def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
@@ -172,8 +240,10 @@ def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
     if peer_path.path is not None:
         yield "Direct path", "through a NAT" if peer_path.path.nat else "to the host's own address"
     if peer_path.via is not None:
-        yield "Relayed by", _nick(peer_path.via, peer_path.via_nick or "")
-        yield "Why", printable(peer_path.reason or "")
+        if peer_path.route is Route.IDLE:
+            yield "Relayed by", _nick(peer_path.via, peer_path.via_nick or "")
+        if not peer_path.is_neighbour:
+            yield "Why", printable(peer_path.reason or "")
 
 
 def _own_address(view: NodeView) -> str:
@@ -187,12 +257,12 @@ def _neighbour(
     link: ConnectionRecord | DirectPath, peer: PeerRecord, state: State, slow_ms: float
 ) -> Host:
     cache = "used" if link.cached else link.not_cached and f"not used: {link.not_cached}"
+    is_trusted = isinstance(link, ConnectionRecord) and link.trusted
     facts = {
         "Packet loss": None if link.loss is None else f"{100 * link.loss:.0f} %",
         "Frames forwarded by": _OVERLAYS.get(link.overlay or "", link.overlay),
         "Reason": link.not_fast,
         "Flow cache": cache,
-        "Encryption": link.cipher,
         "Largest packet": f"{link.mtu:,} bytes" if link.mtu else None,
     }
     return Host(
@@ -204,14 +274,19 @@ def _neighbour(
         rtt_ms=link.rtt_ms,
         slow=(link.rtt_ms or 0) >= slow_ms,
         path=tuple((name, printable(value)) for name, value in facts.items() if value),
+        encryption="none, trusted subnet" if is_trusted else printable(link.cipher or ""),
     )
 
 
-def _lost(view: NodeView) -> Iterator[tuple[PeerName, str]]:
-    """Yield name and nickname of the owners of addresses that are not in the mesh."""
+def _absent(view: NodeView, members: Mapping[str, Member]) -> Iterator[tuple[str, str]]:
+    """Yield name and nickname of the hosts that belong here even while they are not in the mesh."""
     for share in view.ipam.status.shares if view.ipam else ():
         if not share.reachable:
-            yield share.peer, share.nick
+            member = members.get(name := str(share.peer))
+            yield name, share.nick or (member.current_nick if member else "")
+    for name, each in members.items():
+        if each.role not in (Role.REVOKED, Role.LAPSED):
+            yield name, each.current_nick
 
 
 def _unreached(own: Iterable[ConnectionRecord], known: set[str]) -> Iterator[Host]:

@@ -28,6 +28,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
+from weftnet.base.version import VERSION
 from weftnet.contract.features import Feature
 from weftnet.contract.ipc import (
     OpenPath,
@@ -127,7 +128,7 @@ class MeshService:
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
         sealed = bool(password.value) or keys
         self.data_plane = DataPlane(self.node, settings, to_router, ciphers, sealed=sealed, esp=esp)
-        self.node.describe(prefix=str(prefix or ""))
+        self.node.describe(prefix=str(prefix or ""), release=VERSION)
         self.node.offer(Feature.IPV6)
         self.node.offer(Feature.PATHS, when=self.data_plane.paths is not None)
         self.node.offer(Feature.DETOURS)

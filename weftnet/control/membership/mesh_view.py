@@ -86,6 +86,10 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
             for one in own
             if FAST in one.offered and Feature.CIPHERS not in one.features
         },
+        releases={
+            **{one.peer: "Weave Net" for one in own if Feature.CIPHERS not in one.features},
+            **{name: info.release or "before 0.6.0" for name, info in mesh.peer_infos().items()},
+        },
     )
 
 

@@ -60,6 +60,8 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     pods: bytes = b""
     #: The names, joined, of absent peers that it reaches by retained connections; as many as fit.
     retained: bytes = b""
+    #: The peer's release, from 0.6.0 on. It is only shown: nodes decide by features.
+    release: str = ""
 
     @property
     def ips(self) -> tuple[str, ...]:

@@ -8,6 +8,8 @@ const TIMEOUT_MS = 10000;
 /** A node that is slow to respond is polled less often: after this many times as long. */
 const BREAK = 40;
 const TYPING_MS = 120;
+/** In less room, the texts of the wide picture would be too small to read. */
+const WIDE_PX = 720;
 
 const live = document.getElementById("live");
 const find = document.getElementById("find");
@@ -15,6 +17,7 @@ let timer = 0;
 let request = null;
 let shown = "";
 let lost = "";
+let reveals = false; // the next response has a host that was chosen in a table
 
 /** Return the token for denials. It comes in a link's fragment, and stays with this tab only. */
 function token() {
@@ -26,6 +29,9 @@ function token() {
   return sessionStorage.getItem("token");
 }
 
+const isNarrow = () => document.getElementById("map").clientWidth < WIDE_PX;
+const isLaidOut = () => isNarrow() === document.getElementById("frame").matches(".narrow");
+
 /** Request the page at the current URL, and again after a while. */
 function poll() {
   clearTimeout(timer);
@@ -33,7 +39,9 @@ function poll() {
   if (document.hidden) return;
   const began = performance.now();
   const mine = (request = new XMLHttpRequest());
-  mine.open("GET", location.pathname + location.search);
+  const address = new URL(location.href);
+  if (isNarrow()) address.searchParams.set("narrow", "");
+  mine.open("GET", address.pathname + address.search);
   if (token()) mine.setRequestHeader("Authorization", `Bearer ${token()}`);
   mine.responseType = "document"; // parsed by the browser, which runs no scripts in it
   mine.timeout = TIMEOUT_MS;
@@ -43,6 +51,8 @@ function poll() {
     const fresh = mine.status === 200 ? mine.responseXML : null;
     if (fresh) show(fresh, mine.getResponseHeader("ETag"));
     showLiveness(Boolean(fresh));
+    if (reveals) document.getElementById("chosen").scrollIntoView({ block: "nearest" });
+    reveals = false;
     const wait = BREAK * (performance.now() - began);
     timer = setTimeout(poll, Math.min(PERIOD_MAX_MS, Math.max(PERIOD_MS, wait)));
   };
@@ -113,6 +123,7 @@ document.addEventListener("click", (event) => {
   const plain = !(event.button || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey);
   if (plain && /^\/ui(\?|$)/.test(address)) {
     event.preventDefault();
+    reveals = event.target.closest("#list th, #endpoints td, #names td") !== null;
     visit(address);
   }
 });
@@ -160,9 +171,9 @@ function move(event) {
 }
 
 addEventListener("popstate", poll);
+addEventListener("resize", () => {
+  if (!isLaidOut() && !request) poll();
+});
 document.addEventListener("visibilitychange", poll);
 showLiveness(true);
-timer = setTimeout(poll, token() ? 0 : FIRST_MS);
-
-const frame = document.getElementById("frame"); // on a phone, begin with this host in view
-frame.scrollLeft = (frame.scrollWidth - frame.clientWidth) / 2;
+timer = setTimeout(poll, token() || !isLaidOut() ? 0 : FIRST_MS);
