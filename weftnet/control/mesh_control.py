@@ -510,8 +510,8 @@ class MeshControl(Control):
         if error := self.host.protection_problem():
             return Problem(Code.UNAVAILABLE, error)
         found = cni_problem(self.link.core.ready is not None, self.ipam, self.mesh.node)
-        if (error := self._store.problem()) and not (found and found.is_grave):
-            return Problem(Code.UNAVAILABLE, error)
+        if (unwritten := self._store.problem()) and not (found and found.is_grave):
+            return Problem(Code.UNAVAILABLE, unwritten)
         return found
 
     def bridge_mtu(self) -> int:

@@ -119,7 +119,8 @@ def _draw_owner(
         letters = 2 * _LETTERS_MIN
     text = shortened(name, letters)
     half = len(text) * _LETTER / 2
-    middle = min(max(x + width / 2, _LEFT + half), right - half)
+    margin = half + _LETTER  # the ellipsis is wider than a letter
+    middle = min(max(x + width / 2, _LEFT + margin), right - margin)
     if letters < min(len(name), _LETTERS_MIN) or middle - half < named_to:
         return named_to
     add(shape, "text", text, class_="owner middle", x=middle, y=_TOP + _BAR + 18)
