@@ -23,6 +23,7 @@ from tests.sim.mesh.net import Net, name_of
 from weftnet.contract.warnings import WarningCode
 from weftnet.members import status
 from weftnet.members.member_list import MemberList
+from weftnet.members.records import Admit, Host
 from weftnet.members.replication import Check
 from weftnet.members.roster import SignedRoster
 from weftnet.mesh import events
@@ -157,6 +158,77 @@ def test_a_host_that_was_down_learns_of_its_revocation_from_the_refusal():
     assert [each.text for each in status.warnings(back.roster, back.mesh)] == [
         "this host is revoked"
     ]
+
+
+def dials(host: KeyedHost) -> int:
+    return len(host.host.seen(events.Dial))
+
+
+def revoked_for_a_minute(**options):
+    net, hosts = network(4, **options)
+    before = SignedRoster(key_of(3), hosts[3].roster.list.copy())
+    revoke(hosts[1].roster, 4)
+    net.run(60)
+    return net, hosts, before
+
+
+@pytest.mark.parametrize("options", [{}, {"full_mesh_limit": 2}], ids=["full mesh", "thin mesh"])
+def test_a_revoked_host_stops_dialling_until_it_is_invited_again(options):
+    net, hosts, _ = revoked_for_a_minute(**options)
+    count = dials(hosts[4])
+    assert count
+    net.run(1200)
+    assert dials(hosts[4]) == count
+    key = key_of("new")
+    admin = hosts[1].roster
+    admin.merge(admin.signed(Admit, [Host.of(name_of(4), "host4", key.public)], NOW + 1))
+    hosts[4].use(SignedRoster(key, admin.list.copy()))
+    net.run(10)
+    assert net.agree()
+
+
+def test_a_revoked_host_dials_once_more_on_request():
+    net, hosts, before = revoked_for_a_minute()
+    count = dials(hosts[4])
+    hosts[4].host.connect(1)
+    net.run(60)
+    assert dials(hosts[4]) == count + 1
+    hosts[3].roster.merge(before.with_admin(ROOT, host_of(4)))  # which overrides the revocation
+    net.run(1)
+    hosts[4].host.connect(1)
+    net.run(10)
+    assert hosts[4].keyed_neighbours() == [1, 2, 3]
+
+
+def test_a_peer_that_only_says_that_a_host_is_revoked_is_dialled_again():
+    net, hosts = network(3)
+    net.stop(hosts[3].host)
+    net.run(5)
+    hosts[1].roster.refusal = lambda name, _: f"{name} is revoked" if name == name_of(3) else ""
+    back = KeyedHost(net, 3, SignedRoster(key_of(3), hosts[3].roster.list))
+    back.host.connect(1)
+    back.host.connect(2)
+    net.run(60)
+    assert back.keyed_neighbours() == [2]
+    count = dials(back)
+    net.run(60)
+    assert dials(back) > count
+
+
+@pytest.mark.parametrize("kind", ["no key", "other network"])
+def test_refused_handshakes_are_no_terminations_and_are_logged_once(kind):
+    net, hosts = network(2)
+    before = hosts[1].mesh.terminations
+    roster = founder(root=key_of("rival"), number=9) if kind == "other network" else None
+    stranger = KeyedHost(net, 9, roster)
+    stranger.host.connect(1)
+    net.run(120)
+    assert len(hosts[1].host.seen(events.KeyRefused)) > 3
+    assert (hosts[1].mesh.terminations, stranger.mesh.terminations) == (before, 0)
+    assert sum(each.is_notable for each in hosts[1].host.seen(events.Close)) == 1
+    net.stop(hosts[2].host)
+    net.run(120)
+    assert hosts[1].mesh.terminations == before + 1
 
 
 def test_a_long_absent_host_accepts_newer_members_and_drops_no_kept_one():

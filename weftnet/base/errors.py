@@ -82,12 +82,16 @@ class RemoteProtocolError(ProtocolError):
 class NotAMemberError(RemoteProtocolError):
     """A host key that the member list lacks: the peer's, or with ``by_peer`` ours in its list.
 
-    ``has_left``: the peer has given its key up, and is about to stop.
+    ``has_left``: the peer has given its key up, and is about to stop. ``revoked`` is the peer's
+    name if it is that of a revoked host.
     """
 
-    def __init__(self, message: str, *, by_peer: bool = False, has_left: bool = False) -> None:
+    def __init__(
+        self, message: str, *, by_peer: bool = False, has_left: bool = False, revoked: str = ""
+    ) -> None:
         super().__init__(message)
         self.has_left = has_left
+        self.revoked = revoked
         self.by_peer = by_peer
 
 

@@ -198,6 +198,11 @@ class NodeRoster:
         """The names of former members, except those that have returned."""
         return frozenset(self.former)
 
+    @property
+    def has_ended(self) -> bool:
+        """True if this host's key is that of a former member."""
+        return any(host.key == self.key.public for _, host in self.former.values())
+
     def has_key(self, name: PeerName) -> bool:
         """Return whether a key is listed with this name."""
         return name in self._names

@@ -100,6 +100,11 @@ class SignedRoster:
         """The same with the names of the hosts that have left by themselves."""
         return self.list.former_names
 
+    @property
+    def has_ended(self) -> bool:
+        """True if a signed record says that this host's key is revoked, or has left."""
+        return self.list.has_ended(self.key.public)
+
     def has_key(self, name: PeerName) -> bool:
         """Return whether a key is listed with this name."""
         return self.list.has_name(name)

@@ -394,7 +394,9 @@ class MeshCore:
             return
         except NotAMemberError as err:
             if not (connection.is_upgrade or connection.expected is not None or err.has_left):
-                self._events.append(events.KeyRefused(connection.addr, str(err), err.by_peer))
+                self._events.append(
+                    events.KeyRefused(connection.addr, str(err), err.by_peer, err.revoked)
+                )
             self._close(connection, Closure(CloseReason.NOT_A_MEMBER, str(err)), now)
             return
         except (ProtocolError, CryptoError) as err:
@@ -439,6 +441,7 @@ class MeshCore:
         reachable = self.routes.frame_hop(peer.name) is not None
         has_topology = not connection.restarted_peer and self._is_joining(peer.name)
         self.local.add(connection)
+        self.newcomers.forget_failures(connection)
         connection.confirm(now)
         connection.silent_at = now + SILENT_S
         self.trusted_paths.added(connection, now)
@@ -543,9 +546,7 @@ class MeshCore:
         if connection.state is ConnectionState.CLOSED:
             return
         ident, peer, policy = connection.ident, connection.peer, closure.policy
-        redial = policy.redial
-        if self.keys.closed(connection, closure):
-            redial = Redial.NOW
+        redial = self.keys.closed(connection, closure) or policy.redial
         was_aborted = policy.aborted and connection.state is ConnectionState.ESTABLISHED
         if was_aborted and redial is not Redial.NOW:
             redial = Redial.SOON
@@ -568,6 +569,7 @@ class MeshCore:
             or connection.is_second
             or closure.is_redundant
             or self.dialer.failed_before(connection.target, closure.text)
+            or (not connection.outbound and self.newcomers.failed_before(connection, closure))
         )
         final_bytes = connection.final_bytes(notice)
         self._events.append(events.Close(ident, closure.text, final_bytes, is_notable))
@@ -576,6 +578,7 @@ class MeshCore:
                 self.dialer.full_peers.add(connection.target, peer)
             self.peers.release(peer)
             if connection.registered:
+                self.dialer.terminations += policy.failure
                 self.local.remove(connection)
                 if not len(self.local) and connection.close_notice and connection.close_notice.full:
                     # the peer is at its limit, but sent its topology: dial the other peers in it
@@ -603,8 +606,6 @@ class MeshCore:
             self.dialer.introduced(connection.target, None)
         if connection.is_second:  # the target's connection is still there
             return
-        if policy.failure and closure.reason is not CloseReason.OURSELF:
-            self.dialer.terminations += 1
         self.dialer.ended(connection.target, closure.text if policy.failure else None, now, redial)
         self._outgoing.evaluate_soon(now)
 

@@ -173,11 +173,15 @@ class PasswordMismatch(msgspec.Struct, frozen=True):
 
 
 class KeyRefused(msgspec.Struct, frozen=True):
-    """The refusal of a peer at ``addr`` for its host key, or with ``by_peer`` of ours by it."""
+    """The refusal of a peer at ``addr`` for its host key, or with ``by_peer`` of ours by it.
+
+    ``revoked`` is the peer's name if it is that of a revoked host.
+    """
 
     addr: str
     reason: str
     by_peer: bool
+    revoked: str = ""
 
 
 class JoinRequested(msgspec.Struct, frozen=True):

@@ -7,6 +7,10 @@ no connection depends on them:
 - two listed peers with an earlier version make a second connection with keys, which replaces the
   first only once it stands. Each node does so for one of the connections that it dialled at a time.
 
+A host whose own list says that it is revoked does not dial an address again that has refused it.
+It takes both, so neither a peer's word nor a record that only this host has keeps it from the
+others. A change of the list, ``weft connect`` and a restart each allow another attempt.
+
 Source of truth: docs/protocol/members.md#versions.
 """
 
@@ -17,7 +21,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.names import PeerName
-from weftnet.mesh.connection.close_reason import CloseReason, Closure
+from weftnet.mesh.connection.close_reason import CloseReason, Closure, Redial
 from weftnet.mesh.connection.connection import Connection, ConnectionState
 from weftnet.mesh.connection.intro import VERSION_KEYS
 from weftnet.mesh.connection.key_handshake import Keyless, Roster
@@ -28,6 +32,8 @@ from weftnet.mesh.options import MeshOptions
 UPGRADE_INTERVAL_S: Final = 0.2
 #: The first and the longest pause after a failed replacement; each is twice the one before.
 RETRY_S: Final = 1.0, 60.0
+#: The ends of a connection that a peer refuses, with host keys and without.
+_REFUSALS: Final = (CloseReason.NOT_A_MEMBER, CloseReason.CLOSED_BY_PEER)
 
 
 class HostKeys:
@@ -89,11 +95,14 @@ class HostKeys:
         self._retries.clear()
         return refused
 
-    def closed(self, connection: Connection, closure: Closure) -> bool:
-        """Handle the end of a connection; return True if its target is to be dialled at once."""
+    def closed(self, connection: Connection, closure: Closure) -> Redial | None:
+        """Handle the end of a connection; return when to dial again, if the keys decide that."""
         self._retries.pop(connection.ident, None)
         if connection.is_second or (addr := connection.target) is None or not self.roster:
-            return False
+            return None
+        if closure.reason in _REFUSALS and self.roster.has_ended:
+            self._refused.add(addr)
+            return Redial.NEVER
         is_refused = closure.reason is CloseReason.NOT_A_MEMBER and not connection.registered
         if is_refused:
             self._refused.add(addr)
@@ -101,7 +110,7 @@ class HostKeys:
             self._fallbacks.remove(addr)
         elif is_refused and connection.speaks_keys and self.accepts_keyless:
             self._fallbacks.add(addr)
-        return addr in self._fallbacks
+        return Redial.NOW if addr in self._fallbacks else None
 
     def next_upgrade(self, connections: Iterable[Connection], now: float) -> Attempt | float:
         """Return the attempt that replaces a connection without keys, or else when to ask again."""

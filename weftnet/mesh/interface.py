@@ -324,7 +324,7 @@ class Mesh:
 
     @property
     def terminations(self) -> int:
-        """The number of connections that have ended."""
+        """The number of connections to neighbours that have ended; a failed handshake is none."""
         return self._core.dialer.terminations
 
     @property

@@ -9,7 +9,7 @@ Source of truth: docs/protocol/mesh.md#connections.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from weftnet.base.ip import Family
 from weftnet.contract.features import Feature
@@ -30,6 +30,9 @@ from weftnet.mesh.topology.changes import TopologyChanges
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.topology import CHANNEL, shared_name
+
+#: Most failures of inbound handshakes that are remembered.
+_FAILURES_MAX: Final = 256
 
 
 class CoreConnections(NamedTuple):
@@ -74,6 +77,8 @@ class Newcomers:
         self._unadmitted: dict[int, str] = {}
         #: New connections that wait until an old one responds or closes: new number → old number.
         self._undecided: dict[int, int] = {}
+        #: The hosts and reasons of failed inbound handshakes, the latest at the end.
+        self._failures: dict[tuple[str, str], None] = {}
 
     def accepted(self, ident: int, host: str, now: float) -> None:
         """Count an inbound connection against ``host``, an address or a subnet.
@@ -97,6 +102,21 @@ class Newcomers:
         self.forget(ident)
         if ident in self._undecided.values():
             self._timers.set(Due.DECIDE, now)
+
+    def failed_before(self, connection: Connection, closure: Closure) -> bool:
+        """Record a failed inbound handshake; return whether its host has had the same failure."""
+        failure = host_of(connection.addr), closure.text
+        is_known = failure in self._failures
+        self._failures.pop(failure, None)
+        self._failures[failure] = None
+        if len(self._failures) > _FAILURES_MAX:
+            del self._failures[next(iter(self._failures))]
+        return is_known
+
+    def forget_failures(self, connection: Connection) -> None:
+        """Forget the failures of a host whose connection has been added."""
+        host = host_of(connection.addr)
+        self._failures = {each: None for each in self._failures if each[0] != host}
 
     def introduced(self, connection: Connection, done: IntroDone, now: float) -> None:
         """Identify the peer of a connection, and add the connection if the peer may stay."""

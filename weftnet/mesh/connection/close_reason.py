@@ -64,7 +64,7 @@ class Redial(enum.Enum):
     NOW = enum.auto()
     #: With a short back-off, since the cause may be repaired at any moment.
     SOON = enum.auto()
-    #: Not until the user adds the address again.
+    #: Not until the user adds the address again, or a new member list may end the refusal.
     NEVER = enum.auto()
 
 

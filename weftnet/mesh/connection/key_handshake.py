@@ -60,6 +60,10 @@ class Roster(Protocol):
     def former(self) -> Container[PeerName]:
         """The same with the names of the hosts that have left by themselves."""
 
+    @property
+    def has_ended(self) -> bool:
+        """True if the list itself says that this host's key is revoked, or has left."""
+
     def has_key(self, name: PeerName) -> bool:
         """Return whether a key is listed with this name."""
 
@@ -154,8 +158,9 @@ class KeyHandshake:
         if not self._outbound:
             self._greet(refusal)
         if refusal:
-            has_left = name in self._roster.former and name not in self._roster.revoked
-            raise NotAMemberError(refusal, has_left=has_left)
+            if name in self._roster.revoked:
+                raise NotAMemberError(refusal, revoked=str(name))
+            raise NotAMemberError(refusal, has_left=name in self._roster.former)
         return hello
 
     def _greet(self, refusal: str) -> None:
