@@ -78,7 +78,6 @@ class Checks:
             (host.name, each)
             for host in self._hosts
             for each in (await host.report())["WarningDetails"] or ()
-            if each["Code"] != "forwarding-disabled"  # the lab's hosts do not route
         ]
 
 

@@ -102,6 +102,7 @@ async def test_ipv6_only() -> None:
     sh(f"{BRIDGE}; sysctl -w net.ipv4.ip_forward=0 net.ipv6.conf.all.forwarding=0")
     addresses = FakeAddresses()
     async with node(addresses, families="ipv6") as host:
+        assert not [each for each in host.view().warnings if "forward" in each.code]
         assert await host.addresses.expose(DEFAULT) == [IPv6Interface(MAPPED)]
         assert on_bridge() == {MAPPED}
         assert "10.32" not in ruleset()

@@ -117,14 +117,23 @@ def closed_forwarding(
 
 
 def warnings_of(
-    bridge: str, families: Collection[Family], settings: Path = NET, proc: Path = forwarding.PROC
+    bridge: str,
+    families: Collection[Family],
+    settings: Path = NET,
+    proc: Path = forwarding.PROC,
+    *,
+    routes: bool = True,
 ) -> list[NodeWarning]:
-    """Return a warning with its remedy for each setting that is wrong for the families in use."""
+    """Return a warning with its remedy for each setting that is wrong for the families in use.
+
+    Forwarding matters only if the host ``routes`` for containers; frames are bridged without it.
+    """
+    closed = closed_forwarding(bridge, families if routes else (), settings, proc)
     found = [
         NodeWarning(
             WarningCode.FORWARDING_DISABLED, f"{setting} is 0: {effect}", f"run '{remedy}'", setting
         )
-        for setting, effect, remedy in closed_forwarding(bridge, families, settings, proc)
+        for setting, effect, remedy in closed
     ]
     if Family.IPV6 in families and (problem := ipv6_problem(bridge, settings)):
         found.append(NodeWarning(WarningCode.IPV6_DISABLED, problem.detail, problem.remedy))

@@ -453,7 +453,7 @@ class HostService:
             },
             warnings=(
                 *found,
-                *warnings_of(self.settings.bridge, self._families()),
+                *warnings_of(self.settings.bridge, self._families(), routes=self._routes()),
                 *self._lans.warnings(),
                 *self.addresses.warnings(),
                 *(
@@ -484,6 +484,16 @@ class HostService:
 
     def _routed(self, bridge: str) -> list[Exposed]:
         return [Exposed(*each) for each in list(self.addresses.routed[bridge].items())]
+
+    def _routes(self) -> bool:
+        """Return whether containers may send or receive packets through the host's routing."""
+        return bool(
+            any(self.addresses.routed.values())
+            or self.addresses.networks.joined
+            or self._outbound
+            or any(self._publisher.desired.values())
+            or (self._has_docker and self._ports)  # these leave by a bridge of Docker's
+        )
 
     def _families(self) -> list[Family]:
         """List the families that containers get, or in which the host is exposed."""
