@@ -4,7 +4,7 @@
 #   tools/tree.sh [--bundle] DIRECTORY
 #
 # lib/weftnet is the environment of tools/environment.sh, which explains --bundle. Around it are the systemd units,
-# manual pages, completion, the Compose override, the manual and the examples.
+# manual pages, completion, the Compose override, the alert rules, the dashboard, the manual and the examples.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
@@ -38,7 +38,7 @@ install -m 755 deploy/install.sh "$tree"
 install -D -m 644 -t "$tree/lib/systemd/system" deploy/systemd/*.service
 install -D -m 644 -t "$tree/lib/systemd/network" weftnet/host/dropins/70-weft.{link,network}
 install -D -m 644 weftnet/host/dropins/70-weft-networkmanager.conf "$tree/lib/NetworkManager/conf.d/70-weft.conf"
-install -D -m 644 -t "$share/weftnet" deploy/compose/compose.yaml
+install -D -m 644 -t "$share/weftnet" deploy/compose/compose.yaml deploy/helm/weftnet/files/{alerts.yaml,dashboard.json}
 # as in the source, so that links between the pages, and the example's kustomization, work
 find ./*.md LICENSE docs examples deploy/docker deploy/kubernetes -type f -exec install -D -m 644 {} "$share/doc/weftnet/{}" \;
 

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.busy_router import load_tap_queues
+from tests.monitoring.programs import ALERTS, DASHBOARD
 from tests.options.env_files import AWKWARD, PLAIN, TYPED, WORDS
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
@@ -112,8 +113,8 @@ def test_version_maintainer_and_documents(hosts: tuple[Machine, Machine]) -> Non
     files = set(host.run("dpkg", "--listfiles", "weftnet").splitlines())
     documents = tracked("docs", "examples", "deploy/kubernetes", "README.md", "LICENSE")
     assert {f"/usr/share/doc/weftnet/{file.relative_to(ROOT)}" for file in documents} <= files
-    override = (ROOT / "deploy/compose/compose.yaml").read_text()
-    assert host.run("cat", "/usr/share/weftnet/compose.yaml") == override
+    for source in (ROOT / "deploy/compose/compose.yaml", ALERTS, DASHBOARD):
+        assert host.run("cat", f"/usr/share/weftnet/{source.name}") == source.read_text()
     assert [file for file in files if file.endswith("/licenses/bundled/libc6-dev/copyright")]
 
 
