@@ -10,6 +10,7 @@ from weftnet.api.node_view import NodeView
 from weftnet.api.views.metrics import exposition
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.contract.counters import DROP_REASONS, Counter
+from weftnet.contract.warnings import NodeWarning, WarningCode
 
 _PEER = (("nickname", "host2"), ("peer", str(THEM)))
 
@@ -60,6 +61,21 @@ def test_sealed_connections() -> None:
         tuple(sorted((key | {"encryption": "yes"}).items())): 2,
         tuple(sorted((key | {"encryption": ""}).items())): 1,
     }
+
+
+def test_whom_warnings_are_about() -> None:
+    def named(
+        *about: str, code: WarningCode = WarningCode.PASSWORD_MISMATCH
+    ) -> set[tuple[str, str]]:
+        found = (NodeWarning(code, "x", about=about), NodeWarning(code, "y", about=about))
+        view = node(member(warnings=found, remembered={THEM: "192.0.2.2:6783"}))
+        labels = map(dict, _of(view, "weft_peer_warnings"))
+        return {(each["peer"], each["nickname"]) for each in labels}
+
+    assert named() == named(str(THEM), code=WarningCode.IPV6_PREFIX_MISSING) == set()
+    assert named(str(THEM), "192.0.2.2", "192.0.2.2:6783") == {(str(THEM), "host2")}
+    assert named("192.0.2.9") == {("", "192.0.2.9")}
+    assert len(named(*(f"198.51.100.{each}" for each in range(250)))) == 16
 
 
 def test_per_peer() -> None:

@@ -339,9 +339,10 @@ def test_one_container_name_on_two_hosts_is_one_warning_unless_both_are_replicas
         first.core.set_endpoints(own)
         second.core.set_endpoints(theirs)
         net.run(1)
-        return [
-            each.line for each in status.duplicate_names(second.core.endpoints, second.host.mesh)
-        ]
+        found = list(status.duplicate_names(second.core.endpoints, second.host.mesh))
+        hosts = {str(each.host.mesh.options.name) for each in (first, second)}
+        assert all(set(each.about) == hosts for each in found)
+        return [each.line for each in found]
 
     found = warnings(both, [replace(each, **other) for each in both])
     assert len(found) == count

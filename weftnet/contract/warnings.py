@@ -162,12 +162,14 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
 
     ``text`` says what is wrong on this node, and ``remedy`` what to do about it here; commands in
     either are in single quotes. ``subject`` names the port or peer concerned, for programs.
+    ``about`` has the hosts at which the cause may lie, by peer name or else address, for metrics.
     """
 
     code: WarningCode
     text: str
     remedy: str = ""
     subject: str = ""
+    about: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         return f"{self.text}; {self.remedy}" if self.remedy else self.text
@@ -179,7 +181,9 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
 
     def record(self) -> dict[str, str]:
         """Return the warning as an element of ``WarningDetails`` in a JSON report."""
-        return {**msgspec.to_builtins(self), "Severity": self.code.severity.value}
+        fields = {**msgspec.to_builtins(self), "Severity": self.code.severity.value}
+        del fields["About"]
+        return fields
 
 
 def not_writable(cause: str) -> NodeWarning:

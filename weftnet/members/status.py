@@ -164,6 +164,7 @@ def warnings(
             WarningCode.PASSWORD_MISMATCH,
             f"this host reaches hosts without a key only through others: {list_some(others)}",
             "until the network is locked, give it the network's password with --password-file",
+            about=(str(mesh.options.name),),
         )
     for each, heir in list(names.successors().items())[:_REPLACED_MAX]:
         yield NodeWarning(

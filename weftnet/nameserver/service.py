@@ -477,4 +477,5 @@ class NameService:
                 f"{list_some(clocks)}, which is too much for the DNS records of Weave Net and of "
                 "releases before 0.6.0",
                 "synchronise the clocks",
+                about=tuple(str(name) for name in skews if name in self._mesh.peers),
             )

@@ -105,6 +105,7 @@ def duplicate_names(
             "keep it on one host: on the others, remove it and give its Compose service "
             f"'scale: 0'. If these are replicas, give each the label {REPLICA_LABEL}=true",
             label,
+            about=tuple(map(str, where)),
         )
 
 

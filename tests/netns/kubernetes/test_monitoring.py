@@ -138,5 +138,6 @@ async def test_prometheus_scrapes_a_cluster(tmp_path: Path) -> None:
             await has_result(first, 'sum(weft_attachments{job="weave-net"})', {"": 2})
             await has_result(first, "sum(weft_policy_denied_packets_total) > 0")
             await has_result(first, 'ALERTS{alertname="WeftnetPeersLost", code="peer-unreachable"}')
-            for selector in set(re.findall(r"\w+\{job=[^}]*\}", ALERTS.read_text())):
-                await has_result(first, selector)
+            for metric in set(re.findall(r"\b(?:weft|weave)_\w+", ALERTS.read_text())):
+                await has_result(first, metric)
+            await has_result(first, "weftnet:node", {first.name: 1, second.name: 1})

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import re
 from collections import Counter as Tally
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from prometheus_client import CollectorRegistry, ProcessCollector
@@ -27,12 +27,14 @@ from weftnet.api.node_view import NodeView
 from weftnet.api.views.connections import count_routes, own_connections, peer_paths
 from weftnet.api.views.printable import printable
 from weftnet.api.views.warnings import warnings
+from weftnet.base.ip import split_host_port
+from weftnet.base.log import NICKNAMES
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.members import MembersView
 from weftnet.contract.status import ConnectionRecord, DirectPath, Route
-from weftnet.contract.warnings import WarningCode
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamView
 from weftnet.nameserver.status import NamesView
@@ -41,6 +43,8 @@ from weftnet.policy.status import DomainCounts, PolicyView
 #: A line with a whole number, up to the ``.0`` that the number does not need.
 _WHOLE: Final = re.compile(rb"^([^#\n][^\n]* -?[0-9]+)\.0$", re.MULTILINE)
 _PEER_LABELS: Final = ("peer", "nickname")
+#: Most hosts that a node names for one code of warnings.
+_HOSTS_MAX: Final = 16
 #: Counters of the native code that say how the port on the bridge fails.
 _PORT_ERRORS: Final = (Counter.DROP_PORT_DOWN, Counter.DROP_PORT_BUSY)
 
@@ -196,10 +200,49 @@ def _node(view: NodeView) -> Iterator[Metric]:
     family = GaugeMetricFamily(
         "weft_warnings", "Current warnings, by code.", labels=("code", "severity")
     )
-    counts = Tally(each.code for each in warnings(view))
+    found = warnings(view)
+    counts = Tally(each.code for each in found)
     for code in WarningCode:  # zeros too, so that an alert's series does not vanish
         family.add_metric((code, code.severity), counts[code])
     yield family
+    yield _peer_warnings(view, found)
+
+
+def _peer_warnings(view: NodeView, found: Iterable[NodeWarning]) -> Metric:
+    """Return whom the warnings are about. There are no zeros: those would be N² series."""
+    family = GaugeMetricFamily(
+        "weft_peer_warnings",
+        "Always 1; a current warning is about this host. An address stands in for a nickname "
+        "that is not known.",
+        labels=(*_PEER_LABELS, "code"),
+    )
+    about: dict[WarningCode, set[str]] = {}
+    for each in found:
+        if each.about and each.code.severity is not Severity.INFO:
+            about.setdefault(each.code, set()).update(each.about)
+    known = _known_hosts(view) if about else {}
+    for code, hosts in about.items():
+        labels = {known.get(each, ("", each)) for each in hosts}
+        for name, nick in sorted(labels)[:_HOSTS_MAX]:  # all nodes name the same ones
+            family.add_metric((name, printable(nick), code), 1)
+    return family
+
+
+def _known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
+    """Return name and nickname of present and former peers, by name and by unshared address."""
+    remembered = {str(peer): addr for peer, addr in view.membership.remembered.items()}
+    nicks = [(name, NICKNAMES.of(name)) for name in remembered]
+    nicks += ((str(one.peer), one.nick) for one in (view.ipam.status.shares if view.ipam else ()))
+    nicks += (
+        (one.name, one.current_nick) for one in (view.members.members if view.members else ())
+    )
+    nicks += ((one.name, one.nick) for one in view.membership.peers)
+    ips = {name: split_host_port(addr)[0] for name, addr in remembered.items()}
+    known = {name: (name, ips.get(name, name)) for name, _ in nicks}
+    known |= {name: (name, nick) for name, nick in nicks if nick}
+    users = Tally(ips.values())
+    known |= {addr: known[name] for name, addr in remembered.items()}
+    return known | {ip: known[name] for name, ip in ips.items() if users[ip] == 1}
 
 
 def _members(view: MembersView) -> Iterator[Metric]:

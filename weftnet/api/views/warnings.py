@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from weftnet.api.node_view import NodeView, Remedies
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.members import MembersView
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
 from weftnet.contract.status import LOSS_REMEDY
@@ -81,12 +82,17 @@ def _narrow_peers(view: NodeView) -> Iterator[NodeWarning]:
 
 def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
     links = () if view.report is None else (*view.report.forwarders, *view.report.paths)
+
+    def peers(links: Iterable[ForwarderReport]) -> tuple[str, ...]:
+        return tuple(each.peer.hex(":") for each in links)
+
     faulty = {format_peer(PeerName(each.peer), each.nick): each for each in links if each.flaps}
     if silent := sorted(name for name, each in faulty.items() if each.silent):
         yield NodeWarning(
             WarningCode.LINK_SILENT,
             f"these neighbours have stopped answering by UDP: {list_some(silent)}",
             "check those hosts, and firewalls on the way; 'weft ping --all' shows the effect",
+            about=peers(each for each in faulty.values() if each.silent),
         )
     if lossy := sorted(
         format_peer(PeerName(each.peer), each.nick) + (f" ({each.loss:.0%})" if each.loss else "")
@@ -97,12 +103,14 @@ def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
             WarningCode.LINK_LOSSY,
             f"the links to these peers lose many packets: {list_some(lossy)}",
             LOSS_REMEDY,
+            about=peers(each for each in links if each.lossy),
         )
     if flapping := sorted(name for name, each in faulty.items() if each.flaps >= _FLAPS):
         yield NodeWarning(
             WarningCode.LINK_FLAPPING,
             f"the links to these peers fall silent again and again: {list_some(flapping)}",
             "look for packet loss with 'weft ping -c 100 PEER', and for overload of those hosts",
+            about=peers(faulty[name] for name in flapping),
         )
 
 
@@ -145,12 +153,14 @@ def _unreachable_owners(known: IpamStatus, members: MembersView | None) -> Itera
             "cannot be allocated",
             f"if it never comes back, run 'weft rmpeer {share.peer}'",
             str(share.peer),
+            about=(name,),
         )
     if len(lost) > _OWNERS_MAX:
         yield NodeWarning(
             WarningCode.OWNER_UNREACHABLE,
             f"{len(lost) - _OWNERS_MAX} more owners of addresses are unreachable",
             "see 'weft status ipam'",
+            about=tuple(str(share.peer) for share in lost[_OWNERS_MAX:]),
         )
 
 

@@ -124,8 +124,8 @@ class MeshWarnings:
                 self._limit_reached(host_of(addr), limit)
             case events.PasswordMismatch(addr=addr):
                 self._password_refused(host_of(addr))
-            case events.KeyRefused(addr=addr, reason=reason):
-                self._recent.key_refused(host_of(addr), reason, now)
+            case events.KeyRefused(addr=addr, reason=reason, revoked=revoked):
+                self._recent.key_refused(host_of(addr), reason, now, revoked)
             case _:
                 pass
 
@@ -186,7 +186,7 @@ class RecentWarnings:
         self._refused: dict[str, float] = {}
         self._others_at: float | None = None
         self._limited: dict[str, float] = {}
-        self._key_refusals: dict[str, tuple[str, float]] = {}
+        self._key_refusals: dict[str, tuple[NodeWarning, float]] = {}
         #: The connection whose refusal has caused a warning: its peer if known, and its host.
         self._causes: dict[NodeWarning, tuple[PeerName | None, str]] = {}
 
@@ -207,6 +207,7 @@ class RecentWarnings:
     def admitted(self, peer: PeerName, host: str) -> None:
         """End the warnings about refusals of a connection that is now established."""
         self._key_refusals.pop(host, None)
+        self._refused.pop(host, None)
         for warning, cause in list(self._causes.items()):
             if host and cause in ((peer, host), (None, host)):
                 del self._causes[warning]
@@ -222,10 +223,12 @@ class RecentWarnings:
         self._refused[address] = now
         return is_new
 
-    def key_refused(self, address: str, reason: str, now: float) -> None:
+    def key_refused(self, address: str, reason: str, now: float, revoked: str = "") -> None:
         """Note a connection that has failed for a host key; only the last few are named."""
+        text, about = f"no connection with {address}: {reason}", (revoked or address,)
+        warning = NodeWarning(WarningCode.KEY_REFUSED, text, "", address, about)
         others = [each for each in self._key_refusals.items() if each[0] != address]
-        self._key_refusals = dict([*others, (address, (reason, now))][-_EACH_MAX:])
+        self._key_refusals = dict([*others, (address, (warning, now))][-_EACH_MAX:])
 
     def limited(self, address: str, now: float) -> None:
         """Note an address that has opened too many connections; only the last one is named."""
@@ -238,20 +241,19 @@ class RecentWarnings:
             others = self._others_at is not None and now - self._others_at < WARNING_S
             where = ", ".join(refused) + (" and others" if others else "")
             text = f"refused for another password, or for none: {where}"
-            found.append(NodeWarning(WarningCode.PASSWORD_MISMATCH, text, SAME_PASSWORD))
-        found += (
-            NodeWarning(
-                WarningCode.KEY_REFUSED, f"no connection with {address}: {why}", "", address
+            found.append(
+                NodeWarning(
+                    WarningCode.PASSWORD_MISMATCH, text, SAME_PASSWORD, about=tuple(refused)
+                )
             )
-            for address, (why, at) in self._key_refusals.items()
-            if now - at < WARNING_S
-        )
+        found += (each for each, at in self._key_refusals.values() if now - at < WARNING_S)
         found += (
             NodeWarning(
                 WarningCode.MESH_CLIENT_LIMITED,
                 f"{address} opened too many connections to the mesh port, so some were closed",
                 "if it is no node of yours, close the port to it",
                 address,
+                about=(address,),
             )
             for address in _fresh(self._limited, now)
         )
@@ -302,19 +304,21 @@ class SilentNeighbours:
         for peer, each in list(self._silent.items()):
             if each.gone_at is not None and now > each.gone_at + _EXPIRY_S:
                 del self._silent[peer]
-        silent = [each for each in self._silent.values() if now > each.since + ESTABLISHED_WITHIN_S]
-        for each in silent[:_EACH_MAX]:
+        silent = [one for one in self._silent.items() if now > one[1].since + ESTABLISHED_WITHIN_S]
+        for peer, each in silent[:_EACH_MAX]:
             yield NodeWarning(
                 WarningCode.UDP_BLOCKED,
                 f"datagrams do not get through to {each.peer} at {each.host}",
                 f"open UDP port {each.port} between the hosts, as for TCP",
                 each.host,
+                about=(str(peer),),
             )
         if len(silent) > _EACH_MAX:
             yield NodeWarning(
                 WarningCode.UDP_BLOCKED,
                 f"datagrams do not get through to {len(silent) - _EACH_MAX} more neighbours",
                 "see 'weft status connections'",
+                about=tuple(str(peer) for peer, _ in silent[_EACH_MAX:]),
             )
 
 
@@ -329,12 +333,14 @@ def over_tcp(mesh: Mesh, links: Sequence[Link]) -> Iterator[NodeWarning]:
             "so frames go over TCP, which is slower",
             f"open UDP port {port if link.outbound else mesh.options.port} between the hosts",
             host,
+            about=(str(link.peer),),
         )
     if len(links) > _EACH_MAX:
         yield NodeWarning(
             WarningCode.UDP_BLOCKED,
             f"frames go over TCP to {len(links) - _EACH_MAX} more neighbours",
             "see 'weft status connections'",
+            about=tuple(str(link.peer) for link in links[_EACH_MAX:]),
         )
 
 
@@ -348,12 +354,14 @@ def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
             f"peer {each.text} {what} ({each.last_error})",
             f"if it is gone, run 'weft forget {each.text}'",
             each.text,
+            about=(each.text,),
         )
     if len(found) > _EACH_MAX:
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
             f"{len(found) - _EACH_MAX} more peers are unreachable",
             "see 'weft status connections'",
+            about=tuple(each.text for each in found[_EACH_MAX:]),
         )
 
 
@@ -412,7 +420,7 @@ def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
             code = WarningCode.IPV6_PREFIX_MISMATCH
             text = f"{who} the IPv6 prefix {prefix}, but this host has {own.prefix}"
             remedy = f"give every node the same {_PREFIX_OPTION}"
-        yield NodeWarning(code, text, remedy, prefix)
+        yield NodeWarning(code, text, remedy, prefix, tuple(map(str, names)))
 
 
 def no_relay(mesh: Mesh) -> Iterator[NodeWarning]:
