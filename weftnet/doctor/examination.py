@@ -11,6 +11,7 @@ docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -63,6 +64,8 @@ from weftnet.options.common import DEFAULT_RANGE, PROC
 from weftnet.options.node import LaunchOptions
 
 _REACHABLE_MS: Final = "5000"
+#: A running node corrects its bridge and its rules within this time, as just after its start.
+_REPAIR_S: Final = 1.0
 #: With another range, a node that has served would lose its addresses and its peers.
 _KEEP_RANGE: Final = "remove the route, or accept it with the node's option --allow-overlap"
 
@@ -109,7 +112,11 @@ class DoctorOptions(msgspec.Struct, frozen=True):
 
 def examine(options: DoctorOptions) -> list[Check]:
     """Make all checks in their order; one that cannot be made says so. Blocking."""
-    return anyio.run(_examine, options)
+    checks = anyio.run(_examine, options)
+    if options.node is not None and any(one.is_repairable and one.state != OK for one in checks):
+        time.sleep(_REPAIR_S)
+        return anyio.run(_examine, options)
+    return checks
 
 
 def with_node(of_node: list[Check], of_host: list[Check]) -> list[Check]:

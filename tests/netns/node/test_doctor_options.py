@@ -11,6 +11,8 @@ from weftnet.lab.lab import Lab
 
 pytestmark = netns()
 
+PRIVATE = "mount -t tmpfs own /var/log; mount -t tmpfs own /var/lib; mkdir /var/lib/weave"
+
 
 async def weft(host, *words):
     argv = (*weft_argv(), *words)
@@ -29,7 +31,7 @@ async def store(host, arguments):
 async def test_the_doctor_reads_the_options_as_a_launch_does():
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
-        await host.run("sh", "-c", "mkdir -p /var/lib/weave; mount -t tmpfs state /var/lib/weave")
+        await host.run("sh", "-ec", PRIVATE)
         host.sysctl({"net/ipv4/ip_forward": 1})
         host.ip(
             f"route add 10.40.1.0/24 dev {host.uplink}", f"route add 10.1.0.0/24 dev {host.uplink}"
