@@ -1,0 +1,75 @@
+"""weft doctor on hosts with Docker: each kind of network is well, and a flushed ruleset is not."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.runtimes.docker import NEEDS_DOCKER, start_dockers
+from tests.runtimes.docker_driver import OURS, until_network
+from tests.runtimes.sockets import run
+from tests.waiting import until
+from weftnet.lab.lab import Lab
+
+pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio, pytest.mark.daily]
+
+PROOFS = ("peers", "containers", "route", "name server", "outbound NAT")
+NETWORKS = {
+    "shop": (),
+    "vault": ("--internal",),
+    "dual": ("--ipv6",),
+    "custom": ("--subnet=10.200.1.0/24", "--gateway=10.200.1.1"),
+}
+
+
+async def proofs(host):
+    words = ("doctor", "--json", "--http-addr", host.http_socket)
+    checks = json.loads(await host.weft_command(*words, check=False))
+    return [each for each in checks if each["Name"] in PROOFS]
+
+
+async def until_faults(host, *names):
+    found = []
+
+    async def agrees():
+        nonlocal found
+        found = [each for each in await proofs(host) if each["State"] != "ok"]
+        return [each["Name"] for each in found] == list(names)
+
+    try:
+        await until(agrees, f"the failed proofs of {host.name} are {names}")
+    except AssertionError as err:
+        raise AssertionError(f"{err}: {found}") from None
+    return found
+
+
+async def test_docker_loses_its_masquerading():
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        dockers = await start_dockers(first, second)
+        for docker, peers in zip(dockers, ([], [first.address]), strict=True):
+            await docker.host.start_weft("--ipalloc-range6=fd00:32::/56", peers=peers, attach=False)
+            await until_network(docker)
+            await run(docker, f"open{docker.host.index}", "--net=weave")
+            for name, options in NETWORKS.items():
+                await docker(*OURS, *options, name)
+                await run(docker, f"{name}{docker.host.index}", f"--net={name}")
+        await until_faults(first)
+        for _ in range(3):  # the senders and targets are samples
+            found = {each["Name"]: each for each in await proofs(first)}
+            assert [each for each in found.values() if each["State"] != "ok"] == []
+        assert found["containers"]["Detail"].startswith("5 of this host respond")
+        assert found["containers"]["Detail"].endswith("reach those of h2")
+        assert found["outbound NAT"]["Detail"].endswith(f"leave as {first.address}")
+
+        await first.run("nft", "flush", "ruleset")
+        (by_packet,) = await until_faults(first, "outbound NAT")
+        assert "restart docker" in by_packet["Remedy"]
+        assert await second.stop_weft() == 0
+        assert await until_faults(first, "outbound NAT") == [by_packet]
+
+        await dockers[0].stop()
+        await dockers[0].start()
+        await dockers[0]("start", "open1")
+        await until_faults(first)
