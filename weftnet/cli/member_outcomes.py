@@ -23,6 +23,7 @@ from weftnet.cli.member_requests import (
     shown_key,
 )
 from weftnet.cli.terminal import notify
+from weftnet.contract.advice import DOUBLE_ALLOCATION
 from weftnet.contract.members import Role
 
 
@@ -68,7 +69,10 @@ def _free_addresses(
         )
     question = f"Free the addresses of {host}? Only if its containers never come back"
     if not (gone or (not as_json and is_interactive() and typer.confirm(question, err=True))):
-        notify(f"{host} still owns addresses; if it never comes back, run 'weft rmpeer {name}'")
+        notify(
+            f"{host} still owns addresses; stop its containers, and only then run "
+            f"'weft rmpeer {name}', since {DOUBLE_ALLOCATION}"
+        )
         return False
     try:
         taken = client.call(http_addr, "DELETE", f"/peer/{name}")
@@ -116,8 +120,8 @@ def require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> Non
     named = [f"{one} (replaced by a reinstallation?)" if one in old else one for one in missing]
     raise UnconfirmedError(
         f"not confirmed by {printable(list_some(named, SHOWN_MAX))}; until their control "
-        f"process runs and connects to an informed member, they {risk}. Revoke those that are "
-        "gone for good"
+        f"process runs and connects to an informed member, they {risk}. Run 'weft doctor' on "
+        "them; only if one is gone for good, revoke it"
     )
 
 

@@ -12,7 +12,10 @@ import msgspec
 KEY_SHOWN_LEN: Final = 20
 #: The likely cause if two hosts have one key, and the remedy.
 CLONE_CAUSE: Final = "as on a cloned disk"
-CLONE_REMEDY: Final = "run 'weft reset --force' on the copy, and join it with a new token"
+CLONE_REMEDY: Final = (
+    "find out which host is the copy; only there run 'weft reset --force', which disconnects its "
+    "containers, and join it with a new token"
+)
 #: The ways to a new admin.
 LOST_ADMIN_REMEDY: Final = (
     "run 'weft admin add --root-key FILE' on any member, or without the root key "

@@ -23,7 +23,7 @@ class State(Enum):
     OBSERVING = "priming"
     RUNNING = "ready"
     WAITING = "waiting for IP(s) to become available"
-    UNREACHABLE = "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
+    UNREACHABLE = "all IP ranges owned by unreachable peers - run 'weft doctor' here and on them"
     STOPPED = "shut down"
 
 

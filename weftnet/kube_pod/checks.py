@@ -55,7 +55,7 @@ def unusable_address(own: ClusterNode, alike: Sequence[str], nodes: int) -> Node
         text = f"Nodes without an IP address cannot be dialled: {list_some(alike)}"
     elif len(alike) > 1:
         text = f"Nodes that share the address {own.address} cannot be dialled: {list_some(alike)}"
-        remedy += ", or delete the Node whose host is gone"
+        remedy += "; only if one of the hosts is gone for good, delete its Node"
     else:
         return None
     return NodeWarning(WarningCode.NODE_ADDRESS_UNUSABLE, text, remedy, own.address)

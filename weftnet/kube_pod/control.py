@@ -24,6 +24,7 @@ from weftnet.cni.codes import Code
 from weftnet.cni.plugin import Call
 from weftnet.cni.request import Request
 from weftnet.cni.service import CniService
+from weftnet.contract.advice import if_gone
 from weftnet.contract.features import Feature
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.control import Part
@@ -47,6 +48,11 @@ from weftnet.state.store import StateStore
 if TYPE_CHECKING:
     from weftnet.api.app import Services
 
+#: The advice about a Node that does not respond.
+_LOST_NODE: Final = (
+    "check that its pod of weave-net runs, and that the nodes' port is open on both hosts: run "
+    f"'weft doctor' in both pods; {if_gone('delete its Node')}"
+)
 #: A pod has no command line to change, and its peers come from the cluster.
 _REMEDIES: Final = {
     WarningCode.NO_PASSWORD: (
@@ -57,15 +63,13 @@ _REMEDIES: Final = {
         "when all nodes have the new one, remove the key weave-passwd-old from the Secret "
         "weave-passwd; without that key, the old one expires three minutes after the change"
     ),
-    WarningCode.PEER_UNREACHABLE: (
-        "check that its pod of weave-net runs and its port is open; if it is gone, delete its Node"
-    ),
+    WarningCode.PEER_UNREACHABLE: _LOST_NODE,
     WarningCode.NAME_COLLISION: (
         "drain the Node whose disk is a copy, empty /var/lib/weave on its host, and reboot it"
     ),
-    WarningCode.OWNER_UNREACHABLE: "if it never comes back, delete its Node",
+    WarningCode.OWNER_UNREACHABLE: _LOST_NODE,
     WarningCode.CONNECTION_LIMIT: "raise CONN_LIMIT",
-    WarningCode.ADDRESSES_LOW: "delete pods and Nodes that are not needed",
+    WarningCode.ADDRESSES_LOW: "delete pods that are not needed, and bring back unreachable Nodes",
     WarningCode.RING_REJECTED: (
         "give all nodes the same IPALLOC_RANGE; a node with other seeds gives its ring up by "
         "itself, once it has been updated and reaches the API server"
@@ -87,7 +91,7 @@ _REMEDIES: Final = {
 _BLOCKED: Final = {
     WaitReason.UNREACHABLE_PEER: (
         "the addresses that they need belong to unreachable nodes",
-        "see 'weft status ipam', and delete the Nodes that never come back",
+        f"for each that 'weft status ipam' lists, {_LOST_NODE}",
     ),
     WaitReason.DUPLICATE_NAME: (
         "another host has this one's peer name",

@@ -19,6 +19,7 @@ from weftnet.base.ip import join_host_port
 from weftnet.base.log import kv
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
+from weftnet.contract.advice import if_gone
 from weftnet.contract.members import (
     TOKEN_SHOWN_LEN,
     Invite,
@@ -360,8 +361,8 @@ class MemberCommands:
         if names and not force and roster.keyless is not Keyless.NONE:
             raise ConfigError(
                 f"these peers or owners of addresses have no key: {list_some(names, _SHOWN_MAX)}; "
-                "update them and run 'weft admin approve', or join them with tokens; 'weft rmpeer' "
-                "removes a host that is gone, and --force locks them out"
+                "update them and run 'weft admin approve', or join them with tokens; --force locks "
+                "them out; " + if_gone("run 'weft rmpeer' for it")
             )
         outcome = await self._set_keyless(root, Keyless.NONE)
         return Outcome(tuple(names), outcome.unconfirmed)

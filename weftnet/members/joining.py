@@ -26,8 +26,8 @@ from weftnet.mesh.connection.key_handshake import Hello, Keyless
 
 _SHOWN_MAX: Final = 10
 DISTRUSTED: Final = (
-    "the token is ignored, since this host is a member of another network; to move the host, run "
-    "'weft reset' first"
+    "the token is ignored, since this host is a member of another network; remove the token; only "
+    "if the host is to move, run 'weft reset' first, which disconnects its containers"
 )
 
 
@@ -169,6 +169,7 @@ def _begins(network: bytes, token: Token) -> bool:
 def _would_leave(others: Collection[str]) -> ConfigError:
     return ConfigError(
         "--join: the token is of another network, so this host would leave "
-        f"{list_some(sorted(others), _SHOWN_MAX)}; if it should, run 'weft reset' first. If the "
-        "inviter has lost this network, as by a reinstallation, give it a token of this one instead"
+        f"{list_some(sorted(others), _SHOWN_MAX)}; if the inviter has lost this network, as by a "
+        "reinstallation, give it a token of this one; only if this host is to move, run "
+        "'weft reset' first, which disconnects its containers"
     )

@@ -7,6 +7,7 @@ from typing import Final
 
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.advice import DOUBLE_ALLOCATION
 from weftnet.contract.members import LOST_ADMIN_REMEDY, Member, MembersView, Role
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.crypto.host_key import fingerprint
@@ -171,8 +172,9 @@ def warnings(
             WarningCode.MEMBER_REPLACED,
             f"{names.describe_fully(each)} is unreachable, and the later member "
             f"{names.describe_fully(heir)} has its nickname",
-            f"if it is that host's entry from before a reinstallation, run "
-            f"'{revoking(members, each.key)} --gone' on an admin",
+            "if they are two hosts, run 'weft doctor' on the first, and give each its own "
+            "nickname; only if it is that host's entry from before a reinstallation, run "
+            f"'{revoking(members, each.key)} --gone' on an admin, since {DOUBLE_ALLOCATION}",
             str(each.peer),
         )
     if roster.since:

@@ -35,7 +35,7 @@ from weftnet.base.signals import Signal
 from weftnet.base.timers import TIMERS_RETRY_S
 from weftnet.base.trigger import Trigger
 from weftnet.mesh import events
-from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.connection.close_reason import CloseReason, DialError
 from weftnet.mesh.connection.intro import HEADER_LEN, MAGIC, VERSION_KEYS
 from weftnet.mesh.core import MeshCore
 from weftnet.mesh.dialer import ConfiguredPeer
@@ -293,6 +293,8 @@ class MeshNode(Mesh):
             try:
                 with anyio.move_on_after(DIAL_TIMEOUT_S):
                     raw = await connect(ip, port, sources.pop(0))
+            except ConnectionRefusedError:
+                reason = DialError.REFUSED
             except OSError as err:
                 reason = error_text(err)
         if raw is None:

@@ -62,7 +62,10 @@ def take(options: ControlOptions, given: Container[str], offered: Settings) -> d
 
 def check_running(options: ControlOptions, offered: Settings) -> None:
     """Raise OptionError if a running node's options contradict a network's settings."""
-    remedy = "run 'weft stop', and then this command again; 'weft reset' if the range is in use"
+    remedy = (
+        "run 'weft stop', and then this command again; only if the range is in use, run "
+        "'weft reset', which disconnects the host's containers"
+    )
     _compare(options, _concerned(options, offered), offered, remedy)
 
 

@@ -84,4 +84,4 @@ def test_a_wait_in_a_cluster_counts_no_reserved_addresses() -> None:
     first.allocate("b", "10.32.0.48/28")
     cause = first.core.waiting()[1].cause
     assert "; 7 of them belong to" in cause
-    assert cause.endswith("delete its Node")
+    assert "; only if the host is gone for good, delete its Node, since " in cause

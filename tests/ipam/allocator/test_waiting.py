@@ -27,24 +27,19 @@ def full(count: int, *dead: int) -> Cluster:
     return cluster
 
 
-def test_unreachable_owners_are_named_with_the_command() -> None:
+def test_unreachable_owners_are_named_with_a_harmless_check() -> None:
     cluster = full(4, 3, 4)
     status = cluster.hosts[0].core.status()
     three, four = name_of(3), name_of(4)
     text = (
         f"a free address in 10.32.0.0/28; 7 of them belong to {three}(host3), {four}(host4), "
-        "which are unreachable; if they never come back: weft rmpeer host3 host4"
+        "which are unreachable; for each, check that its node runs, and that the nodes' port is "
+        "open on both hosts: run 'weft doctor' on each; 'weft status' says how to remove a host "
+        "that is gone for good"
     )
     assert set(causes(cluster)) == {text}
     waiting = len(status.pending_allocates)
     assert status.stuck == [f"{status.waiting[0].ident} and {waiting - 1} more wait for {text}"]
-
-
-def test_ambiguous_nickname_is_not_suggested_for_rmpeer() -> None:
-    cluster = full(3, 3)
-    peers = cluster.hosts[0].core._context.peers
-    peers.learn({77: "host3"})
-    assert causes(cluster)[0].endswith(f"if it never comes back: weft rmpeer {name_of(3)}")
 
 
 def test_exhausted_subnet() -> None:
@@ -63,7 +58,7 @@ def test_the_owner_of_a_claimed_address() -> None:
     assert one.claim("x", "10.32.0.9/28") == ""
     (line,) = one.core.status().stuck
     assert line.startswith(f"x waits for 10.32.0.9/28; it belongs to {name_of(2)}(host2), which ")
-    assert line.endswith("weft rmpeer host2")
+    assert "unreachable; check that its node runs" in line
 
 
 def test_missing_votes() -> None:
@@ -74,8 +69,10 @@ def test_missing_votes() -> None:
     one.allocate("c")
     assert [waiting.ident for waiting in one.core.waiting()] == ["", "c"]
     text = (
-        "the ring to be initialised; 2 more peers expected, not connected: start them, or "
-        "give all nodes a smaller --ipalloc-init consensus=N"
+        "the ring to be initialised; 2 more peers expected, not connected: start them, and run "
+        "'weft doctor' here and there to find a closed port; only if they will never join, give "
+        "all nodes a smaller --ipalloc-init consensus=N, since they could otherwise initialise a "
+        "second ring"
     )
     assert set(causes(cluster)) == {text}
     assert one.core.status().stuck == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import socket
 import time
 from collections.abc import Iterator
@@ -14,10 +15,14 @@ from pathlib import Path
 import pytest
 
 from tests.netns import firewalld, ufw
+from tests.netns.encryption.test_host_keys import weft
 from tests.netns.host.firewalld_checks import check_closed_ports, closed_ports, commands
 from tests.netns.host.hosted import HOST, OUTSIDE, World
-from tests.waiting import until
+from tests.test_advice import is_harmful
+from tests.tree import ROOT
+from tests.waiting import until, until_sync
 from weftnet.base.ip import Family
+from weftnet.contract.warnings import from_report
 from weftnet.doctor.check import FAIL, WARN, Check
 from weftnet.doctor.ports import NodePorts, Peer
 from weftnet.lab.host import Host
@@ -249,22 +254,9 @@ def test_without_peers_any_source_counts(site: Site) -> None:
     assert site.examine(ports) == []
 
 
-FAIL2BAN, CROWDSEC = f"fail2ban-client unban {OUTSIDE}", f"cscli decisions delete --ip {OUTSIDE}"
+CROWDSEC = f"cscli decisions delete --ip {OUTSIDE}"
 TIMED = f"type ipv4_addr; flags timeout; elements = {{ {OUTSIDE} timeout 1h }};"
 BANS = {
-    "fail2ban, iptables": (
-        (
-            f"iptables-nft -N f2b-sshd; iptables-nft -A f2b-sshd -s {OUTSIDE} -j REJECT;"
-            "iptables-nft -A f2b-sshd -j RETURN; iptables-nft -A INPUT -j f2b-sshd"
-        ),
-        FAIL2BAN,
-    ),
-    "fail2ban, nftables": (
-        chain(
-            "input", "ip saddr @a reject", before=f"set a {{ {TIMED} }};", table="inet f2b-table"
-        ),
-        FAIL2BAN,
-    ),
     "CrowdSec, nftables": (
         chain("input", "ip saddr @a drop", before=f"set a {{ {TIMED} }};", table="ip crowdsec"),
         CROWDSEC,
@@ -289,6 +281,34 @@ def test_a_ban_names_the_peer(site: Site, name: str) -> None:
     assert f"from h2 ({OUTSIDE}): no connection is possible" in found.detail
     assert commands(found)[0] == unban
     assert not site.passes("inbound TCP 22")
+
+
+FAIL2BAN = ROOT / "build/packages/fail2ban"
+
+
+@pytest.mark.skipif(not FAIL2BAN.exists(), reason="fail2ban is not unpacked")
+@pytest.mark.parametrize("action", ["iptables-allports", "nftables-allports"])
+def test_fail2ban(site: Site, tmp_path: Path, action: str) -> None:
+    settings = tmp_path / "etc"
+    shutil.copytree(FAIL2BAN / "etc/fail2ban", settings, ignore=shutil.ignore_patterns("jail.d"))
+    (settings / "jail.conf").write_text(f"[j]\nenabled = true\nfilter =\naction = {action}\n")
+    (settings / "fail2ban.local").write_text(
+        f"[DEFAULT]\ndbfile = None\nlogtarget = {tmp_path}/log\n"
+        f"socket = {tmp_path}/s\npidfile = {tmp_path}/pid\n"
+    )
+    python = f"PYTHONPATH={FAIL2BAN}/usr/lib/python3/dist-packages /usr/bin/python3 -B"
+    client = f"{python} {FAIL2BAN}/usr/bin/fail2ban-client -c {settings}"
+    site.sh(f"{client} start >{tmp_path}/output 2>&1")
+    try:
+        site.sh(f"{client} set j banip {OUTSIDE}")
+        until_sync(site.examine, "the ban is named")
+        (found,) = site.examine()
+        assert f"inbound TCP 6783 from h2 ({OUTSIDE})" in found.detail
+        assert not site.passes("inbound TCP 6783")
+        site.sh(commands(found)[0].replace("fail2ban-client", client))
+        site.check(set())
+    finally:
+        site.sh(f"{client} stop")
 
 
 def test_many_peers_and_long_ban_lists(site: Site, tmp_path: Path) -> None:
@@ -368,3 +388,57 @@ async def test_two_hosts_with_closed_ports_connect_after_the_remedy() -> None:
 @pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")
 async def test_firewalld() -> None:
     await check_closed_ports(firewalld.Firewalld())
+
+
+@pytest.mark.anyio
+async def test_a_refused_connection_gets_other_advice_than_a_silent_host() -> None:
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        await second.run("sh", "-c", chain("input", "tcp dport 7000 reject with icmpx no-route"))
+        await first.start_weft(peers=[second.address, f"{second.address}:7000"])
+        remedies: dict[str, str] = {}
+
+        async def warns_of_both() -> bool:
+            found = from_report(await first.report())
+            remedies.update(
+                (each.subject, each.remedy) for each in found if each.code == "peer-unreachable"
+            )
+            return len(remedies) == 2
+
+        await until(warns_of_both, "both targets have a warning", timeout_s=120, poll_s=0.5)
+        assert remedies[second.address].startswith("no node listens at TCP port 6783 there")
+        silent = remedies[f"{second.address}:7000"]
+        assert silent.startswith("check that its node runs, and that TCP port 7000 is open on both")
+        assert not [each for each in remedies.values() if is_harmful(each)]
+        pinged = await weft(first, "ping", second.address)
+        said = pinged.stdout + pinged.stderr
+        assert "'weft doctor'" in said
+        assert "rmpeer" not in said
+
+
+@pytest.mark.anyio
+@pytest.mark.daily
+@pytest.mark.parametrize("is_admin", [False, True], ids=["member", "admin"])
+async def test_the_last_remedy_removes_a_host_with_a_key(is_admin: bool) -> None:
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        await lab.start_weft(keys=True, connect_timeout_s=None)
+        await second.wait_established(1)
+        await second.expose()
+        if is_admin:
+            assert (await weft(first, "admin", "add", second.name)).returncode == 0
+        await second.stop_weft()
+
+        async def remedies() -> list[str]:
+            found = from_report(await first.report())
+            return [each.remedy for each in found if each.code == "owner-unreachable"]
+
+        async def warns() -> bool:
+            return bool(await remedies())
+
+        await until(warns, "the owner is named")
+        (remedy,) = await remedies()
+        done = await weft(first, *re.findall("'weft ([^']+)'", remedy)[-1].split())
+        assert done.returncode == 0, done.stderr
+        assert await remedies() == []
+        assert (await first.report())["Members"]["Counts"]["revoked"] == 1

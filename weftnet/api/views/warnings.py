@@ -7,9 +7,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import NodeView, Remedies
+from weftnet.api.node_view import NodeView
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.advice import check_host, if_gone, removal
 from weftnet.contract.ipc import ForwarderReport
 from weftnet.contract.members import MembersView
 from weftnet.contract.overlays import FAST, WEAVE_NET_MTU
@@ -42,7 +43,7 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     found += _faulty_links(view)
     found += _failing_tasks(view)
     if view.ipam is not None:
-        of_ipam = _ipam(view.ipam, view.members, view.remedies)
+        of_ipam = _ipam(view.ipam, view)
         found += (replace(each, text=with_addresses(view.plan, each.text)) for each in of_ipam)
     for part in (view.host, view.containers, view.names, view.policy):
         if part is not None:
@@ -120,11 +121,11 @@ def _failing_tasks(view: NodeView) -> Iterator[NodeWarning]:
         yield NodeWarning(WarningCode.TASK_FAILING, text, "it keeps trying", task)
 
 
-def _ipam(view: IpamView, members: MembersView | None, remedies: Remedies) -> Iterator[NodeWarning]:
+def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
     yield from (NodeWarning(WarningCode.RING_REJECTED, text) for text in view.status.refusals)
     yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
-    yield from remedies.blocked_allocations(view.status)
-    yield from _unreachable_owners(view.status, members)
+    yield from node.remedies.blocked_allocations(view.status)
+    yield from _unreachable_owners(view.status, node.members, node.port)
     yield from _low(view.status)
     if (tokens := len(view.status.entries)) >= RING_LARGE:
         text = f"the IPAM ring has {tokens} tokens; releases before 0.6.0 refuse over {ENTRIES_MAX}"
@@ -140,7 +141,9 @@ def _ipam(view: IpamView, members: MembersView | None, remedies: Remedies) -> It
         )
 
 
-def _unreachable_owners(known: IpamStatus, members: MembersView | None) -> Iterator[NodeWarning]:
+def _unreachable_owners(
+    known: IpamStatus, members: MembersView | None, port: int
+) -> Iterator[NodeWarning]:
     lost = [share for share in known.shares if not share.reachable]
     listed = () if members is None else members.members
     for share in lost[:_OWNERS_MAX]:
@@ -151,7 +154,7 @@ def _unreachable_owners(known: IpamStatus, members: MembersView | None) -> Itera
             WarningCode.OWNER_UNREACHABLE,
             f"{format_peer(share.peer, nick)} is unreachable; its {share.ip_count} addresses "
             "cannot be allocated",
-            f"if it never comes back, run 'weft rmpeer {share.peer}'",
+            f"{check_host(port)}; {if_gone(removal(name, members))}",
             str(share.peer),
             about=(name,),
         )
@@ -176,5 +179,5 @@ def _low(known: IpamStatus) -> Iterator[NodeWarning]:
         yield NodeWarning(
             WarningCode.ADDRESSES_LOW,
             f"{free} of {known.range_num_ips} addresses of {known.range} can still be allocated",
-            "detach unused containers ('weft ps' lists them), or use a larger --ipalloc-range",
+            "detach unused containers ('weft ps' lists them), and bring back unreachable hosts",
         )

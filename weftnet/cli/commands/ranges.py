@@ -130,5 +130,6 @@ def _check_previous_bridge(
         removal = "uninstall.yaml" if in_pod else "weft reset --force"
         raise ConfigError(
             f"--weave-bridge: this node's containers are on bridge {last}, not {bridge}; give "
-            f"--weave-bridge {last}, or remove the old node with: {removal}"
+            f"--weave-bridge {last}; only if they can be disconnected, remove the old node with: "
+            f"{removal}"
         )

@@ -157,8 +157,9 @@ class FirstJoin:
         if not is_given and used is not None and used.universe != allocation.universe.range:
             raise ConfigError(
                 f"--join: the network has the range {allocation.universe}, but this host has "
-                f"addresses of {used.universe.as_cidr_text()}; run 'weft reset --force' first. "
-                f"{_UNSPENT}"
+                f"addresses of {used.universe.as_cidr_text()}; check that the token is of the "
+                "right network; only if this host is to move, run 'weft reset --force' first, "
+                f"which disconnects its containers. {_UNSPENT}"
             )
         try:
             routes = third_party_routes(options.bridge, options.db_prefix)

@@ -17,12 +17,13 @@ from weftnet.base.ip import Family, split_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.advice import check_host
 from weftnet.contract.members import CLONE_CAUSE, CLONE_REMEDY
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.streams.planner import Link
 from weftnet.linux import open_files
 from weftnet.mesh import events
-from weftnet.mesh.connection.close_reason import CloseReason
+from weftnet.mesh.connection.close_reason import CloseReason, DialError
 from weftnet.mesh.connection.intro import VERSION_SEALED
 from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
@@ -349,10 +350,12 @@ def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
     found = mesh.unreachable_peers()
     for each in found[:_EACH_MAX]:
         what = "is unreachable" if each.was_reached else "has not responded since this node started"
+        port = split_host_port(each.text)[1] or mesh.options.port
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
             f"peer {each.text} {what} ({each.last_error})",
-            f"if it is gone, run 'weft forget {each.text}'",
+            f"{check_host(port, has_refused=each.last_error is DialError.REFUSED)}; only if no "
+            f"node will run there again, run 'weft forget {each.text}', which ends the dialling",
             each.text,
             about=(each.text,),
         )

@@ -7,12 +7,14 @@ from typing import Final
 
 from weftnet.base.ip import Address
 from weftnet.base.names import PeerName
+from weftnet.contract.advice import check_host
 from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.control.membership.mesh_warnings import SAME_PASSWORD
 from weftnet.control.ping.network import Network
 from weftnet.control.ping.results import Cause, Code
 from weftnet.control.ping.targets import Container
+from weftnet.mesh.connection.close_reason import DialError
 
 SEE_LOG: Final = "see 'weft status' and the node's log"
 
@@ -22,12 +24,11 @@ def gone(network: Network, label: str, addresses: Sequence[Address]) -> Cause:
     if any(str(each) in network.other_passwords for each in addresses):
         text = f"{label} and this node do not have the same password"
         return Cause(Code.PASSWORD_MISMATCH, text, SAME_PASSWORD)
-    errors = (f" ({network.unconnected[one]})" for one in addresses if one in network.unconnected)
+    error = next((network.unconnected[one] for one in addresses if one in network.unconnected), "")
     return Cause(
         Code.PEER_GONE,
-        f"{label} is not connected to the network{next(errors, '')}",
-        f"check that its node runs, and that TCP port {network.view.port} is open. If it is gone "
-        "for good, see 'weft rmpeer' and 'weft forget'",
+        f"{label} is not connected to the network{f' ({error})' if error else ''}",
+        check_host(network.view.port, has_refused=error is DialError.REFUSED),
     )
 
 
@@ -37,7 +38,8 @@ def silent(network: Network, peer: PeerName, *, by_tcp_too: bool) -> Cause:
     return Cause(
         Code.PEER_SILENT,
         f"{network.label(peer)} {what}: its host or node is down, or cut off",
-        f"check the host, 'weft status' there, and that UDP port {_port(network, peer)} is open",
+        f"check that its node runs, and that UDP port {_port(network, peer)} is open on both "
+        "hosts: run 'weft doctor' on each",
     )
 
 

@@ -5,12 +5,12 @@ Source of truth: docs/reference/scripting.md#ipam-status.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
+from weftnet.contract.advice import check_host, if_gone
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocator.context import Context
 from weftnet.ipam.allocator.requests import AddressRequest, Requests
@@ -19,8 +19,6 @@ from weftnet.ipam.status import Waiting, WaitReason
 
 #: The number of peers that a line names.
 NAMES_MAX: Final = 8
-#: A nickname that needs no quotes in a shell.
-_PLAIN: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]*")
 
 
 def list_waiting(
@@ -60,9 +58,12 @@ def _missing_votes(context: Context) -> str:
     if missing:
         parts.append(f"no vote yet from {names(context, missing)}")
     if unseen:
-        remedy = "start them, or remove them as targets with 'weft forget'"
+        first = "start them, and run 'weft doctor' here and there to find a closed port"
+        danger = "since they could otherwise initialise a second ring"
+        remedy = f"{first}; only if they will never join, run 'weft forget' for them, {danger}"
         if context.options.expected > 1:
-            remedy = "start them, or give all nodes a smaller --ipalloc-init consensus=N"
+            smaller = "give all nodes a smaller --ipalloc-init consensus=N"
+            remedy = f"{first}; only if they will never join, {smaller}, {danger}"
         parts.append(f"{unseen} more peer{'s' * (unseen > 1)} expected, not connected: {remedy}")
     return "; ".join(parts) or "the nodes are voting"
 
@@ -112,23 +113,12 @@ def _shortage(context: Context, subnet: Cidr) -> tuple[str, WaitReason]:
 
 
 def _lost(context: Context, peers: list[int]) -> str:
-    """Name unreachable owners, and the way to remove those that never come back."""
-    words = " ".join(_word(context, peer) for peer in peers[:NAMES_MAX])
-    one = len(peers) == 1
-    remedy = f"weft rmpeer {words}"
+    """Name unreachable owners. Only the node's warnings know the command that removes them."""
+    last = "'weft status' says how to remove a host that is gone for good"
     if context.options.in_cluster:
-        remedy = "delete its Node" if one else "delete their Nodes"
-    return (
-        f"{names(context, peers)}, which {'is' if one else 'are'} unreachable; "
-        f"if {'it never comes' if one else 'they never come'} back: {remedy}"
-    )
-
-
-def _word(context: Context, peer: int) -> str:
-    """Return the argument for ``weft rmpeer``: the nickname if unique and plain, else the name."""
-    nick = context.peers.nick(peer)
-    alone = context.peers.named(nick, context.state.ring.peers()) == [peer]
-    return nick if alone and _PLAIN.fullmatch(nick) else str(PeerName.from_int(peer))
+        last = if_gone("delete its Node")
+    state = "which is unreachable; " if len(peers) == 1 else "which are unreachable; for each, "
+    return f"{names(context, peers)}, {state}{check_host()}; {last}"
 
 
 def names(context: Context, peers: Iterable[int]) -> str:

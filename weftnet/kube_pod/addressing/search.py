@@ -19,6 +19,7 @@ from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import ClaimConflictError, NoAddressError
 from weftnet.base.names import PeerName
 from weftnet.containers.records import Attachment
+from weftnet.contract.advice import if_gone
 from weftnet.ipam.allocator.context import AddressState
 from weftnet.ipam.allocator.resting import REST_S
 from weftnet.ipam.rangeset import RangeSet
@@ -267,8 +268,8 @@ class Search:
         else:  # its Node does not show the bridge's address, which it has allocated first
             count = 2 if state.piece.size > 1 and not was_leased else 0
         cause = (
-            f"may be in use on {state.nick or peer}, which is unreachable; delete its Node if it "
-            "is gone for good"
+            f"may be in use on {state.nick or peer}, which is unreachable; check that its pod of "
+            f"weave-net runs; {if_gone('delete its Node')}"
         )
         self._used = dict.fromkeys(range(*state.piece)[:count], cause) | self._used
 

@@ -57,6 +57,12 @@ class CloseReason(enum.StrEnum):
     SURPLUS = "not needed in a thin mesh"
 
 
+class DialError(enum.StrEnum):
+    """A failure of a dial that needs other advice than a time-out. Compare by ``is``."""
+
+    REFUSED = "connection refused"
+
+
 class Redial(enum.Enum):
     """When to dial an address again after its connection was closed."""
 
