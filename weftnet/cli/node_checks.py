@@ -100,11 +100,11 @@ class NodeUnderTest:
             stored = Stored()
             launch = Launch(stored, {}, keeps=True)
             is_stored = bool(stored.file.variables)
-            is_own = self._process is not None and self._process.settings is None
             if is_stored:
                 _check_start(launch.options(), launch.explicit(), launch.path)
-            if is_own and self._running_options is not None:  # started in the foreground
-                _check_start(self._running_options, frozenset(vars(self._running_options)), "")
+            is_in_foreground = self._process is not None and self._process.settings is None
+            if is_in_foreground and (own := self._running_options) is not None:
+                _check_start(own, frozenset(vars(own)), "")
             options = with_shared(launch.options(), launch.explicit())
         except ConfigError as err:
             detail = f"the node's next start will fail: {err}"

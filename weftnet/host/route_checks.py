@@ -62,20 +62,20 @@ def underlay_fault(address: Address) -> RouteFault | None:
     if path is not None and path.local:
         return None
     with RouteSocket() as host:
-        on_link = [each for each in list_addresses(host) if address in each.address.network]
-        indexes = [each.index for each in on_link]
-        index = path.interface if path and (path.interface in indexes or not indexes) else 0
-        link = find_link_of(host, index or indexes[0]) if index or indexes else None
-        if link is None:
-            return RouteFault(
-                f"this host has no route to {address}", "see 'ip route' and 'ip rule'"
-            )
-        if not link.up:
-            return RouteFault(f"{link.name} is down", f"run 'ip link set {link.name} up'")
-        if not index:
-            return _wrong_route(host, address, on_link[0].address.network, link.name)
-        if (device := find_device(host, link.name)) is not None and not device.has_carrier:
-            detail = f"the route to {address} is by {link.name}, which has no carrier"
+        attached = (each for each in list_addresses(host) if address in each.address.network)
+        subnets = {each.index: each.address.network for each in attached}
+        is_routed = path is not None and (not subnets or path.interface in subnets)
+        index = path.interface if path and is_routed else next(iter(subnets), 0)
+        link = find_link_of(host, index) if index else None
+        if link is None or (device := find_device(host, link.name)) is None:
+            remedy = "see 'ip route' and 'ip rule'"
+            return RouteFault(f"this host has no route to {address}", remedy)
+        if not device.up:
+            return RouteFault(f"{device.name} is down", f"run 'ip link set {device.name} up'")
+        if not is_routed:
+            return _wrong_route(host, address, subnets[index], device.name)
+        if not device.has_carrier:
+            detail = f"the route to {address} is by {device.name}, which has no carrier"
             return RouteFault(detail, "check that link, or the program that provides it")
     return None
 

@@ -34,7 +34,7 @@ def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Ch
         OSError, PlatformError: a socket cannot be opened.
     """
     if not names.addresses:
-        return Check(NAME, OK, f"its addresses: {names.no_address}")
+        return Check(NAME, OK, "it has no address on this host, so it was not queried")
     query = dns.message.make_query(f"{_LABEL}.{names.domain}", "A")
     #: By the server's address, and by whether the clients are containers.
     probes: dict[tuple[str, bool], list[Probe]] = {}
