@@ -240,8 +240,7 @@ def _describe(peer_path: PeerPath) -> Iterator[tuple[str, str]]:
     if peer_path.path is not None:
         yield "Direct path", "through a NAT" if peer_path.path.nat else "to the host's own address"
     if peer_path.via is not None:
-        if peer_path.route is Route.IDLE:
-            yield "Relayed by", _nick(peer_path.via, peer_path.via_nick or "")
+        yield "Relayed by", _nick(peer_path.via, peer_path.via_nick or "")
         if not peer_path.is_neighbour:
             yield "Why", printable(peer_path.reason or "")
 
