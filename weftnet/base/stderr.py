@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 QUEUE_BYTES: Final = 1 << 20
+#: The name of the log among the tasks that a node reports as failing.
+LOG_TASK: Final = "write its log"
 #: A write that has taken this long has stalled. A process that exits does not wait for it.
 _STALL_S: Final = 2.0
 #: The longest wait for one line, and the share of the time that all these waits may take.

@@ -26,6 +26,7 @@ from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.containers.inventory import host_ends
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.membership.mesh_options import parse_host
+from weftnet.control.restarts import RestartLog
 from weftnet.control.run_lock import RunLock
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.linux.devices import is_missing
@@ -40,8 +41,8 @@ _OPTIONS: Final = "options"
 TIMEOUT_S: Final = 4.5
 _LAUNCH: Final = "run 'weft launch --detach'"
 _HANGS: Final = (
-    "the watchdog restarts a process that hangs for 30 s; if it does not, or the host is not "
-    "overloaded, restart the node"
+    "check the host's load, and the node's limits of CPU and open files; the watchdog restarts a "
+    "process that hangs for 30 s"
 )
 
 
@@ -130,13 +131,27 @@ class NodeUnderTest:
         detail = (
             f"control of release {report['Version']} responds (pid {report['Pids']['Control']})"
         )
-        return [Check(_NODE, OK, detail), *self._proofs.result()]
+        proofs = self._proofs.result()
+        if not report["Pids"]["Router"] and (failed := self._failed_start("router", "router")):
+            proofs = [failed if each.name == failed.name else each for each in proofs]
+        return [Check(_NODE, OK, detail), *proofs]
+
+    def _failed_start(self, name: str, process: str) -> Check | None:
+        """Return the check of a process that the node tries to start in vain."""
+        if self._socket is None or not (error := RestartLog(self._socket).error(process)):
+            return None
+        remedy = (
+            "remove that cause, and the node starts the process by itself; a restart would not help"
+        )
+        return Check(name, FAIL, f"{process} cannot start: {error}", remedy)
 
     def _unreachable(self, err: client.NodeUnreachableError, bridge: str) -> Check:
         if err.denied:
             return Check(_NODE, WARN, "it cannot be tested", "run weft doctor as root")
         if isinstance(err, client.NodeTimeoutError):
             return Check(_NODE, FAIL, f"control does not respond within {TIMEOUT_S:g} s", _HANGS)
+        if self._process is not None and (failed := self._failed_start(_NODE, "control")):
+            return failed
         if pod.in_pod() or in_container():
             return Check(_NODE, FAIL, "control does not respond", "see the log of this container")
         units = service.units()
@@ -150,7 +165,7 @@ class NodeUnderTest:
                 f"the node runs (pid {self._process.pid}), but control does not respond: it is "
                 "starting, or it ends again and again"
             )
-            return Check(_NODE, FAIL, detail, "see the node's log; if this lasts, restart the node")
+            return Check(_NODE, FAIL, detail, "see the node's log")
         has_state = self._stored is not None and state_path(self._stored.db_prefix).exists()
         if err.exit_code == client.EXIT_NOT_LAUNCHED and not has_state:
             return Check(_NODE, OK, "none has been launched, so only the host is checked")
@@ -202,5 +217,6 @@ def _request_proofs(http_addr: str) -> list[Check]:
             state, remedy = WARN, "run weft doctor as root"
         elif status == HTTPStatus.NOT_FOUND:
             state, remedy = WARN, f"to replace the node by this release, {_LAUNCH}"
-        return [Check("network", state, f"the node has not tested it: {err}", remedy)]
+        reason = "no response in time" if isinstance(err, client.NodeTimeoutError) else err
+        return [Check("network", state, f"the node has not tested it: {reason}", remedy)]
     return [Check.from_record(each) for each in records]

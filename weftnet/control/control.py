@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weftnet.api.node_view import Membership, NodeView, Remedies
 from weftnet.base.reconciler import failing_tasks
 from weftnet.base.signals import Signal
-from weftnet.base.stderr import log_problem
+from weftnet.base.stderr import LOG_TASK, log_problem
 from weftnet.base.version import VERSION
 from weftnet.contract.ipc import RouterReport, Snapshot
 from weftnet.control.restarts import RestartLog, restart_warnings
@@ -92,7 +92,7 @@ class Control(abc.ABC):
         with contextlib.suppress(RouterUnavailableError):
             report = await self.link.request_report(macs_max)
         core = self.link.core
-        log_failure = {"write its log": problem} if (problem := log_problem()) else {}
+        log_failure = {LOG_TASK: problem} if (problem := log_problem()) else {}
         now_s = time.time()
         exits = self.restarts.recent(now_s)
         return NodeView(

@@ -10,6 +10,8 @@ The kubelet and Docker record nothing. So ``control.running`` exists until contr
 and a control that finds that file without a later line adds one. The state file's crash mark cannot
 serve for that: it outlasts a boot, and a full disk keeps it.
 
+``control.error`` and ``router.error`` say why that process could not start, for ``weft doctor``.
+
 The record only informs, so no method fails. Ref: systemd.exec(5), "Environment Variables".
 """
 
@@ -36,6 +38,8 @@ _SHOWN_S: Final = 24 * 3600.0
 _LOOP_S: Final = 600.0
 #: The least time after which a loop counts as ended; otherwise twice its period.
 _QUIET_S: Final = 60.0
+#: Twice the longest delay between two attempts to start a process.
+_ERROR_S: Final = 20.0
 
 
 class Exit(NamedTuple):
@@ -83,6 +87,19 @@ class RestartLog:
                 words[2] = signal.Signals(-status).name.removeprefix("SIG")
         self._append(process, *words)
 
+    def set_error(self, process: str, text: str) -> None:
+        """Record why a process cannot start."""
+        with suppress(OSError):
+            self._error_path(process).write_text(text, encoding="utf-8", errors="replace")
+
+    def error(self, process: str) -> str:
+        """Return why the last attempt to start a process has failed; "" if it is long ago."""
+        path = self._error_path(process)
+        with suppress(OSError):
+            if time.time() - path.stat().st_mtime < _ERROR_S:
+                return path.read_text(encoding="utf-8", errors="replace")
+        return ""
+
     def control_started(self) -> None:
         """Mark control as running, and record an end of the previous one that nobody has."""
         with suppress(OSError, ValueError):
@@ -105,12 +122,16 @@ class RestartLog:
 
     def forget(self) -> None:
         """Remove all files."""
-        for path in (self._running, *map(self._path, _PROCESSES)):
+        errors = map(self._error_path, _PROCESSES)
+        for path in (self._running, *map(self._path, _PROCESSES), *errors):
             with suppress(OSError):
                 path.unlink()
 
     def _path(self, process: str) -> Path:
         return self._directory / f"{process}.exits"
+
+    def _error_path(self, process: str) -> Path:
+        return self._directory / f"{process}.error"
 
     def _lines(self, process: str) -> list[str]:
         try:

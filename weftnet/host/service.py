@@ -69,8 +69,8 @@ _CHECK_MIN_S: Final = 0.5
 #: Longest time between two checks of the bridge, since the kernel does not report changed sysctls.
 _CHECK_MAX_S: Final = 20.0
 _REFUSING: Final = (
-    "the node attaches no container until its rules are applied; to run without their protection, "
-    f"set {BACKEND_VARIABLE}=none"
+    "remove that cause, since the node attaches no container until its rules are applied; to run "
+    f"without their protection, set {BACKEND_VARIABLE}=none"
 )
 _UNSECURED: Final = (
     f"the node attaches no container; {missing_parts.REMEDY}, or launch without --port-security"

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView
 from weftnet.base.names import PeerName, format_peer
+from weftnet.base.stderr import LOG_TASK
 from weftnet.base.text import list_some
 from weftnet.contract.advice import check_host, if_gone, removal
 from weftnet.contract.ipc import ForwarderReport
@@ -29,6 +30,7 @@ _LOW: Final = 0.1
 RING_LARGE: Final = 50_000
 #: Number of recent silences from which a link counts as flapping.
 _FLAPS: Final = 3
+_LOG_REMEDY: Final = "check the program that reads the log, or free some space on the log's disk"
 #: On a host that is no member, their advice would remove healthy hosts, or found a second network.
 _MISLEADING: Final = (
     WarningCode.OWNER_UNREACHABLE,
@@ -118,7 +120,8 @@ def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
 def _failing_tasks(view: NodeView) -> Iterator[NodeWarning]:
     for task, error in view.failing_tasks.items():
         text = f"the node cannot {task}: {error}"
-        yield NodeWarning(WarningCode.TASK_FAILING, text, "it keeps trying", task)
+        remedy = _LOG_REMEDY if task == LOG_TASK else "remove that cause; the node keeps trying"
+        yield NodeWarning(WarningCode.TASK_FAILING, text, remedy, task)
 
 
 def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:

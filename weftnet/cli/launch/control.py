@@ -14,12 +14,13 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import anyio
 
 from weftnet.base import log, pinned_files
-from weftnet.base.errors import ConfigError, StartRefusedError
+from weftnet.base.errors import ConfigError, StartRefusedError, WeftError
 from weftnet.base.importing import importing
 from weftnet.base.sdnotify import Notifier, watchdog_interval_s
 from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.base.watchdog import log_stacks_on_hang
 from weftnet.cli.legacy import variable_warnings
+from weftnet.control.restarts import RestartLog
 from weftnet.linux.lock_holder import holder_of
 from weftnet.linux.unix_sockets import is_listening
 from weftnet.options import shared
@@ -50,6 +51,14 @@ def run_supervised(arguments: Sequence[str]) -> None:
 
 def run_control(options: ControlOptions) -> None:
     """Run control until it is stopped. Raises WeftError if it cannot start."""
+    try:
+        _run_control(options)
+    except WeftError as err:
+        RestartLog(options.control_socket).set_error("control", str(err))
+        raise
+
+
+def _run_control(options: ControlOptions) -> None:
     with importing():  # early, while the process may be on standby
         from weftnet.base.address_plan import parse_plan
         from weftnet.cli.commands.ranges import resolve_range

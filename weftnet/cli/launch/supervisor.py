@@ -32,6 +32,7 @@ confirms the child's pid. The supervisor sends signals only to processes that it
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import signal
@@ -61,6 +62,7 @@ from weftnet.cli.launch.ready_file import ReadyFile
 from weftnet.control.restarts import RestartLog
 from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
+from weftnet.linux.errors import NO_TASK
 from weftnet.options.settings import LAUNCHED_WITH
 
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
@@ -235,8 +237,8 @@ class Supervisor:
         public = {key: value for key, value in environ.items() if key not in _CONTROL_ONLY}
         environ = {**environ, SUPERVISED: "1"}
         if self._lock is not None and self._lock.is_taken():
-            self._control.prepared = await _start(self._control, environ, SUCCESSOR)
-            self._router.prepared = await _start(self._router, public, SUCCESSOR)
+            self._control.prepared = await self._start(self._control, environ, SUCCESSOR)
+            self._router.prepared = await self._start(self._router, public, SUCCESSOR)
         if self._lock is not None:
             async with anyio.create_task_group() as waiting:
                 for slot in (self._control, self._router):
@@ -297,7 +299,7 @@ class Supervisor:
         while True:
             if slot.child is None or not slot.child.alive:  # a router outlives a failed handover
                 slot.listens = False
-                slot.child = slot.prepared or await _start(slot, environ)
+                slot.child = slot.prepared or await self._start(slot, environ)
             started_s = time.monotonic()
             if slot.prepared is not None:
                 slot.prepared.begin()
@@ -325,6 +327,20 @@ class Supervisor:
             )
             self._notifier.status(f"{slot.name} died ({_describe(status)}), starting it again")
             await anyio.sleep(delay_s)
+
+    async def _start(self, slot: _Slot, environ: Mapping[str, str], standby: str = "") -> Child:
+        """Start a child, and try again while the host has no process ID or memory for it."""
+        while True:
+            try:
+                return Child.start(slot.argv, environ, standby=standby)
+            except OSError as err:
+                log.error("cannot start child", extra=kv(child=slot.name, err=err))
+                self._record_error(slot, NO_TASK if err.errno == errno.EAGAIN else str(err))
+            await anyio.sleep(max(slot.delay.after(0), _FIRST_DELAY_S))
+
+    def _record_error(self, slot: _Slot, text: str) -> None:
+        if self._restarts is not None:
+            self._restarts.set_error(slot.name, text)
 
     async def _stop_children(self) -> None:
         if not self._is_aside:  # the successor may have the same file
@@ -390,6 +406,7 @@ class Supervisor:
             if control is not None and control.pid == pid:
                 self._handle_control(variables)
             if router is not None and router.pid == pid and UNREADY in variables:
+                self._record_error(self._router, variables[UNREADY])
                 self._report_router_error(variables[UNREADY])
             for slot in (self._control, self._router):
                 if slot.prepared is not None and slot.prepared.pid == pid:
@@ -466,16 +483,6 @@ class Supervisor:
         if slot.child is not None and slot.listens:
             self._notifier.reloading()
             slot.child.signal(signal.SIGHUP)
-
-
-async def _start(slot: _Slot, environ: Mapping[str, str], standby: str = "") -> Child:
-    """Start a child, and try again while the host has no process ID or memory for it."""
-    while True:
-        try:
-            return Child.start(slot.argv, environ, standby=standby)
-        except OSError as err:
-            log.error("cannot start child", extra=kv(child=slot.name, err=err))
-        await anyio.sleep(max(slot.delay.after(0), _FIRST_DELAY_S))
 
 
 def _describe(status: int) -> str:

@@ -5,6 +5,7 @@ Source of truth: docs/troubleshoot/README.md#what-the-doctor-proves.
 
 from __future__ import annotations
 
+import errno
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -42,6 +43,10 @@ _STATE: Final = "state file"
 _ROUTER: Final = "router"
 _ROUTE: Final = "route"
 _SEE_LOG: Final = "see 'weft status' and the node's log"
+_SHORTAGES: Final[dict[int | None, str]] = {
+    errno.EAGAIN: "end other processes, or raise the node's limit of tasks (TasksMax=)",
+    errno.EMFILE: "raise the node's limit of open files (LimitNOFILE=)",
+}
 
 #: Returns the present state of the node.
 Look = Callable[[], Awaitable[Network]]
@@ -106,7 +111,8 @@ class _Run:
             try:
                 result = await proof()
             except (OSError, PlatformError) as err:
-                result = [Check(name, FAIL, f"the test cannot be made: {err}", _SEE_LOG)]
+                remedy = _SHORTAGES.get(err.errno, _SEE_LOG)
+                result = [Check(name, FAIL, f"the test cannot be made: {err}", remedy)]
         self._results[name] = result
 
     async def _peers(self, network: Network) -> list[Check]:
