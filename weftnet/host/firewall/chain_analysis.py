@@ -106,7 +106,10 @@ def third_party_chains(
     """Find the third-party chains that may drop frames, or packets at one of ``hooks``."""
     return sorted(
         Chain(
-            *(chain[key] for key in ("family", "table", "name", "hook")),
+            chain["family"],
+            chain["table"],
+            chain["name"],
+            chain["hook"],
             devices=tuple(chain.get("dev", "").split()),
         )
         for each in listing
