@@ -236,7 +236,7 @@ def _silent_containers(silent: Sequence[Attachment], bridge: str) -> Check:
 def _own_change(host: RouteSocket, record: Attachment) -> str:
     """Return what was changed inside a container, so that it cannot respond; "" if nothing."""
     link = find_link(host, record.host_ifname)
-    if (inner := link and container_end(host, link)) is None:
+    if link is None or (inner := container_end(host, link)) is None:
         return ""
     if not inner.up:
         return f"{inner.ifname} is down in {label_of(record)}"
