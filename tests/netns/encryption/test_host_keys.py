@@ -105,7 +105,7 @@ async def test_two_commands_encrypt_a_network():
         assert "Members: 2 with host keys (locked)\n" in status
         assert "[no-password]" not in status
         assert 'weft_members{role="member"} 1\n' in await http_get(second, "/metrics")
-        assert "Members (2)" in await http_get(second, "/ui")
+        assert "2 with host keys (locked)" in await http_get(second, "/ui")
         assert "ok    host keys        2 with host keys" in (await weft(second, "doctor")).stdout
         assert has_tls_library(second)
         assert b"/cryptography/" not in proc_file(second.pids("router")[0], "maps")
