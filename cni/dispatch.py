@@ -339,7 +339,7 @@ def translate(error: WeftError) -> CniError:
         case BridgeMissingError():
             code = Code.BRIDGE_MISSING
         case WriteError():
-            code = Code.TRY_AGAIN
+            code = Code.IO_FAILURE
         case OutOfBoundsError() | ConfigError():
             code = Code.INVALID_CONFIG
         case PoolExhaustedError():

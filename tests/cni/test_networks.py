@@ -25,6 +25,7 @@ from weftnet.containers.local_networks import NetworkReferences
 from weftnet.contract.networks import NetworkRequest
 from weftnet.host.files import HostFiles
 from weftnet.networks.service import NetworkService
+from weftnet.state.store import StateWriteError
 
 ONE, TWO = "10.32.8.0/24", "10.32.9.0/24"
 
@@ -111,6 +112,21 @@ async def test_the_name_is_the_network(tmp_path: Path) -> None:
         assert cni.isolation() == {"shop": True, "vault": True}
         for keys in ({"network": "weave"}, {"bridge": "other"}):
             assert "internal" in (await cni.add("f", "x", internal=True, **keys)).error["msg"]
+
+
+@on_a_host
+async def test_a_failed_write_is_no_reason_to_go_without_isolation(tmp_path: Path) -> None:
+    async with serving(tmp_path) as cni:
+        acquire = cni.references.acquire
+
+        async def fails_once(*_: object) -> None:
+            cni.references.acquire = acquire
+            raise StateWriteError("the disk is full")
+
+        cni.references.acquire = fails_once
+        assert "the disk is full" in (await cni.add("a", "shop")).error["msg"]
+        assert subnet(await cni.add("a", "shop")) != DEFAULT_SUBNET
+        assert cni.isolation() == {"shop": True}
 
 
 @on_a_host

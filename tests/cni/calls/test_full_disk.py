@@ -49,7 +49,7 @@ def _add_and_remove(node: Node, disk: Path) -> None:
     node.call("ADD", None, first).result  # noqa: B018
     filler = fill(disk)
     refused = node.call("ADD", None, second)
-    assert refused.code == 11
+    assert refused.code == 5
     assert "disk is full" in refused.error["msg"]
     assert second.links() == {"lo"}
     outcome = node.call("DEL", None, first)
