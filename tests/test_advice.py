@@ -25,6 +25,7 @@ _HARMFUL = re.compile(
 _CONDITION = re.compile(r"\bonly (if|then|there)\b", re.IGNORECASE)
 #: Texts that follow the user's own command to remove a host, or name a command without advising it.
 _NO_ADVICE = (
+    "all IP ranges owned by unreachable peers",  # Weave Net's status, which scripts compare
     "to remove this host, drain and delete its Node",
     "revoke them again; an admin with",
     "To remove a running node, run weft reset on",

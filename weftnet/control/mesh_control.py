@@ -644,6 +644,6 @@ def cni_problem(router_ready: bool, ipam: IpamService | None, mesh: Mesh) -> Pro
     if peers > 1 and not connected:
         return Problem(Code.LIMITED, f"none of the {peers - 1} other peers is connected")
     if ipam is not None and (state := ipam.allocator.state()) in _CANNOT_ALLOCATE:
-        reason = f"no address can be allocated: {state.value}"
+        reason = f"no address can be allocated: {state.fact}"
         return Problem(Code.UNAVAILABLE, reason, is_grave=state is State.STOPPED)
     return None

@@ -23,8 +23,13 @@ class State(Enum):
     OBSERVING = "priming"
     RUNNING = "ready"
     WAITING = "waiting for IP(s) to become available"
-    UNREACHABLE = "all IP ranges owned by unreachable peers - run 'weft doctor' here and on them"
+    UNREACHABLE = "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
     STOPPED = "shut down"
+
+    @property
+    def fact(self) -> str:
+        """The value without Weave Net's advice, which only scripts that read status still need."""
+        return self.value.partition(" - ")[0]
 
 
 class PaxosStatus(msgspec.Struct, frozen=True):

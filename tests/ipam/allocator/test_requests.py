@@ -352,7 +352,7 @@ def test_status_if_every_owner_is_unreachable() -> None:
     assert third.core.status().text == "ready"
     cluster.lose(1, 2)
     assert third.core.status().text == (
-        "all IP ranges owned by unreachable peers - run 'weft doctor' here and on them"
+        "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
     )
     assert third.core.status().unreachable_count == 2
 

@@ -367,7 +367,7 @@ def _addresses(known: IpamStatus, plan: AddressPlan) -> Addresses:
     return Addresses(
         " and ".join(map(str, plan.networks(IPv4Network(tuple(known.range))))),
         known.range_num_ips,
-        known.text,
+        known.text.replace(known.state.value, known.state.fact),
         tuple(pieces),
         waiting=len(known.pending_allocates),
         plan=plan,
