@@ -1,4 +1,4 @@
-"""The shipped alert rules, evaluated on the metrics of six real nodes of which one has a fault."""
+"""The shipped alert rules, evaluated on the metrics of real nodes of which one has a fault."""
 
 from __future__ import annotations
 
@@ -133,3 +133,20 @@ async def test_a_host_with_another_password(tmp_path: Path) -> None:
         await faulty.stop_weft()
         await faulty.start_weft(peers=lab.targets(faulty), password=PASSWORD)
         await raises(tmp_path, lab.hosts)
+
+
+async def test_a_host_whose_clock_is_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # namespaces share the wall clock, so only that of the node's Python is set an hour ahead
+    shift = "import time\ntime.time = lambda now=time.time: now() + 3600\n"
+    (tmp_path / "sitecustomize.py").write_text(shift)
+    async with Lab(3) as lab:
+        *healthy, faulty = lab.hosts
+        for host in healthy:
+            await host.start_weft(peers=lab.targets(host))
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+        await faulty.start_weft(peers=lab.targets(faulty))
+        for host in lab.hosts:
+            await host.run("sysctl", "-w", "net.ipv4.ip_forward=1")
+            await host.expose("-h", host.name)
+        await raises(tmp_path, lab.hosts, "Warning clock-skew h3")
+        await raises(tmp_path, healthy, "Warning clock-skew h3")
