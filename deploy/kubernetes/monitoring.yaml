@@ -491,9 +491,11 @@ spec:
     - record: weftnet:alone
       expr: weftnet:apart == 1 and on (cluster, job) weftnet:part > 1 unless weftnet:unsteady
   
+    # Since release 0.6.0 a node tells crashes from planned restarts.
     - record: weftnet:restarting
       expr: |
         (resets(weft_router_uptime_seconds[30m]) > 3) * on (cluster, job, instance) group_left (peer, nickname) weftnet:node
+        unless on (cluster, job, instance) max_over_time(weft_warnings{code="process-restarted"}[30m]) == 0
   
     # The nodes with an alert that explains what they report of others, and what others report of them.
     - record: weftnet:explained

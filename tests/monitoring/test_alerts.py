@@ -252,6 +252,12 @@ CAUSES: dict[
         ),
         "Restarting h6",
     ),
+    "an operator restarts a node again and again": (
+        lambda net: net.warn([6], "process-restarted", values="0x40").set(
+            6, "weft_router_uptime_seconds{}", "70 10 " * 20
+        ),
+        "",
+    ),
     "a router is down": (
         lambda net: net.set(6, "weft_ready{}", "0x40").mutual("link-silent", [6]),
         "NotReady h6",

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 
+import anyio
 import pytest
 
-from tests.runtimes.docker import NEEDS_DOCKER, start_dockers
+from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import OURS, until_network
 from tests.runtimes.sockets import run
 from tests.waiting import until
@@ -44,6 +45,36 @@ async def until_faults(host, *names):
     return found
 
 
+async def _containers_come_and_go(docker):
+    async def churn():
+        while not done.is_set():
+            await docker("run", "--rm", "--net=weave", IMAGE, "sleep", "0.3")
+
+    done, faults = anyio.Event(), []
+    async with anyio.create_task_group() as tasks:
+        for _ in range(2):
+            tasks.start_soon(churn)
+        for _ in range(15):
+            faults += (each for each in await proofs(docker.host) if each["State"] != "ok")
+        done.set()
+    assert faults == []
+
+
+async def _the_gateway_bridge_is_cut_off(host):
+    (port,) = host.ports("docker_gwbridge")
+    host.ip(f"link set {port} nomaster")
+    (found,) = await until_faults(host, "outbound NAT")
+    assert "open1 gets no response from its gateway" in found["Detail"]
+    host.ip(f"link set {port} master docker_gwbridge")
+
+    host.ip("tuntap add vpn7 mode tun", "link set vpn7 up")
+    host.ip("route add 172.16.0.0/12 dev vpn7 table 52", "rule add pref 5270 lookup 52")
+    (found,) = (each for each in await proofs(host) if each["Name"] == "route")
+    assert found["Detail"].endswith("by vpn7 (table 52), not by docker_gwbridge")
+    await host.run(*found["Remedy"].split("'")[1].split())
+    await until_faults(host)
+
+
 async def test_docker_loses_its_masquerading():
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
@@ -63,6 +94,8 @@ async def test_docker_loses_its_masquerading():
         assert found["containers"]["Detail"].endswith("reach those of h2")
         assert found["outbound NAT"]["Detail"].endswith(f"leave as {first.address}")
 
+        await _containers_come_and_go(dockers[0])
+        await _the_gateway_bridge_is_cut_off(first)
         await first.run("nft", "flush", "ruleset")
         (by_packet,) = await until_faults(first, "outbound NAT")
         assert "restart docker" in by_packet["Remedy"]

@@ -20,7 +20,7 @@ from weftnet.base.node_container import in_container
 from weftnet.cli import client, pod
 from weftnet.cli.launch import running, service
 from weftnet.cli.launch.arguments import command_line, options_of, parse
-from weftnet.cli.launch.change_checks import check_change
+from weftnet.cli.launch.change_checks import check_change, check_replacement
 from weftnet.cli.launch.control import with_shared
 from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.containers.inventory import host_ends
@@ -107,14 +107,23 @@ class NodeUnderTest:
             if is_in_foreground and (own := self._running_options) is not None:
                 _check_start(own, frozenset(vars(own)), "")
             options = with_shared(launch.options(), launch.explicit())
+            if is_stored and (note := self._outdated_note(launch)) is not None:
+                check_replacement(options, note)
         except ConfigError as err:
-            detail = f"the node's next start will fail: {err}"
+            detail = f"the node's next start will fail, or do harm: {err}"
             remedy = "correct that before the node restarts"
             return None, [Check(_OPTIONS, FAIL, detail, remedy, WarningCode.SETTINGS_NOT_APPLIED)]
         doubts = [Check(_OPTIONS, WARN, each, "correct that line") for each in stored.file.warnings]
         source = f"those in {launch.path}" if is_stored else "those of the running node"
         valid = [Check(_OPTIONS, OK, f"{source} are valid")] if is_stored or self._process else []
         return options, doubts or valid
+
+    def _outdated_note(self, launch: Launch) -> running.Note | None:
+        """Return the note of a node that responds, if its next start has other settings."""
+        node = self._process
+        if node is None or node.settings is None or node.has_settings(launch.settings):
+            return None
+        return None if self.report is None else node.note
 
     # --- processes -------------------------------------------------------------------------------
 

@@ -13,6 +13,8 @@ from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 OK: Final = "ok"
 WARN: Final = "warn"
 FAIL: Final = "fail"
+#: The name of the proof that containers reach each other.
+CONTAINERS: Final = "containers"
 _NAME_LEN: Final = 16
 
 
@@ -20,7 +22,8 @@ class Check(msgspec.Struct, frozen=True):
     """The result of one check; ``remedy`` is empty if nothing has to be done.
 
     ``code`` is that of the warning by which a running node reports the same fault.
-    ``is_repairable`` is true if a node corrects the fault when it starts.
+    ``is_repairable`` is true if a node corrects the fault when it starts. ``is_suspect`` marks a
+    rule whose effect is not known, and which counts only if containers do not reach each other.
     """
 
     name: str
@@ -29,6 +32,7 @@ class Check(msgspec.Struct, frozen=True):
     remedy: str = ""
     code: WarningCode | None = None
     is_repairable: bool = False
+    is_suspect: bool = False
 
     @classmethod
     def of(cls, name: str, warning: NodeWarning) -> Check:
@@ -45,6 +49,12 @@ class Check(msgspec.Struct, frozen=True):
     def repairable(self) -> Check:
         """Return the check with the note that a node corrects its fault."""
         return msgspec.structs.replace(self, is_repairable=True)
+
+    def suspected(self) -> Check:
+        """Return the check for a host whose containers do not reach each other."""
+        if not self.is_suspect:
+            return self
+        return Check(self.name, WARN, self.detail, "check whether it drops the containers' packets")
 
     def before_launch(self) -> Check:
         """Return the check for a host on which no node has started yet."""

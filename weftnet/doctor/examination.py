@@ -29,7 +29,7 @@ from weftnet.contract import flow_cache
 from weftnet.contract.docker import DriverView
 from weftnet.contract.offloads import refusals
 from weftnet.contract.warnings import Severity, WarningCode, from_report
-from weftnet.doctor.check import FAIL, OK, WARN, Check, either
+from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
@@ -122,6 +122,8 @@ def examine(options: DoctorOptions) -> list[Check]:
 def with_node(of_node: list[Check], of_host: list[Check]) -> list[Check]:
     """Join the node's checks and the host's; a warning that a proof has explained is left out."""
     explained = {each.code for each in of_node} - {None}
+    if any(each.name == CONTAINERS and each.state != OK for each in of_node):
+        of_host = [each.suspected() for each in of_host]
     return [*of_node, *(each for each in of_host if each.code not in explained)]
 
 
@@ -204,15 +206,21 @@ def _ipv6(options: DoctorOptions) -> list[Check]:
 
 def _forwarding(options: DoctorOptions) -> list[Check]:
     name = "ip_forward"
+    code, closed = (
+        WarningCode.FORWARDING_DISABLED,
+        [*closed_forwarding(options.bridge, options.plan.families)],
+    )
+    if closed and options.node and code not in (each.code for each in from_report(options.node)):
+        return [Check(name, OK, f"{closed[0][0]} is 0, which is enough until the host is exposed")]
     found = [
         Check(
             name,
             FAIL,
             f"{setting} is 0: {effect}",
             f"{command}, and keep it in /etc/sysctl.d",
-            WarningCode.FORWARDING_DISABLED,
+            code,
         )
-        for setting, effect, command in closed_forwarding(options.bridge, options.plan.families)
+        for setting, effect, command in closed
     ]
     return found or [Check(name, OK, "the host forwards packets")]
 
@@ -448,7 +456,8 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
         # keeping containers from other networks is what the operator's denies are for
         result = {Scope.TOTAL: FAIL, Scope.PARTIAL: WARN}.get(each.scope, OK)
         detail, remedy = f"{each.chain}: {each.detail}", "" if result == OK else each.remedy
-        checks.append(Check(name, result, detail, remedy, is_repairable=each.is_liftable))
+        is_suspect = each.scope is Scope.UNKNOWN
+        checks.append(Check(name, result, detail, remedy, None, each.is_liftable, is_suspect))
     return checks
 
 

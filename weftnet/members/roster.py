@@ -128,7 +128,10 @@ class SignedRoster:
         if key in members.void:
             return ended_token(*members.void[key])
         if (owner := members.owner(key)) is not None:
-            return f"{name} has the key of the member {owner}, {CLONED}"
+            return (
+                f"{name} has the key of the member {owner}, {CLONE_CAUSE}; if --name was changed, "
+                f"undo that; otherwise {CLONE_REMEDY}"
+            )
         return f"{name} with the key {fingerprint(key)} is not a member of this network"
 
     def credentials(self, peer_key: bytes, *, refused: bool) -> bytes:

@@ -19,6 +19,7 @@ PROOFS = {"node", "router", "state file", "peers", "containers", "route", "outbo
 DROP = "bpf da bytecode '1,6 0 0 2'"
 #: Drops IPv4 packets of more than 1,000 bytes.
 DROP_LARGE = "protocol ip bpf da bytecode '4,128 0 0 0,37 0 1 1000,6 0 0 2,6 0 0 0'"
+DROP_TCP = "protocol ip bpf da bytecode '4,48 0 0 23,21 0 1 6,6 0 0 2,6 0 0 0'"
 
 
 async def doctor(host):
@@ -116,6 +117,14 @@ async def test_faults_between_containers():
         await stage(first, fault, ("fail", "containers", "small packets pass"), on=second)
         fault = tc("vethwe-bridge", "egress", DROP)
         await stage(first, fault, ("fail", "peers", "the routers hear each other"))
+        fault = tc(ports["far"], "egress", DROP_TCP)
+        await stage(first, fault, ("warn", "containers", "pings pass, but TCP packets"), on=second)
+        # the node does not read sets, so only the packets show what this rule does
+        bogons = "add set ip t s { type ipv4_addr; flags interval; elements = { 10.0.0.0/8 }; }"
+        add, remove = nft("filter hook forward priority 0", "ip saddr @s drop")
+        fault = add.replace("add chain", f"{bogons}; add chain"), remove
+        named = ("warn", "forward policy", "@s drop")
+        await stage(first, fault, ("fail", "containers", "a filter of this host drops"), named)
         # what a container does itself fails no playbook
         ignore = "sysctl -w net.ipv4.icmp_echo_ignore_all="
         fault = f"{ignore}1", f"{ignore}0"

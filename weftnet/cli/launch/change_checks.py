@@ -58,6 +58,11 @@ def check_change(
         return
     if (pid := RunLock(options.control_socket, STANDBY_NAME).holder()) is not None:
         raise ConfigError(f"another node stands by (pid {pid}); stop that one first")
+    check_replacement(options, note)
+
+
+def check_replacement(options: LaunchOptions, note: Note) -> None:
+    """Raise ConfigError if these options would harm, or not replace, the node with this note."""
     if options.http_group != note.value("http_group"):
         parse_group(options.http_group)
     _check_ports(options, note)

@@ -1,8 +1,9 @@
-"""The proof that containers reach each other, by ARP and by ICMP echoes of full size. Blocking.
+"""The proof that containers reach each other: by ARP, by pings of full size, and by TCP and UDP.
 
-A container may ignore echoes, but not ARP or neighbour solicitations. So only the lack of those is
-a failure, and only a fault that a whole host or a whole sender has is reported. Under network
-policy no echo is sent, since it would count as a denial.
+A container may ignore all of these but ARP and neighbour solicitations. So a lost packet is a
+failure only if the container cannot be its cause, and only a fault that a whole host or a whole
+sender has is reported. Under network policy no IP packet is sent, since it would count as a denial.
+All functions block.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import random
 import socket
 import struct
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Final, NamedTuple
 
@@ -23,13 +24,20 @@ from weftnet.containers.inventory import container_end
 from weftnet.containers.records import Attachment
 from weftnet.containers.verify import host_problems
 from weftnet.control.ping import frames
-from weftnet.control.ping.sockets import neighbour_socket
-from weftnet.control.proofs.exchange import Probe, Sender, exchange, label_of
-from weftnet.doctor.check import FAIL, OK, WARN, Check
+from weftnet.control.proofs.exchange import (
+    DISCARD_PORT,
+    Probe,
+    Sender,
+    exchange,
+    is_answered,
+    label_of,
+    source_on_leaving,
+)
+from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check
 from weftnet.linux.links import find_link
 from weftnet.linux.rtnetlink import RouteSocket
 
-NAME: Final = "containers"
+NAME: Final = CONTAINERS
 THIS_HOST: Final = "this host"
 #: The most containers of this host that get a request, and the most other hosts.
 LOCAL_MAX: Final = 128
@@ -41,14 +49,16 @@ _FIRST_S, _SECOND_S = 1.25, 1.0
 #: By IP version: the protocol, the types of request and reply, and the length of all headers.
 _ICMP: Final = {4: (socket.IPPROTO_ICMP, 8, 0, 28), 6: (socket.IPPROTO_ICMPV6, 128, 129, 48)}
 _TOKEN_LEN: Final = 12
+_TRANSPORTS: Final = {"TCP": socket.SOCK_STREAM, "UDP": socket.SOCK_DGRAM}
 
 
 class Target(NamedTuple):
-    """An address of a container on the host with this label."""
+    """An address of a container on the host with this label; ``port`` is its end on this host."""
 
     host: str
     label: str
     address: Interface
+    port: str = ""
 
     def __str__(self) -> str:
         return f"{self.label} ({self.address.ip})"
@@ -56,7 +66,10 @@ class Target(NamedTuple):
 
 @dataclass
 class Pair:
-    """A sender and a target in one subnet, with the probes that were sent between them."""
+    """A sender and a target in one subnet, with the probes that were sent between them.
+
+    ``is_filtered`` means that the sender's packets end in this host's packet filter.
+    """
 
     sender: Sender
     source: Address
@@ -64,18 +77,35 @@ class Pair:
     full: Probe | None = None
     small: Probe | None = None
     neighbour: Probe | None = None
+    transports: dict[str, Probe | None] = field(default_factory=dict)
+    is_filtered: bool = False
+
+    @property
+    def is_reached(self) -> bool:
+        """True if the ping of full size was answered; without pings, the solicitation."""
+        return is_answered(self.full or self.neighbour)
+
+    @property
+    def lost_transports(self) -> list[str]:
+        """The protocols whose probes have left the sender, and got no response."""
+        sent = self.transports.items()
+        return [name for name, one in sent if one and not (one.is_answered or one.is_refused)]
 
     @property
     def works(self) -> bool:
-        """True if the most demanding probe was answered."""
-        return _is_answered(self.full or self.neighbour)
+        """True if all that a container needs has passed."""
+        return self.is_reached and not self.lost_transports
+
+    def probes(self) -> list[Probe]:
+        """List the probes that were made."""
+        return [*filter(None, (self.full, self.small, self.neighbour, *self.transports.values()))]
 
 
 class Findings(NamedTuple):
-    """The pairs that were tried, and each local container with its request from the bridge."""
+    """The pairs that were tried, and each local container with whether it answers the bridge."""
 
     pairs: list[Pair]
-    local: list[tuple[Attachment, list[Probe]]]
+    local: list[tuple[Attachment, bool]]
 
 
 def probe_containers(
@@ -84,39 +114,52 @@ def probe_containers(
     records: Sequence[Attachment],
     remote: Iterable[Target],
     *,
-    with_echoes: bool,
+    with_ip: bool,
 ) -> Findings:
     """Send the probes; ``host`` is the bridge with its exposed addresses.
 
     Raises:
         OSError, PlatformError: a socket cannot be opened.
     """
-    sockets = _Sockets()
-    own = [Target(THIS_HOST, label_of(one), each) for one in records for each in one.addresses]
-    pairs = list(_pairs([*senders, host] if with_echoes else senders, [*own, *remote]))
-    for pair in pairs:
-        pair.full = sockets.echo(pair, pair.sender.mtu) if with_echoes else None
-    pairs = [each for each in pairs if each.full is not None or not with_echoes]
-    local = [
-        (each, [sockets.solicitation(host, each.addresses[0].ip, each.mac)])
-        for each in records[:LOCAL_MAX]
+    own = [
+        Target(THIS_HOST, label_of(one), each, one.host_ifname)
+        for one in records
+        for each in one.addresses
     ]
-    exchange(
-        [*filter(None, (each.full for each in pairs)), *(one for _, (one,) in local)], _FIRST_S
-    )
+    pairs = list(_pairs([*senders, host] if with_ip else senders, [*own, *remote]))
+    icmp = cache(lambda sender, ip: sender.open(ip, socket.SOCK_RAW, _ICMP[ip.version][0]))
+    for pair in pairs:
+        sender, source, target = pair.sender, pair.source, pair.target.address.ip
+        if not with_ip:
+            pair.neighbour = sender.solicitation(target)
+        elif (sock := icmp(sender, source)) is not None:
+            pair.full = _echo(sock, target, sender.mtu)
+            pair.transports = {
+                name: sender.probe_port(source, target, kind) for name, kind in _TRANSPORTS.items()
+            }
+    local = {
+        one.key: [host.solicitation(one.addresses[0].ip, one.mac)] for one in records[:LOCAL_MAX]
+    }
 
-    again: list[Probe | None] = []
-    pairs = [each for each in pairs if not (each.full and each.full.is_refused)]
-    for pair in (each for each in pairs if not each.works):
-        pair.small = sockets.echo(pair, 0) if with_echoes else None
-        pair.neighbour = sockets.solicitation(pair.sender, pair.target.address.ip)
-        again += (pair.full, pair.small, pair.neighbour)
-    for record, probes in local:
-        if not probes[0].is_answered:  # the container may have changed its MAC address
-            probes.append(sockets.solicitation(host, record.addresses[0].ip))
-            again += probes
-    exchange(filter(None, again), _SECOND_S)
-    return Findings(pairs, local)
+    def send(timeout_s: float) -> None:
+        probes = [probe for pair in pairs for probe in pair.probes()]
+        exchange([*probes, *(one for each in local.values() for one in each if one)], timeout_s)
+
+    send(_FIRST_S)
+    pairs = [each for each in pairs if each.probes() and not each.probes()[0].is_refused]
+    for pair in pairs:
+        if pair.full is not None and not pair.full.is_answered:
+            pair.small = _echo(pair.full.sock, pair.target.address.ip, 0)
+            pair.neighbour = pair.sender.solicitation(pair.target.address.ip)
+    for record in records[:LOCAL_MAX]:
+        if not is_answered(local[record.key][0]):  # the container may have another MAC address
+            local[record.key].append(host.solicitation(record.addresses[0].ip))
+    send(_SECOND_S)
+    for pair in pairs:
+        if "UDP" in pair.lost_transports and (datagram := pair.transports["UDP"]):
+            pair.is_filtered = not pair.is_reached and source_on_leaving(datagram) is None
+    responding = [(one, any(map(is_answered, local[one.key]))) for one in records[:LOCAL_MAX]]
+    return Findings(pairs, responding)
 
 
 def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pair]:
@@ -141,63 +184,46 @@ def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pai
                 yield Pair(sender, source, target)
 
 
-class _Sockets:
-    """The maker of probes, which opens each socket once."""
+def _echo(sock: socket.socket, target: Address, size: int) -> Probe:
+    """Make an echo request whose packet has ``size`` bytes, or as few as it can have."""
+    token = os.urandom(_TOKEN_LEN)  # in place of ID and sequence number, and in the data
+    _, request_type, reply_type, headers_len = _ICMP[target.version]
+    body = token.ljust(size - headers_len + 4, b"\0")
+    checksum = frames.checksum(bytes((request_type, 0)) + body + bytes(len(body) % 2))
+    request = struct.pack("!BxH", request_type, checksum) + body  # for IPv6 the kernel sums it
 
-    def __init__(self) -> None:
-        self._icmp = cache(
-            lambda sender, ip: sender.open(ip, socket.SOCK_RAW, _ICMP[ip.version][0])
-        )
-        self._link = cache(
-            lambda sender: sender.run(lambda: neighbour_socket(sender.ifname, sender.resources))
-        )
+    def is_reply(packet: bytes) -> bool:
+        icmp = packet[(packet[0] & 0xF) * 4 :] if target.version == 4 else packet
+        return icmp[:1] == bytes([reply_type]) and icmp[4:].startswith(token)
 
-    def echo(self, pair: Pair, size: int) -> Probe | None:
-        """Make an echo request whose packet has ``size`` bytes, or as few as it can have."""
-        if (sock := self._icmp(pair.sender, pair.source)) is None:
-            return None
-        version, token = pair.source.version, os.urandom(_TOKEN_LEN)
-        _, request_type, reply_type, headers_len = _ICMP[version]
-        body = token.ljust(size - headers_len + 4, b"\0")  # the token includes ID and sequence
-        checksum = frames.checksum(bytes((request_type, 0)) + body + bytes(len(body) % 2))
-        request = struct.pack("!BxH", request_type, checksum) + body  # for IPv6 the kernel sums it
-
-        def is_reply(packet: bytes) -> bool:
-            icmp = packet[(packet[0] & 0xF) * 4 :] if version == 4 else packet
-            return icmp[:1] == bytes([reply_type]) and icmp[4:].startswith(token)
-
-        return Probe(sock, request, (str(pair.target.address.ip), 0), is_reply)
-
-    def solicitation(self, sender: Sender, address: Address, mac: str = "") -> Probe:
-        """Make a request for the owner of an address; with ``mac`` it is unicast."""
-        sock = self._link(sender)
-        ifname, *_, own_mac = sock.getsockname()
-        frame = frames.solicitation(own_mac, address, bytes.fromhex(mac.replace(":", "")))
-
-        def is_reply(received: bytes) -> bool:
-            return (reply := frames.decode(received)) is not None and reply.key == address.packed
-
-        return Probe(sock, frame, (ifname, int.from_bytes(frame[12:14])), is_reply)
+    return Probe(sock, (str(target), 0), request, is_reply)
 
 
-def _is_answered(probe: Probe | None) -> bool:
-    return probe is not None and probe.is_answered
-
-
-def judge_containers(findings: Findings, bridge: str, remains: Callable[[Address], bool]) -> Check:
+def judge_containers(
+    findings: Findings, bridge: str, records: Sequence[Attachment], remote: Set[Target]
+) -> Check:
     """Name the fault that is nearest to this host.
 
-    ``remains`` says whether an address still counts: its container has not ended meanwhile, and no
-    other check has reported its host.
+    Only the containers count that are still among ``records`` and ``remote``, since one that starts
+    or ends does not respond.
 
     Raises:
         NetlinkError: the kernel refused to show a link.
     """
-    local = [each for each in findings.local if remains(each[0].addresses[0].ip)]
+    suspects = {each.host_ifname for each, responds in findings.local if not responds}
+    failed = [each for each in findings.pairs if not each.works]
+    suspects.update(port for each in failed for port in (each.sender.port, each.target.port))
+    with RouteSocket() as host:
+        present = (each for each in records if each.host_ifname in suspects)
+        gone = suspects - {each.host_ifname for each in present if _runs(host, each)} - {bridge, ""}
+    local = [each for each in findings.local if each[0].host_ifname not in gone]
     pairs = [
-        each for each in findings.pairs if remains(each.source) and remains(each.target.address.ip)
+        each
+        for each in findings.pairs
+        if gone.isdisjoint((each.sender.port, each.target.port))
+        if each.target.port or each.target in remote
     ]
-    if silent := [record for record, probes in local if not any(map(_is_answered, probes))]:
+    if silent := [record for record, responds in local if not responds]:
         return _silent_containers(silent, bridge)
     by_host = _broken(pairs, lambda pair: (pair.target.host, pair.source.version))
     by_sender = _broken(pairs, lambda pair: (pair.source, pair.target.host == THIS_HOST))
@@ -206,8 +232,14 @@ def judge_containers(findings: Findings, bridge: str, remains: Callable[[Address
     hosts = {each.target.host for each in pairs} - {THIS_HOST}
     detail = f"{len(local)} of this host respond on {bridge}"
     if hosts:
-        detail += f"; packets of full size reach those of {list_some(sorted(hosts))}"
+        detail += f"; TCP, UDP and pings of full size reach those of {list_some(sorted(hosts))}"
     return Check(NAME, OK, detail)
+
+
+def _runs(host: RouteSocket, record: Attachment) -> bool:
+    """Return whether a container has its interface; Docker's is on the host before and after."""
+    link = find_link(host, record.host_ifname)
+    return link is not None and container_end(host, link) is not None
 
 
 def _broken(pairs: Sequence[Pair], key: Callable[[Pair], object]) -> list[Pair]:
@@ -245,27 +277,36 @@ def _own_change(host: RouteSocket, record: Attachment) -> str:
 
 
 def _broken_pairs(pairs: Sequence[Pair], bridge: str) -> Check:
-    too_large = [each for each in pairs if _is_answered(each.small)]
-    unresolved = [each for each in pairs if not _is_answered(each.neighbour)]
-    first = (too_large or unresolved or pairs)[0]
-    hosts = sorted({each.target.host for each in too_large or unresolved or pairs})
+    """Explain the pairs whose probes say most about the cause."""
+    unreached = [each for each in pairs if not each.is_reached]
+    too_large = [each for each in unreached if is_answered(each.small)]
+    unresolved = [each for each in unreached if not is_answered(each.neighbour)]
+    filtered = [each for each in unreached if each.is_filtered]
+    first, *_ = alike = too_large or unresolved or filtered or unreached or pairs
     route = f"from {first.sender.label} to {first.target} on {first.target.host}"
-    if others := [each for each in hosts if each != first.target.host]:
+    if others := sorted({each.target.host for each in alike} - {first.target.host}):
         route += f", and likewise to {list_some(others)}"
     there = "" if first.target.host == THIS_HOST else f"run 'weft doctor' on {first.target.host}; "
     if too_large:
         detail = f"small packets pass, but those of {first.sender.mtu} bytes are lost {route}"
         remedy = f"compare the MTUs of both containers and of 'ip link show master {bridge}'"
         return Check(NAME, FAIL, detail, there + remedy)
+    filters = _filters(bridge, first.sender.port)
     if unresolved:
-        return Check(
-            NAME, FAIL, f"not even ARP passes {route}", there + _filters(bridge, first.sender.port)
-        )
+        return Check(NAME, FAIL, f"not even ARP passes {route}", there + filters)
+    if filtered:
+        return Check(NAME, FAIL, f"a filter of this host drops the IP packets {route}", filters)
+    unless = "unless a firewall in that container drops them"
+    if unreached:
+        remedy = f"{unless}, {there}look for a wrong entry with 'ip neigh' in both; {filters}"
+        return Check(NAME, WARN, f"ARP passes, but pings are lost {route}", remedy)
+    lost = " and ".join(first.lost_transports)
+    detail = f"pings pass, but {lost} packets to port {DISCARD_PORT} are lost {route}"
     remedy = (
-        f"unless that container ignores pings, {there}look for a filter or a wrong neighbour entry "
-        "with 'nft list ruleset', 'tc filter show' and 'ip neigh'"
+        f"{unless}, look for a filter on the way; if only the fast path loses them, try without "
+        "checksum offload: 'ethtool -K UPLINK tx off'"
     )
-    return Check(NAME, WARN, f"ARP passes, but pings are lost {route}", remedy)
+    return Check(NAME, WARN, detail, remedy)
 
 
 def _filters(bridge: str, port: str) -> str:

@@ -6,13 +6,15 @@ namespace, so their packets pass its interface, the bridge and the packet filter
 
 from __future__ import annotations
 
+import errno
 import select
 import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from ipaddress import ip_address
 from itertools import islice
 from typing import Final, TypeVar
 
@@ -20,9 +22,12 @@ from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.containers.mtus import Namespaces
 from weftnet.containers.records import Attachment
+from weftnet.control.ping import frames
+from weftnet.control.ping.sockets import neighbour_socket
 from weftnet.host.files import HostFiles
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
+from weftnet.linux.packet_filter.conntrack import translated_source
 from weftnet.linux.rtnetlink import RouteSocket
 
 _T = TypeVar("_T")
@@ -30,6 +35,7 @@ _T = TypeVar("_T")
 #: The most containers that send probes.
 SENDERS_MAX: Final = 8
 INTERVAL_S: Final = 0.25
+DISCARD_PORT: Final = 9
 _READ_LEN: Final = 512
 _READS_MAX: Final = 256
 
@@ -42,24 +48,44 @@ class Probe:
     """
 
     sock: socket.socket
-    request: bytes
     to: tuple[str, int]
-    is_response: Callable[[bytes], bool]
+    request: bytes = b""
+    is_response: Callable[[bytes], bool] = lambda _: True
     is_answered: bool = False
     is_refused: bool = False
+
+    def send(self) -> None:
+        """Send the request. Raises OSError."""
+        self.sock.sendto(self.request, self.to)
+
+
+class PortProbe(Probe):
+    """A TCP connection or UDP datagram to a port, which a closed port answers by its refusal."""
+
+    def send(self) -> None:
+        """Open the connection, or send the datagram. Raises OSError."""
+        self.sock.connect(self.to)
+        if self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_TYPE) == socket.SOCK_STREAM:
+            self.is_answered = True
+        else:
+            self.sock.send(self.request)
 
 
 def exchange(probes: Iterable[Probe], timeout_s: float) -> None:
     """Send the probes again and again, until all are answered or the time is over."""
     pending, deadline = list(probes), time.monotonic() + timeout_s
-    while pending and (now := time.monotonic()) < deadline:
+    while (pending := _unanswered(pending)) and (now := time.monotonic()) < deadline:
         for probe in pending:
             try:
-                probe.sock.sendto(probe.request, probe.to)
+                probe.send()
             except OSError as err:  # a request that the kernel cannot send is a lost one
+                probe.is_answered = isinstance(err, ConnectionRefusedError)
                 probe.is_refused = isinstance(err, PermissionError)
-        _receive(pending, min(now + INTERVAL_S, deadline))
-        pending = [each for each in pending if not each.is_answered]
+        _receive(_unanswered(pending), min(now + INTERVAL_S, deadline))
+
+
+def _unanswered(probes: Iterable[Probe]) -> list[Probe]:
+    return [each for each in probes if not each.is_answered]
 
 
 def _receive(probes: Sequence[Probe], until: float) -> None:
@@ -69,15 +95,29 @@ def _receive(probes: Sequence[Probe], until: float) -> None:
         waiting[probe.sock.fileno()].append(probe)
         poller.register(probe.sock, select.POLLIN)
     # responses that have arrived count even if this thread has got no CPU time until now
-    while events := poller.poll(max(0.0, until - time.monotonic()) * 1000):
-        for fd, _ in events:
-            with suppress(OSError):  # nothing is left, or the socket reports an ICMP error
-                for _ in range(_READS_MAX):
-                    data = waiting[fd][0].sock.recv(_READ_LEN)
-                    for probe in waiting[fd]:
-                        probe.is_answered = probe.is_answered or probe.is_response(data)
-        if time.monotonic() >= until or all(each.is_answered for each in probes):
+    while waiting and (events := poller.poll(max(0.0, until - time.monotonic()) * 1000)):
+        for fd, mask in events:
+            _read(waiting[fd])
+            if mask & select.POLLHUP or not _unanswered(waiting[fd]):
+                poller.unregister(fd)
+                del waiting[fd]
+        if time.monotonic() >= until:
             return
+    if _unanswered(probes):
+        time.sleep(max(0.0, until - time.monotonic()))
+
+
+def _read(probes: Sequence[Probe]) -> None:
+    """Give what has arrived on a socket to the probes that share it."""
+    try:
+        for _ in range(_READS_MAX):
+            data = probes[0].sock.recv(_READ_LEN)
+            for probe in probes:
+                probe.is_answered = probe.is_answered or probe.is_response(data)
+    except ConnectionRefusedError:  # only the connected socket of a PortProbe reports that
+        probes[0].is_answered = True
+    except OSError:  # nothing is left, or the kernel reports another ICMP error
+        return
 
 
 @dataclass(frozen=True, eq=False)
@@ -94,6 +134,7 @@ class Sender:
     mtu: int
     resources: ExitStack
     netns: Netns | None = None
+    _links: dict[str, socket.socket] = field(default_factory=dict, init=False)
 
     def run(self, function: Callable[[], _T]) -> _T:
         """Call a function in the sender's network namespace. Raises as :meth:`Netns.run`."""
@@ -108,6 +149,48 @@ class Sender:
         except OSError:
             return None
         return sock
+
+    def probe_port(self, source: Address, target: Address, kind: int) -> Probe | None:
+        """Make a probe of the target's discard port; None if the sender lacks ``source``."""
+        sock = self.open(source, kind)
+        return sock and PortProbe(sock, (str(target), DISCARD_PORT))
+
+    def solicitation(self, address: Address, mac: str = "", ifname: str = "") -> Probe | None:
+        """Make a request for the owner of an address; with ``mac`` it is unicast.
+
+        It leaves by the interface on the overlay, or by ``ifname``. None if that is gone.
+        """
+        ifname = ifname or self.ifname
+        try:
+            if ifname not in self._links:
+                self._links[ifname] = self.run(lambda: neighbour_socket(ifname, self.resources))
+            sock = self._links[ifname]
+            *_, own_mac = sock.getsockname()
+        except OSError as err:
+            if err.errno != errno.ENODEV:
+                raise
+            return None
+        frame = frames.solicitation(own_mac, address, bytes.fromhex(mac.replace(":", "")))
+
+        def is_reply(received: bytes) -> bool:
+            return (reply := frames.decode(received)) is not None and reply.key == address.packed
+
+        return Probe(sock, (ifname, int.from_bytes(frame[12:14])), frame, is_reply)
+
+
+def is_answered(probe: Probe | None) -> bool:
+    """Return whether a probe was made, and has got its response."""
+    return probe is not None and probe.is_answered
+
+
+def source_on_leaving(probe: Probe) -> Address | None:
+    """Return the source with which a UDP probe has passed this host's packet filter, if it has.
+
+    Raises:
+        OSError: conntrack cannot be asked.
+    """
+    source, port = probe.sock.getsockname()[:2]
+    return translated_source((ip_address(source), port), (ip_address(probe.to[0]), probe.to[1]))
 
 
 def label_of(record: Attachment) -> str:

@@ -46,7 +46,7 @@ def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Ch
         ]
         for client, source in clients:
             if (sock := client.open(source, socket.SOCK_DGRAM)) is not None:
-                probe = Probe(sock, query.to_wire(), (str(server), port), partial(_answers, query))
+                probe = Probe(sock, (str(server), port), query.to_wire(), partial(_answers, query))
                 probes.setdefault((text, client is not host), []).append(probe)
     exchange((probe for each in probes.values() for probe in each), _TIMEOUT_S)
     for (text, from_containers), sent in sorted(probes.items(), key=lambda each: not each[0][1]):

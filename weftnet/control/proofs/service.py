@@ -19,7 +19,7 @@ from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.names import PeerName
 from weftnet.base.threads import run_in_thread
-from weftnet.containers.records import Attachment, has_link
+from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.warnings import WarningCode, not_writable
 from weftnet.control.ping.network import Network, address_in
 from weftnet.control.ping.sockets import open_prober
@@ -39,6 +39,8 @@ from weftnet.state.store import StateStore
 
 #: ``weft doctor`` waits a second longer.
 DEADLINE_S: Final = 3.5
+#: The most containers of a subnet to which the route is looked up.
+_USED_MAX: Final = 128
 _STATE: Final = "state file"
 _ROUTER: Final = "router"
 _ROUTE: Final = "route"
@@ -143,8 +145,9 @@ class _Run:
         if not all(each.works for each in findings.pairs):  # a container may just have ended
             hosts = list(filter(self._has_passed, hosts))
             remote = list(_targets(await self._look(), hosts))
-        present = local.addresses() | {each.address.ip for each in remote}
-        judge = partial(containers.judge_containers, findings, local.bridge, present.__contains__)
+        judge = partial(
+            containers.judge_containers, findings, local.bridge, local.attached(), {*remote}
+        )
         return [await run_in_thread(judge)]
 
     async def _outbound(self, network: Network, local: _Local) -> list[Check]:
@@ -164,17 +167,13 @@ class _Local:
     def __init__(self, parts: Parts, bridge: str, mtu: int) -> None:
         self.bridge, self._parts, self._mtu = bridge, parts, mtu
         self._exposed = parts.host.exposed
-        records = self._attached()
+        records = self.attached()
         self._records = random.sample(records, len(records))
 
-    def _attached(self) -> list[Attachment]:
+    def attached(self) -> list[Attachment]:
+        """List the containers that are on the bridge now."""
         records = (each for each in self._parts.running() if each.bridge == self.bridge)
         return [each for each in records if each.addresses and each.under_way is None]
-
-    def addresses(self) -> set[Address]:
-        """Return the present addresses of the host and of its containers."""
-        found = {one.ip for each in self._attached() if has_link(each) for one in each.addresses}
-        return found | {each.address.ip for each in self._exposed}
 
     @contextmanager
     def _senders(self) -> Iterator[tuple[Sender, list[Sender]]]:
@@ -185,18 +184,22 @@ class _Local:
 
     def probe_containers(self, remote: Sequence[Target]) -> Findings:
         with self._senders() as (host, senders):
-            with_echoes = not self._parts.has_policy
+            with_ip = not self._parts.has_policy
             return containers.probe_containers(
-                host, senders, self._records, remote, with_echoes=with_echoes
+                host, senders, self._records, remote, with_ip=with_ip
             )
 
     def prove_routes(self) -> list[Check]:
         used: list[Interface] = [one for each in self._records for one in each.addresses]
         subnets = bridge_subnets(self.bridge)
-        for subnet in subnets:
-            inside = [each.ip for each in used if each.ip in subnet][: containers.LOCAL_MAX]
-            if (fault := diversion(subnet, self.bridge, inside)) is not None:
-                return [Check(_ROUTE, FAIL, *fault, WarningCode.RANGE_OVERLAP)]
+        found = [
+            diversion(one, self.bridge, [each.ip for each in used if each.ip in one][:_USED_MAX])
+            for one in subnets
+        ]
+        if any(map(is_of_docker_driver, self._records)):  # their outbound traffic returns there
+            found += (diversion(one, GATEWAY_BRIDGE) for one in bridge_subnets(GATEWAY_BRIDGE))
+        if faults := [*filter(None, found)][:3]:
+            return [Check(_ROUTE, FAIL, *each, WarningCode.RANGE_OVERLAP) for each in faults]
         if not subnets:
             return [Check(_ROUTE, OK, "none is needed: this host has no address on the overlay")]
         listed = ", ".join(map(str, subnets[:3]))

@@ -45,6 +45,10 @@ _REMEDY: Final = (
     "(/var/lib/weave/weft-data.db) and run 'weft launch' with a host of the other side "
     "and the previous options: containers keep their addresses"
 )
+_SAME_RANGE: Final = (
+    "; on the host whose range differs from the network's, run 'weft stop', and launch it with the "
+    "network's --ipalloc-range"
+)
 #: The time for which a refusal is shown if the peer does not connect again. It is longer than the
 #: longest pause between two connections.
 REFUSAL_S: Final = 900.0
@@ -226,6 +230,8 @@ class PeerStates:
             self._counters["rings refused"] += 1
             needs_operator = self._has_other_seeds(theirs) and not context.options.in_cluster
             remedy = _REMEDY if needs_operator else ""
+            if theirs.universe != context.state.ring.universe and not context.options.in_cluster:
+                remedy = _SAME_RANGE
             self.refusals.record(theirs.peer, f"a peer's ring is refused: {err}{remedy}", now)
             raise
         self.refusals.clear(theirs.peer)
