@@ -1,1 +1,1 @@
-"""Faults of a host, under which its running containers have to keep their network."""
+"""Faults of a host and its network: what goes on working, and how ``weft doctor`` names them."""

@@ -1,7 +1,11 @@
-"""The network on which a fault is staged: two hosts, joined by a token, with a container each."""
+"""The network on which a fault is staged: two hosts, joined by a token, with a container each.
+
+Each node has the default paths in its host's own mounts, so that a remedy's command runs as it is.
+"""
 
 from __future__ import annotations
 
+import shlex
 import signal
 import socket
 import time
@@ -17,15 +21,18 @@ import pytest
 from tests.faults.traffic import Traffic
 from tests.waiting import until
 from weftnet.base.readiness import wait_readable
+from weftnet.cli.launch.stored import GUEST_FILE
 from weftnet.lab.guest import Guest
-from weftnet.lab.host import Host
-from weftnet.lab.lab import Lab
-from weftnet.lab.process import CommandError
+from weftnet.lab.host import Host, weft_argv, weft_environment
+from weftnet.lab.lab import SWITCH, Lab
+from weftnet.lab.process import CommandError, Completed
 
+#: A function that stages a fault, yields while it lasts, and then lifts it.
+Staged = AsyncIterator[None]
 #: The first host's options, which the other one takes from it.
 RANGE, PORT = "10.50.0.0/16", 7783
-#: The time for a ready node to connect to its peer, on a busy machine.
-RECONNECT_S = 10.0
+#: The address of the lab's switch, which stands for a machine outside the network.
+OUTSIDE = "10.99.0.254"
 #: A router that is killed takes the frames in its queues with it.
 _IN_FLIGHT_S = 1.0
 
@@ -33,37 +40,52 @@ _IN_FLIGHT_S = 1.0
 class Site:
     """A host with a state directory on a small disk of its own, and a log that is a pipe.
 
-    Its node is launched with ``options`` and ``peers``, below the command ``wrapper``.
+    Its node is launched below the command ``wrapper``, with ``options`` stored in its file.
     """
 
     def __init__(self, lab: Lab, host: Host, patch: pytest.MonkeyPatch) -> None:
         self.host = host
         self.options: list[str] = []
-        self.peers: list[str] = []
         self.wrapper: list[str] = []
         #: Runs between the stop and the launch of a restart.
         self.while_stopped: Callable[[], Awaitable[object]] = anyio.lowlevel.checkpoint
         self.directory = str(Path(host.http_socket).parent)
-        self.disk, self.log = f"{self.directory}/disk", f"{self.directory}/log"
+        self.disk, self.log = "/var/lib/weave", f"{self.directory}/log"
         self.container = lab.new_guest(host, f"c{host.index}")
-        self.dns_server = ""
+        #: The host's own address on the overlay, which is also that of its name server.
+        self.gateway = ""
         self._lab = lab
-        usual = host.launch_argv
+        self._stored = ""
         logging = ("sh", "-c", 'exec "$@" 2>"$0"', self.log)
-        patch.setattr(host, "launch_argv", lambda **how: [*logging, *self.wrapper, *usual(**how)])
+        launch = (*weft_argv(), "launch")
+        patch.setattr(host, "launch_argv", lambda **_: [*logging, *self.wrapper, *launch])
 
     async def prepare(self) -> None:
+        await self.sh(f"mkdir -p /run/weave && mount --bind {self.directory} /run/weave")
+        await self.sh("mount -t tmpfs lib /var/lib && mount -t tmpfs -o size=1m log /var/log")
         await self.sh(f"mkdir {self.disk} && mount -t tmpfs -o size=8m disk {self.disk}")
         await self.sh(f"mkfifo {self.log}")
         self.host.sysctl({"net/ipv4/ip_forward": 1})
         self.log_reader = self.host.spawn("sh", "-c", f"exec cat <>{self.log}")
 
-    async def sh(self, script: str, *, check: bool = True) -> None:
-        await self.host.run("sh", "-c", script, check=check)
+    async def sh(self, script: str, *, check: bool = True) -> Completed:
+        """Run a shell's command line on the host, in which ``weft`` is the tested one."""
+        script = f'weft() {{ {shlex.join(weft_argv())} "$@"; }}; {script}'
+        environment = weft_environment()
+        return await self.host.run("sh", "-c", script, check=check, env=environment, timeout_s=120)
 
     async def launch(self, *once: str) -> None:
-        options = (f"--db-prefix={self.disk}/weft-", *self.options, *once)
-        await self.host.start_weft(*options, peers=self.peers, ready_timeout_s=120)
+        names = (f"--nickname={self.host.name}", f"--name={self.host.peer_name}")
+        line = f'WEFT_ARGS="{shlex.join([*names, *self.options])}"'
+        if line != self._stored:  # the disk may be full
+            await self.sh(f"echo {shlex.quote(line)} >{GUEST_FILE}")
+            self._stored = line
+        await self.host.start_weft(*once, ready_timeout_s=120)
+
+    async def read_log(self) -> str:
+        """Return what the nodes have logged, in the foreground and detached."""
+        detached = await self.sh("cat /var/log/weft.log", check=False)
+        return (self.log_reader.stdout() + detached.stdout).replace("\0", "")
 
     async def until_ready(self) -> None:
         """Wait until control responds, and has a router."""
@@ -89,7 +111,7 @@ class Site:
         """Ask this host's name server for a container, from the host's own container."""
         query = dns.message.make_query(f"{name}.weave.local", "A")
         with self.container.call(lambda: socket.socket(type=socket.SOCK_DGRAM)) as client:
-            client.sendto(query.to_wire(), (self.dns_server, 53))
+            client.sendto(query.to_wire(), (self.gateway, 53))
             with anyio.move_on_after(1):
                 await wait_readable(client.fileno())
                 answer = dns.message.from_wire(client.recv(512)).answer
@@ -100,18 +122,32 @@ class Site:
 class Scene:
     """The host with the fault, the healthy one, and the traffic between their containers."""
 
-    def __init__(self, faulty: Site, healthy: Site, traffic: Traffic, scratch: Path) -> None:
+    def __init__(
+        self, lab: Lab, faulty: Site, healthy: Site, traffic: Traffic, scratch: Path
+    ) -> None:
+        self.lab = lab
         self.faulty, self.healthy, self.traffic, self.scratch = faulty, healthy, traffic, scratch
-        #: The periods in which a router did not run, or had no connection yet.
+        #: The periods in which a router did not run, or had no path to the other.
         self.outages: list[tuple[float, float]] = []
+        #: The time for a ready node to connect to its peer, on a busy machine.
+        self.reconnect_s = 10.0
+        self._is_in_outage = False
 
     @asynccontextmanager
     async def outage(self) -> AsyncIterator[None]:
-        """Excuse the losses of a block that ends with a ready node, until traffic flows again."""
-        begun = time.monotonic()
+        """Excuse the losses of a block that ends with a ready node, until traffic flows again.
+
+        Within another such block, traffic need not flow afterwards.
+        """
+        if self._is_in_outage:
+            yield
+            return
+        begun, self._is_in_outage = time.monotonic(), True
         yield
+        self._is_in_outage = False
         ready = time.monotonic()
-        self.outages.append((begun, min(await self.traffic.until_flowing(), ready + RECONNECT_S)))
+        flowing = await self.traffic.until_flowing()
+        self.outages.append((begun, min(flowing, ready + self.reconnect_s)))
 
     async def restart(self, site: Site | None = None, *, kill: bool = False) -> None:
         """Stop or kill a node, by default the faulty host's, and launch it again."""
@@ -123,6 +159,12 @@ class Scene:
                 assert await site.host.stop_weft() == 0
             await site.while_stopped()
             await site.launch()
+
+    async def detach(self) -> None:
+        """Replace the faulty host's node by one in the background."""
+        async with self.outage():
+            assert await self.faulty.host.stop_weft() == 0
+            await self.faulty.sh("weft launch --detach")
 
     def unexcused_losses(self, since: float, before: float) -> list[str]:
         """Describe the datagrams of a period that were lost outside of outages."""
@@ -140,6 +182,7 @@ async def running_scene(
 ) -> AsyncIterator[Scene]:
     """Build the network, and keep its traffic running."""
     async with Lab(2, containers=0) as lab:
+        lab.switch.ip(f"addr add {OUTSIDE}/24 dev {SWITCH}")
         first, second = sites = [Site(lab, host, patch) for host in lab.hosts]
         for site in sites:
             await site.prepare()
@@ -149,17 +192,18 @@ async def running_scene(
             await second.launch("--join", await first.host.invite())
             for site in sites:
                 await site.container.attach()
-                (site.dns_server,) = await site.host.expose()
+                (site.gateway,) = await site.host.expose()
+                site.container.ip(f"route add default via {site.gateway}")
             await lab.converged()
             with ExitStack() as held:
                 traffic = Traffic(first.container, second.container, held)
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(traffic.run)
-                    yield Scene(*(sites if on_first_host else sites[::-1]), traffic, scratch)
+                    yield Scene(lab, *(sites if on_first_host else sites[::-1]), traffic, scratch)
                     tasks.cancel_scope.cancel()
         except Exception as err:
             for site in sites:
                 site.log_reader.kill(signal.SIGCONT)
-                lines = site.log_reader.stdout().replace("\0", "").splitlines()[-60:]
+                lines = (await site.read_log()).splitlines()[-60:]
                 err.add_note("\n  ".join([f"the log of {site.host.name} ends:", *lines]))
             raise
