@@ -69,6 +69,7 @@ nav:
       - operate/security.md
   - Troubleshoot:
       - troubleshoot/README.md
+      - troubleshoot/failures.md
       - troubleshoot/connections.md
       - troubleshoot/packets.md
       - troubleshoot/containers.md
