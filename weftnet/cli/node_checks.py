@@ -30,6 +30,8 @@ from weftnet.control.restarts import RestartLog
 from weftnet.control.run_lock import RunLock
 from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.linux.devices import is_missing
+from weftnet.linux.lock_holder import holder_of
+from weftnet.linux.open_files import REMEDY, is_exhausted
 from weftnet.linux.routes import is_local
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.options.node import LaunchOptions
@@ -157,6 +159,8 @@ class NodeUnderTest:
     def _unreachable(self, err: client.NodeUnreachableError, bridge: str) -> Check:
         if err.denied:
             return Check(_NODE, WARN, "it cannot be tested", "run weft doctor as root")
+        if self._lacks_files():
+            return Check(_NODE, FAIL, "control has reached its limit of open files", REMEDY)
         if isinstance(err, client.NodeTimeoutError):
             return Check(_NODE, FAIL, f"control does not respond within {TIMEOUT_S:g} s", _HANGS)
         if self._process is not None and (failed := self._failed_start(_NODE, "control")):
@@ -179,6 +183,12 @@ class NodeUnderTest:
         if err.exit_code == client.EXIT_NOT_LAUNCHED and not has_state:
             return Check(_NODE, OK, "none has been launched, so only the host is checked")
         return self._ended(bridge)
+
+    def _lacks_files(self) -> bool:
+        """Return whether control, the holder of the state file, can open no further file."""
+        options = self.options
+        pid = options and holder_of(state_path(options.db_prefix))
+        return bool(pid and is_exhausted(pid))
 
     def _ended(self, bridge: str) -> Check:
         """Judge a node that was launched here, and whose processes have ended."""

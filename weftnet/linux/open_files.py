@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import resource
+from pathlib import Path
 from typing import Final, NamedTuple
 
 #: Enough for any node. Some programs that we start close every possible descriptor one by one.
 _WANTED: Final = 65536
+#: A process with no more free descriptors than these cannot serve a request.
+_SPARE: Final = 2
 #: What to do when a part of the budget is too small.
 REMEDY: Final = "raise the hard limit of open files (ulimit -Hn, LimitNOFILE), and restart the node"
 
@@ -64,3 +67,13 @@ def limit() -> int:
 def budget() -> Budget:
     """Return the division of this process's limit."""
     return Budget.of(limit())
+
+
+def is_exhausted(pid: int) -> bool:
+    """Return whether a process can open no further file; False if that cannot be read."""
+    try:
+        limit, _ = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+        used = [int(each.name) for each in Path(f"/proc/{pid}/fd").iterdir()]
+    except OSError:
+        return False
+    return sum(each < limit for each in used) >= limit - _SPARE

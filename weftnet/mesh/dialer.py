@@ -43,7 +43,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family, join_host_port
 from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
-from weftnet.mesh.connection.close_reason import Redial
+from weftnet.mesh.connection.close_reason import DialError, Redial
 from weftnet.mesh.endpoints import PORT, family_of, host_of, split_addr
 from weftnet.mesh.gossip.peer_info import Record
 from weftnet.mesh.options import DIALS_MAX
@@ -271,7 +271,7 @@ class Dialer:
             targets = [self.targets.get(addr) for addr in self.addrs(peer)]
             errors = [target.last_error for target in targets if target and target.last_error]
             if peer.text not in self.reached and len(errors) == len(targets):
-                found[peer.text] = errors[0] if errors else "its name has no address"
+                found[peer.text] = errors[0] if errors else DialError.NO_ADDRESS
         return found
 
     def unresolved_names(self) -> set[str]:

@@ -351,11 +351,14 @@ def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
     for each in found[:_EACH_MAX]:
         what = "is unreachable" if each.was_reached else "has not responded since this node started"
         port = split_host_port(each.text)[1] or mesh.options.port
+        first = check_host(port, has_refused=each.last_error is DialError.REFUSED)
+        if each.last_error is DialError.NO_ADDRESS:
+            first = "check that its name resolves on this host"
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
             f"peer {each.text} {what} ({each.last_error})",
-            f"{check_host(port, has_refused=each.last_error is DialError.REFUSED)}; only if no "
-            f"node will run there again, run 'weft forget {each.text}', which ends the dialling",
+            f"{first}; only if no node will run there again, run 'weft forget {each.text}', which "
+            "ends the dialling",
             each.text,
             about=(each.text,),
         )

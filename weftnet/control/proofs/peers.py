@@ -99,11 +99,11 @@ class _Trial:
         self._scope.deadline = anyio.current_time() + TIMEOUT_S
         with self._scope:
             async with anyio.create_task_group() as tasks:
-                while True:
+                while self._missing:
                     for flags in self._missing:
                         tasks.start_soon(self._send_full, flags)
                     await anyio.sleep(INTERVAL_S)
-                    tasks.start_soon(self._send_small, max(self._missing))
+                    tasks.start_soon(self._send_small, max(self._missing, default=PASSIVE))
                     if ask is not None:
                         tasks.start_soon(self._ask, ask)
                         ask = None

@@ -61,6 +61,7 @@ class DialError(enum.StrEnum):
     """A failure of a dial that needs other advice than a time-out. Compare by ``is``."""
 
     REFUSED = "connection refused"
+    NO_ADDRESS = "its name has no address"
 
 
 class Redial(enum.Enum):
