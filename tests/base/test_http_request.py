@@ -8,7 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from weftnet.base.http_request import RequestError, Response, ServerDownError, request
+from weftnet.base.http_request import (
+    RequestError,
+    RequestTimeoutError,
+    Response,
+    ServerDownError,
+    request,
+)
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -75,7 +81,7 @@ def test_a_silent_server_times_out() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with pytest.raises(RequestError) as caught:
             request(f"127.0.0.1:{listener.getsockname()[1]}", "GET", "/", timeout_s=0.05)
-        assert caught.type is RequestError
+        assert caught.type is RequestTimeoutError
 
 
 @pytest.mark.parametrize("target", ["/a b", "/a\r\nHost: b", "/ä"])

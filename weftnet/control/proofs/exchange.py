@@ -153,7 +153,7 @@ class Sender:
     def probe_port(self, source: Address, target: Address, kind: int) -> Probe | None:
         """Make a probe of the target's discard port; None if the sender lacks ``source``."""
         sock = self.open(source, kind)
-        return sock and PortProbe(sock, (str(target), DISCARD_PORT))
+        return None if sock is None else PortProbe(sock, (str(target), DISCARD_PORT))
 
     def solicitation(self, address: Address, mac: str = "", ifname: str = "") -> Probe | None:
         """Make a request for the owner of an address; with ``mac`` it is unicast.

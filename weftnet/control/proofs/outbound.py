@@ -93,7 +93,7 @@ def prove_outbound(host: Sender, exits: Sequence[Exit], peers: Sequence[Address]
         if request is not None and not request.is_answered and _remains(one):
             return [_without_gateway(one)]
 
-    targets = {each.version: each for each in reversed(peers)}
+    targets: dict[int, Address] = {each.version: each for each in reversed(peers)}
     tested = [each for each in exits if each.source.version in targets]
     own = _sources(tested, targets, lambda one: (one.sender, one.source))
     # the operator may keep containers from other hosts; the gateway is in their subnet, too
