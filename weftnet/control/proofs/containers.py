@@ -39,11 +39,12 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 NAME: Final = CONTAINERS
 THIS_HOST: Final = "this host"
-#: The most containers of this host that get a request, and the most other hosts.
-LOCAL_MAX: Final = 128
+#: The most other hosts whose containers are tried.
 HOSTS_MAX: Final = 16
 #: The most containers of a host that are tried in each subnet.
 _TARGETS_MAX: Final = 3
+#: The most requests that are flooded to all containers.
+_BROADCASTS_MAX: Final = 64
 #: The time for the proof, and after a loss the time to find its kind.
 _FIRST_S, _SECOND_S = 1.25, 1.0
 #: By IP version: the protocol, the types of request and reply, and the length of all headers.
@@ -137,9 +138,7 @@ def probe_containers(
             pair.transports = {
                 name: sender.probe_port(source, target, kind) for name, kind in _TRANSPORTS.items()
             }
-    local = {
-        one.key: [host.solicitation(one.addresses[0].ip, one.mac)] for one in records[:LOCAL_MAX]
-    }
+    local = {one.key: [host.solicitation(one.addresses[0].ip, one.mac)] for one in records}
 
     def send(timeout_s: float) -> None:
         probes = [probe for pair in pairs for probe in pair.probes()]
@@ -151,14 +150,14 @@ def probe_containers(
         if pair.full is not None and not pair.full.is_answered:
             pair.small = _echo(pair.full.sock, pair.target.address.ip, 0)
             pair.neighbour = pair.sender.solicitation(pair.target.address.ip)
-    for record in records[:LOCAL_MAX]:
-        if not is_answered(local[record.key][0]):  # the container may have another MAC address
-            local[record.key].append(host.solicitation(record.addresses[0].ip))
+    silent = [each for each in records if not is_answered(local[each.key][0])]
+    for record in silent[:_BROADCASTS_MAX]:  # the container may have another MAC address
+        local[record.key].append(host.solicitation(record.addresses[0].ip))
     send(_SECOND_S)
     for pair in pairs:
         if "UDP" in pair.lost_transports and (datagram := pair.transports["UDP"]):
             pair.is_filtered = not pair.is_reached and source_on_leaving(datagram) is None
-    responding = [(one, any(map(is_answered, local[one.key]))) for one in records[:LOCAL_MAX]]
+    responding = [(one, any(map(is_answered, local[one.key]))) for one in records]
     return Findings(pairs, responding)
 
 

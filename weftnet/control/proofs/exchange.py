@@ -171,9 +171,12 @@ class Sender:
                 raise
             return None
         frame = frames.solicitation(own_mac, address, bytes.fromhex(mac.replace(":", "")))
+        wanted = address.packed
 
         def is_reply(received: bytes) -> bool:
-            return (reply := frames.decode(received)) is not None and reply.key == address.packed
+            # the first test is quick, since each frame is offered to the probes of all containers
+            reply = frames.decode(received) if wanted in received else None
+            return reply is not None and reply.key == wanted
 
         return Probe(sock, (ifname, int.from_bytes(frame[12:14])), frame, is_reply)
 
