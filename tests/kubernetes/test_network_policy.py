@@ -12,7 +12,7 @@ from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.version import VERSION
 from weftnet.lab.kubernetes import web
-from weftnet.lab.kubernetes.cluster import Cluster
+from weftnet.lab.kubernetes.cluster import DAEMON_SET, Cluster
 
 pytestmark = netns(600)
 
@@ -45,6 +45,16 @@ DENY_ALL = {
 }
 
 
+async def _the_doctor_proves_the_network(cluster: Cluster) -> None:
+    """Its probes pass although the policy denies all traffic between pods."""
+    done = await cluster.ask("exec", *DAEMON_SET, "--", "weft", "doctor", "--json")
+    checks = {each["Name"]: each for each in json.loads(done.stdout)}
+    assert [each for each in checks.values() if each["State"] != "ok"] == []
+    assert checks["peers"]["Detail"].endswith("reach 2 of 2 other hosts")
+    assert "respond on weave" in checks["containers"]["Detail"]
+    assert "leave as" in checks["outbound NAT"]["Detail"]
+
+
 async def test_a_kind_of_policy_that_is_installed_later(cluster: Cluster, servers: web.Web) -> None:
     async def enforcing(count: int) -> bool:
         tables = [(await node.host.run("nft", "list", "tables")).stdout for node in cluster.nodes]
@@ -59,6 +69,7 @@ async def test_a_kind_of_policy_that_is_installed_later(cluster: Cluster, server
     waited = await until(lambda: enforcing(3), "all nodes enforce the policy", poll_s=0.2)
     assert waited < 6
     assert "TimeoutError" in (await cluster.ask(*command)).stderr
+    await _the_doctor_proves_the_network(cluster)
     await cluster.kubectl("delete", name)
     await until(lambda: enforcing(0), "the policy is gone", poll_s=0.2)
     await cluster.kubectl(*command)

@@ -81,6 +81,24 @@ def test_status_shows_restarts_by_systemd_but_no_planned_ones(
         one.run("systemctl", "stop", "weft-router", "weft-control")
 
 
+def test_the_doctor_proves_the_network_and_finds_a_restart_loop(
+    hosts: tuple[Machine, Machine],
+) -> None:
+    one, _ = hosts
+    connect(hosts)
+    one.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft expose")
+    until_sync(lambda: "reach those of h2" in one.ask("weft", "doctor").stdout, "packets pass")
+    lines = one.run("weft", "doctor").splitlines()
+    assert [each for each in lines if not each.startswith("ok ")] == ["all is well"]
+
+    one.write(DROP_IN, "[Service]\nEnvironment=WEAVE_MTU=12\nRestartPreventExitStatus=\n")
+    one.shell("systemctl daemon-reload; systemctl restart weft || true")
+    done = one.ask("weft", "doctor")
+    assert done.returncode == 1
+    assert done.stdout.startswith("fail  node             weft.service has failed, or is starting")
+    assert "mtu" in done.stdout.splitlines()[0].lower()
+
+
 def test_options_change_without_a_lost_packet(hosts: tuple[Machine, Machine]) -> None:
     one, two = hosts
     address = connect(hosts)

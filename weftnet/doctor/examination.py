@@ -11,6 +11,7 @@ docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md
 from __future__ import annotations
 
 import os
+import shutil
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from ipaddress import IPv4Network
@@ -549,6 +550,9 @@ def _docker_driver(node: dict[str, Any]) -> list[Check]:
     try:
         driver = msgspec.convert(node.get("DockerDriver"), DriverView)
     except msgspec.ValidationError:  # no driver, or an earlier release
+        return faults
+    # the unit makes Docker's directory for plugins on every host, so the driver waits there too
+    if not (driver.connected or driver.networks or shutil.which("dockerd")):
         return faults
     remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
     return faults or [either(driver.connected, name, driver.summary, driver.summary, WARN, remedy)]
