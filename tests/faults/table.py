@@ -184,7 +184,7 @@ _PROCESSES = {
         Fault(
             "starved-of-cpu",
             processes.starved,
-            Finding("fail", "node|network|router|peers", "respond|within", advice="load"),
+            Finding("fail", ".+", "not respond|no response|not ended within", advice="load"),
             slows=(REMOTE, *_NO_CONTROL),
             restart=None,
         ),
