@@ -154,7 +154,7 @@ async def test_tokens_that_fail_and_a_cloned_disk():
         await other.start_weft("--name", member.peer_name, peers=[], attach=False)
         await other.connect(inviter.address)
         for host in (other, inviter):
-            await until_warned(host, "and its key, as on a cloned disk; run 'weft reset --force'")
+            await until_warned(host, "and its key, as on a cloned disk; find out which host")
         assert "as on a cloned disk" in await refusal(
             other, "--name", member.peer_name, "--join", token
         )
