@@ -18,7 +18,7 @@ from weftnet.api.views.printable import json_bytes
 from weftnet.base.console import literal_console
 from weftnet.cli.render import print_report
 from weftnet.contract.ipc import FlowCacheReport, RouterReport
-from weftnet.doctor.examination import _flow_cache as examine
+from weftnet.doctor.reported import _flow_cache as examine
 
 REFUSED = {f"veth{number}": f"veth{number} has the qdisc tbf" for number in range(5)}
 

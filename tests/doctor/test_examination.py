@@ -21,6 +21,7 @@ from weftnet.base.errors import ConfigError, NetlinkError
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.control import reset
 from weftnet.doctor import examination as doctor
+from weftnet.doctor import reported
 from weftnet.doctor.check import OK, Check
 from weftnet.doctor.examination import DoctorOptions
 from weftnet.doctor.managers import examine_managers
@@ -463,5 +464,5 @@ def test_every_fault_of_the_node_is_shown():
     codes = [code for code in WarningCode if code.severity is not Severity.INFO]
     given = [NodeWarning(code, text) for code in codes for text in ("one", "another")]
     report = {"WarningDetails": [each.record() for each in given]}
-    shown = [(each.code, each.detail) for each in doctor._node_warnings(report, [])]
+    shown = [(each.code, each.detail) for each in reported._node_warnings(report, [])]
     assert shown == [(each.code, each.text) for each in given]

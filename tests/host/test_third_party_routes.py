@@ -109,7 +109,9 @@ def test_the_nodes_bridge_under_another_name(tmp_path: Path) -> None:
         resolve_range(None, "weave", [], prefix)
     with StateStore.open(prefix) as state:
         save_bridge(state, "wb7")
-    with pytest.raises(ConfigError, match="give --weave-bridge wb7; only if .* remove the old node"):
+    with pytest.raises(
+        ConfigError, match=r"give --weave-bridge wb7; only if .* remove the old node"
+    ):
         resolve_range(None, "weave", [], prefix)
     assert resolve_range(None, "wb7", [], prefix) == DEFAULT_RANGE
     nowhere = ("--http-addr", str(tmp_path / "none.sock"))
