@@ -391,10 +391,11 @@ class MeshControl(Control):
 
         async def prove() -> list[dict[str, str]]:
             from weftnet.control.proofs import service as proofs
+            from weftnet.control.proofs.local_host import Parts
 
             files, running = self.containers.attachments.host.files, self._container_host.running
             has_policy = self.options.kubernetes or self.options.expect_npc
-            parts = proofs.Parts(self._store, self.host, files, running, queries.ask, has_policy)
+            parts = Parts(self._store, self.host, files, running, queries.ask, has_policy)
             return await proofs.prove(service().look, parts)
 
         self._router_ready.connect(queries.announce)

@@ -91,7 +91,7 @@ def build_app(pools: Pools, networks: Networks, endpoints: Endpoints) -> Starlet
             return _respond(await handler(message))
         except WeftError as err:
             log.warning("request of Docker failed", extra=kv(call=call, err=err))
-            may_pass = lacks_resources(err) or isinstance(err, WriteError | NotStoredError)
-            return _respond({"Err": str(err)}, 503 if may_pass else 500)
+            is_temporary = lacks_resources(err) or isinstance(err, WriteError | NotStoredError)
+            return _respond({"Err": str(err)}, 503 if is_temporary else 500)
 
     return Starlette(routes=[Route("/{call}", serve, methods=["POST"])])

@@ -35,7 +35,7 @@ OLD_LINKED_MAX: Final = 200
 OLD_DISTANT_MAX: Final = 8
 _MACS_MAX: Final = 100_000
 #: An old neighbour sends a heartbeat every 10 s.
-_HEARTBEAT_LATE_S: Final = 12.0
+HEARTBEAT_LATE_S: Final = 12.0
 #: The time for which a view of the network is reused, since it is costly among many peers.
 _FRESH_S: Final = 0.5
 _LOCAL: Final = Path("local")
@@ -214,12 +214,10 @@ class Session:
         network = await self._refresh()
         if is_probed and peer in network.links and network.links[peer].heard_ago_s >= 0:
             # only its next heartbeat tells a host that ignores ARP from one that has just died
-            await anyio.sleep(
-                max(0, _HEARTBEAT_LATE_S - network.links[peer].heard_ago_s) + _FRESH_S
-            )
+            await anyio.sleep(max(0, HEARTBEAT_LATE_S - network.links[peer].heard_ago_s) + _FRESH_S)
             network = await self._refresh()
         route, link = network.routes.get(peer), network.links.get(peer)
-        is_late = link is not None and link.heard_ago_s > _HEARTBEAT_LATE_S
+        is_late = link is not None and link.heard_ago_s > HEARTBEAT_LATE_S
         if route is None or route.route is Route.UNREACHABLE or (is_late and route.via is None):
             result.fail(await self._diagnose(peer))
         elif is_probed and (cause := await self._check_relays(peer)):

@@ -1,7 +1,8 @@
 """The proof that the host translates the source of its containers' outbound traffic. Blocking.
 
-A container sends one datagram to the discard port of another host of the network, and the conntrack
-entry of that flow shows the source with which it has left.
+A container first asks for its gateway by ARP. It then sends a datagram to the discard port of
+another host of the network, and the conntrack entry of that flow shows the source with which the
+datagram has left.
 """
 
 from __future__ import annotations

@@ -8,7 +8,6 @@ from __future__ import annotations
 import enum
 import random
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -24,6 +23,7 @@ from weftnet.contract.warnings import WarningCode
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, SIZE_MIN
 from weftnet.control.ping.network import Network, address_in
 from weftnet.control.ping.queries import PeerState
+from weftnet.control.ping.session import HEARTBEAT_LATE_S, Ask
 from weftnet.control.ping.sockets import Prober
 from weftnet.control.ping.targets import strangers
 from weftnet.control.proofs.exchange import INTERVAL_S
@@ -36,10 +36,6 @@ NAME: Final = "peers"
 HOSTS_MAX: Final = 128
 TIMEOUT_S: Final = 2.0
 _NAMED_MAX: Final = 3
-#: A router that cannot answer pings sends a heartbeat every 10 s.
-_HEARTBEAT_LATE_S: Final = 12.0
-
-Ask = Callable[[PeerName], Awaitable[PeerState | None]]
 
 
 class Outcome(enum.Enum):
@@ -141,7 +137,7 @@ class _Trial:
             return Outcome.SILENT
         if self._link is None:
             return Outcome.UNTESTED
-        is_heard = 0 <= self._link.heard_ago_s <= _HEARTBEAT_LATE_S
+        is_heard = 0 <= self._link.heard_ago_s <= HEARTBEAT_LATE_S
         return Outcome.HEARD if is_heard and self._link.state == "established" else Outcome.SILENT
 
 

@@ -8,42 +8,29 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 import anyio
 
 from weftnet.api.node_view import NodeView
 from weftnet.base.errors import ConfigError, PlatformError
-from weftnet.base.ip import Address, Family, Interface
 from weftnet.base.names import PeerName
 from weftnet.base.threads import run_in_thread
-from weftnet.containers.records import Attachment, is_of_docker_driver
-from weftnet.contract.warnings import WarningCode, not_writable
+from weftnet.contract.warnings import not_writable
 from weftnet.control.ping.network import Network, address_in
 from weftnet.control.ping.sockets import open_prober
 from weftnet.control.proofs import containers, names, outbound, peers
-from weftnet.control.proofs.containers import THIS_HOST, Findings, Target
-from weftnet.control.proofs.exchange import Sender, open_senders
+from weftnet.control.proofs.containers import Target
+from weftnet.control.proofs.local_host import ROUTE, LocalHost, Parts
 from weftnet.control.proofs.peers import Outcome
 from weftnet.doctor.check import FAIL, OK, WARN, Check
-from weftnet.host.files import HostFiles
-from weftnet.host.firewall.ruleset import table_name
-from weftnet.host.route_checks import bridge_subnets, diversion
-from weftnet.host.service import HostService
-from weftnet.linux.interface_names import GATEWAY_BRIDGE
-from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.iptables import legacy_tables
 from weftnet.state.store import StateStore
 
 #: ``weft doctor`` waits a second longer.
 DEADLINE_S: Final = 3.5
-#: The most containers of a subnet to which the route is looked up.
-_USED_MAX: Final = 128
 _STATE: Final = "state file"
 _ROUTER: Final = "router"
-_ROUTE: Final = "route"
 _SEE_LOG: Final = "see 'weft status' and the node's log"
 _SHORTAGES: Final[dict[int | None, str]] = {
     errno.EAGAIN: "end other processes, or raise the node's limit of tasks (TasksMax=)",
@@ -54,26 +41,14 @@ _SHORTAGES: Final[dict[int | None, str]] = {
 Look = Callable[[], Awaitable[Network]]
 
 
-class Parts(NamedTuple):
-    """What a node in a mesh has, unlike one with a peers file.
-
-    ``running`` lists its containers. ``has_policy`` is true if network policy may apply to them.
-    """
-
-    store: StateStore
-    host: HostService
-    files: HostFiles
-    running: Callable[[], Sequence[Attachment]]
-    ask: peers.Ask
-    has_policy: bool
-
-
 async def prove(look: Look, parts: Parts | None) -> list[dict[str, str]]:
     """Return the records of the checks, in a fixed order."""
     return [check.record() for check in await _Run(look, parts).run()]
 
 
 class _Run:
+    """One run of all proofs. Those of containers and NAT leave out the hosts that fail as peers."""
+
     def __init__(self, look: Look, parts: Parts | None) -> None:
         self._look, self._parts = look, parts
         self._deadline = anyio.current_time() + DEADLINE_S
@@ -93,13 +68,13 @@ class _Run:
             network = await self._look()
             view = network.view
             self._results[_ROUTER] = [_router(view)]
-            # a hung router has used up the time, and would only make every other proof fail
+            # without a router the other proofs would fail too, and name the same fault again
             if view.ready is not None and view.report is not None:
                 start(peers.NAME, partial(self._peers, network))
                 if parts is not None:
-                    local = _Local(parts, view.ready.bridge, view.ready.mtu)
+                    local = LocalHost(parts, view.ready.bridge, view.ready.mtu)
                     start(containers.NAME, partial(self._containers, network, local))
-                    start(_ROUTE, partial(_in_thread, local.prove_routes))
+                    start(ROUTE, partial(_in_thread, local.prove_routes))
                     start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
                     start(outbound.NAME, partial(self._outbound, network, local))
         return [check for checks in self._results.values() for check in checks]
@@ -133,7 +108,7 @@ class _Run:
             network = await self._look()
         return await peers.judge_peers(network, self._outcomes, ready.mtu)
 
-    async def _containers(self, network: Network, local: _Local) -> list[Check]:
+    async def _containers(self, network: Network, local: LocalHost) -> list[Check]:
         endpoints = {} if network.view.networks is None else network.view.networks.endpoints
         hosts = [peer for peer in endpoints if peer in network.routes]
         hosts = random.sample(hosts, min(len(hosts), containers.HOSTS_MAX))
@@ -150,7 +125,7 @@ class _Run:
         )
         return [await run_in_thread(judge)]
 
-    async def _outbound(self, network: Network, local: _Local) -> list[Check]:
+    async def _outbound(self, network: Network, local: LocalHost) -> list[Check]:
         await self._peers_probed.wait()
         links = (link for peer, link in network.links.items() if self._has_passed(peer))
         return await local.prove_outbound([*filter(None, (address_in(one.addr) for one in links))])
@@ -159,92 +134,6 @@ class _Run:
         """Return False for a host whose fault the proof of the peers reports already."""
         good = (Outcome.REACHED, Outcome.HEARD, Outcome.UNTESTED)
         return self._outcomes.get(peer, Outcome.UNTESTED) in good
-
-
-class _Local:
-    """This host's bridge and containers, as they are at the start of a run."""
-
-    def __init__(self, parts: Parts, bridge: str, mtu: int) -> None:
-        self.bridge, self._parts, self._mtu = bridge, parts, mtu
-        self._exposed = parts.host.exposed
-        records = self.attached()
-        self._records = random.sample(records, len(records))
-
-    def attached(self) -> list[Attachment]:
-        """List the containers that are on the bridge now."""
-        records = (each for each in self._parts.running() if each.bridge == self.bridge)
-        return [each for each in records if each.addresses and each.under_way is None]
-
-    @contextmanager
-    def _senders(self) -> Iterator[tuple[Sender, list[Sender]]]:
-        """Yield the host as a sender, and some of its containers."""
-        exposed = tuple(each.address for each in self._exposed)
-        with ExitStack() as held, open_senders(self._records, self._parts.files) as senders:
-            yield Sender(THIS_HOST, self.bridge, self.bridge, exposed, self._mtu, held), senders
-
-    def probe_containers(self, remote: Sequence[Target]) -> Findings:
-        with self._senders() as (host, senders):
-            with_ip = not self._parts.has_policy
-            return containers.probe_containers(
-                host, senders, self._records, remote, with_ip=with_ip
-            )
-
-    def prove_routes(self) -> list[Check]:
-        used: list[Interface] = [one for each in self._records for one in each.addresses]
-        subnets = bridge_subnets(self.bridge)
-        found = [
-            diversion(one, self.bridge, [each.ip for each in used if each.ip in one][:_USED_MAX])
-            for one in subnets
-        ]
-        if any(map(is_of_docker_driver, self._records)):  # their outbound traffic returns there
-            found += (diversion(one, GATEWAY_BRIDGE) for one in bridge_subnets(GATEWAY_BRIDGE))
-        if faults := [*filter(None, found)][:3]:
-            return [Check(_ROUTE, FAIL, *each, WarningCode.RANGE_OVERLAP) for each in faults]
-        if not subnets:
-            return [Check(_ROUTE, OK, "none is needed: this host has no address on the overlay")]
-        listed = ", ".join(map(str, subnets[:3]))
-        return [Check(_ROUTE, OK, f"the kernel routes {listed} to {self.bridge}")]
-
-    def prove_names(self, view: NodeView) -> list[Check]:
-        if view.names is None:
-            return []
-        with self._senders() as (host, senders):
-            return [names.prove_names(view.names, host, senders)]
-
-    async def prove_outbound(self, targets: Sequence[Address]) -> list[Check]:
-        if not self._parts.host.settings.filters_packets:
-            return []
-
-        def probe() -> tuple[list[outbound.Exit], list[Check]]:
-            plain = [each.address.network for each in self._exposed if not each.masquerade]
-            with self._senders() as (host, senders):
-                # an egress policy would count a pod's datagram as a denial
-                exits = outbound.find_exits(host, () if self._parts.has_policy else senders, plain)
-                return exits, outbound.prove_outbound(host, exits, targets)
-
-        exits, checks = await run_in_thread(probe, abandon_on_cancel=True)
-        if checks:
-            return checks
-        if not exits:
-            return [Check(outbound.NAME, OK, "no container leaves the overlay by this host")]
-        for one in exits:
-            if not await self._has_nat_chain(one):
-                return [outbound.untranslated(one)]
-        detail = "its chains are installed; no packet was sent, since no other host can take it"
-        return [Check(outbound.NAME, OK, detail)]
-
-    async def _has_nat_chain(self, one: outbound.Exit) -> bool:
-        """Return whether the owner of an exit, Docker or this node, has a chain for source NAT."""
-        family, own = Family.of(one.source).nft, table_name(self.bridge)
-        chains = (each["chain"] for each in await nft.list_chains("nat"))
-        tables = {
-            each["table"]
-            for each in chains
-            if each["family"] in (family, "inet") and each["hook"] == "postrouting"
-        }
-        if one.bridge == GATEWAY_BRIDGE:
-            return bool(tables - {own}) or "nat" in legacy_tables(family)
-        return own in tables
 
 
 async def _in_thread(proof: Callable[[], list[Check]]) -> list[Check]:

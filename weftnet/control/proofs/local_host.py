@@ -1,0 +1,137 @@
+"""The proofs that begin on this host: at its bridge, or inside its containers."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Final, NamedTuple
+
+from weftnet.api.node_view import NodeView
+from weftnet.base.ip import Address, Family, Interface
+from weftnet.base.threads import run_in_thread
+from weftnet.containers.records import Attachment, is_of_docker_driver
+from weftnet.contract.warnings import WarningCode
+from weftnet.control.ping.session import Ask
+from weftnet.control.proofs import containers, names, outbound
+from weftnet.control.proofs.containers import THIS_HOST, Findings, Target
+from weftnet.control.proofs.exchange import Sender, open_senders
+from weftnet.doctor.check import FAIL, OK, Check
+from weftnet.host.files import HostFiles
+from weftnet.host.firewall.ruleset import table_name
+from weftnet.host.route_checks import bridge_subnets, diversion
+from weftnet.host.service import HostService
+from weftnet.linux.interface_names import GATEWAY_BRIDGE
+from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.iptables import legacy_tables
+from weftnet.state.store import StateStore
+
+ROUTE: Final = "route"
+#: The most containers of a subnet to which the route is looked up.
+_USED_MAX: Final = 128
+#: The most subnets that a check names.
+_NAMED_MAX: Final = 3
+
+
+class Parts(NamedTuple):
+    """What a node in a mesh has, unlike one with a peers file.
+
+    ``running`` lists its containers. ``has_policy`` is true if network policy may apply to them.
+    """
+
+    store: StateStore
+    host: HostService
+    files: HostFiles
+    running: Callable[[], Sequence[Attachment]]
+    ask: Ask
+    has_policy: bool
+
+
+class LocalHost:
+    """This host's bridge and containers, as they are at the start of a run."""
+
+    def __init__(self, parts: Parts, bridge: str, mtu: int) -> None:
+        self.bridge, self._parts, self._mtu = bridge, parts, mtu
+        self._exposed = parts.host.exposed
+        records = self.attached()
+        self._records = random.sample(records, len(records))
+
+    def attached(self) -> list[Attachment]:
+        """List the containers that are on the bridge now."""
+        records = (each for each in self._parts.running() if each.bridge == self.bridge)
+        return [each for each in records if each.addresses and each.under_way is None]
+
+    @contextmanager
+    def _senders(self) -> Iterator[tuple[Sender, list[Sender]]]:
+        """Yield the host as a sender, and some of its containers."""
+        exposed = tuple(each.address for each in self._exposed)
+        with ExitStack() as held, open_senders(self._records, self._parts.files) as senders:
+            yield Sender(THIS_HOST, self.bridge, self.bridge, exposed, self._mtu, held), senders
+
+    def probe_containers(self, remote: Sequence[Target]) -> Findings:
+        """Send probes to the local containers, and to those among ``remote``. Blocks."""
+        with self._senders() as (host, senders):
+            with_ip = not self._parts.has_policy
+            return containers.probe_containers(
+                host, senders, self._records, remote, with_ip=with_ip
+            )
+
+    def prove_routes(self) -> list[Check]:
+        """Ask the kernel for the host's routes to its containers. Blocks."""
+        used: list[Interface] = [one for each in self._records for one in each.addresses]
+        subnets = bridge_subnets(self.bridge)
+        found = [
+            diversion(one, self.bridge, [each.ip for each in used if each.ip in one][:_USED_MAX])
+            for one in subnets
+        ]
+        if any(map(is_of_docker_driver, self._records)):  # their outbound traffic returns there
+            found += (diversion(one, GATEWAY_BRIDGE) for one in bridge_subnets(GATEWAY_BRIDGE))
+        if faults := [*filter(None, found)][:_NAMED_MAX]:
+            return [Check(ROUTE, FAIL, *each, WarningCode.RANGE_OVERLAP) for each in faults]
+        if not subnets:
+            return [Check(ROUTE, OK, "none is needed: this host has no address on the overlay")]
+        listed = ", ".join(map(str, subnets[:_NAMED_MAX]))
+        return [Check(ROUTE, OK, f"the kernel routes {listed} to {self.bridge}")]
+
+    def prove_names(self, view: NodeView) -> list[Check]:
+        """Query the name server, if the node has one. Blocks."""
+        if view.names is None:
+            return []
+        with self._senders() as (host, senders):
+            return [names.prove_names(view.names, host, senders)]
+
+    async def prove_outbound(self, targets: Sequence[Address]) -> list[Check]:
+        """Test NAT by a datagram to one of ``targets``, or without any by the host's chains."""
+        if not self._parts.host.settings.filters_packets:
+            return []
+
+        def probe() -> tuple[list[outbound.Exit], list[Check]]:
+            plain = [each.address.network for each in self._exposed if not each.masquerade]
+            with self._senders() as (host, senders):
+                # an egress policy would count a pod's datagram as a denial
+                exits = outbound.find_exits(host, () if self._parts.has_policy else senders, plain)
+                return exits, outbound.prove_outbound(host, exits, targets)
+
+        exits, checks = await run_in_thread(probe, abandon_on_cancel=True)
+        if checks:
+            return checks
+        if not exits:
+            return [Check(outbound.NAME, OK, "no container leaves the overlay by this host")]
+        for one in exits:
+            if not await self._has_nat_chain(one):
+                return [outbound.untranslated(one)]
+        detail = "its chains are installed; no packet was sent, since no other host can take it"
+        return [Check(outbound.NAME, OK, detail)]
+
+    async def _has_nat_chain(self, one: outbound.Exit) -> bool:
+        """Return whether the owner of an exit, Docker or this node, has a chain for source NAT."""
+        family, own = Family.of(one.source).nft, table_name(self.bridge)
+        chains = (each["chain"] for each in await nft.list_chains("nat"))
+        tables = {
+            each["table"]
+            for each in chains
+            if each["family"] in (family, "inet") and each["hook"] == "postrouting"
+        }
+        if one.bridge == GATEWAY_BRIDGE:
+            return bool(tables - {own}) or "nat" in legacy_tables(family)
+        return own in tables
