@@ -1,7 +1,7 @@
 /* Runs arbitrary captured frames with arbitrary virtio headers through lookup and encap. Every datagram must be
  * readable for a Weave peer and within the path's limits. A valid frame or super-frame must arrive complete, in
- * order and with correct checksums, or not at all.
- * Input: mtu and stack fragmentation (3) | operations, see put_frame() */
+ * order and with correct checksums, or not at all. Sealing must change no datagram but by its cipher.
+ * Input: MTU, cipher and stack fragmentation of each neighbour (2) | operations, see put_frame() */
 #include "packets/bytes.h"
 #include "base/datapath.h"
 #include "node.h"
@@ -9,6 +9,8 @@
 #define SENT_MAX 64u
 #define BYTES_MAX 300000u /* of payload, so that a run stays short */
 #define PORT_BASE 2000u
+
+static const uint8_t KEYS[FORWARDERS][WN_KEY_LEN] = {[TO_B] = {1}, [TO_C] = {2}};
 
 /* A valid frame that was put in, and its progress at each forwarder. */
 typedef struct sent {
@@ -268,6 +270,47 @@ static void check_icmp_errors(const wn_batch *batch)
     }
 }
 
+/* Return true if a sealed message opens to the datagrams of `plain`, which have `step` bytes each. */
+static bool opens_to(uint8_t *sealed, size_t size, const uint8_t *plain, size_t step, const wn_msg_info *info,
+                     int cipher)
+{
+    for (size_t at = 0; at < size; at += step + WN_SEAL_LEN, plain += step) {
+        const size_t len = size - at < step + WN_SEAL_LEN ? size - at : step + WN_SEAL_LEN;
+        const size_t records = len - WN_SEAL_LEN - WN_NAME_LEN;
+        if (wn_datagram_open(cipher, KEYS[info->forwarder], 1, sealed + at, len) != WN_OK ||
+            memcmp(sealed + at, plain, WN_NAME_LEN) != 0 ||
+            memcmp(sealed + at + len - records, plain + WN_NAME_LEN, records) != 0)
+            return false;
+    }
+    return true;
+}
+
+/* Seal the batch, and compare each message with a copy from before. Neighbours may share the memory of a payload. */
+static void check_sealing(wn_datapath *dp, wn_batch *batch, const int ciphers[FORWARDERS])
+{
+    static uint8_t before[WN_SEAL_BYTES], after[WN_PAYLOAD_MAX];
+    uint8_t *plain = before;
+    int count = 0;
+    for (int i = 0; i < wn_batch_msgs(batch); i++) {
+        const wn_msg *msg = &batch->msgs[i];
+        if (ciphers[msg->forwarder] && msg->len + msg->datagrams * WN_SEAL_LEN > WN_PAYLOAD_MAX)
+            continue; /* it is dropped */
+        plain += wn_batch_msg_copy(batch, i, plain, WN_PAYLOAD_MAX);
+        count++;
+    }
+    CHECK(wn_seal(dp, batch) == count);
+    plain = before;
+    for (int i = 0; i < count; i++) {
+        wn_msg_info info;
+        CHECK(wn_batch_msg_info(batch, i, &info) == WN_OK);
+        const size_t size = (size_t)wn_batch_msg_copy(batch, i, after, sizeof after);
+        const int cipher = ciphers[info.forwarder];
+        const size_t step = (info.gso_size ? info.gso_size : size) - WN_SEAL_LEN;
+        CHECK(cipher ? opens_to(after, size, plain, step, &info, cipher) : memcmp(after, plain, size) == 0);
+        plain += size - (cipher ? info.datagrams * WN_SEAL_LEN : 0);
+    }
+}
+
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     static const uint16_t mtus[] = {1438, 552, 68, 76, 1280, 8938, 65473, 65535};
@@ -285,9 +328,13 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     r.strict = 1;
     source from = {data, size};
     wn_datapath *dp = new_node();
+    int ciphers[FORWARDERS] = {WN_CIPHER_NONE};
     for (uint16_t f = TO_B; f <= TO_C; f++) {
         const uint8_t choice = take8(&from);
-        CHECK(wn_forwarder_set_mtu(dp, f, mtus[choice & 7], WN_OVERHEAD_PLAIN, choice >> 7) == WN_OK);
+        ciphers[f] = (int[]){WN_CIPHER_NONE, WN_CIPHER_GCM, WN_CIPHER_SECRETBOX, WN_CIPHER_NONE}[choice >> 3 & 3];
+        CHECK(wn_forwarder_set_key(dp, f, ciphers[f], KEYS[f], 1) == WN_OK);
+        const uint32_t overhead = ciphers[f] ? WN_OVERHEAD_ENCRYPTED : WN_OVERHEAD_PLAIN;
+        CHECK(wn_forwarder_set_mtu(dp, f, mtus[choice & 7], overhead, choice >> 7) == WN_OK);
     }
     while (from.left > 0)
         put_frame(&r, &from, batch);
@@ -301,6 +348,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         CHECK(more >= 0 && ++calls < 100000);
         check_messages(dp, batch, visit, &r);
         check_icmp_errors(batch);
+        check_sealing(dp, batch, ciphers);
     } while (more & WN_MORE);
     uint64_t counters[WN_C__COUNT];
     wn_datapath_counters(dp, counters);

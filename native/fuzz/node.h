@@ -52,6 +52,7 @@ typedef struct shape {
     uint8_t tags;    /* VLAN tags, 0..2 */
     uint8_t options; /* 4-byte words of TCP options */
     uint8_t tcp_flags;
+    uint8_t ecn;      /* the two bits of the IP header */
     uint16_t ip_word; /* flags and offset */
     uint16_t id;
     uint16_t port; /* source */
@@ -67,6 +68,7 @@ static inline size_t put_ip(uint8_t *ip, const shape *s, size_t l4_len)
     if (s->version == 4) {
         memset(ip, 0, 20);
         ip[0] = 0x45;
+        ip[1] = s->ecn;
         put16(ip + 2, (unsigned)(20 + l4_len));
         put16(ip + 4, s->id);
         put16(ip + 6, s->ip_word);
@@ -80,6 +82,7 @@ static inline size_t put_ip(uint8_t *ip, const shape *s, size_t l4_len)
     }
     memset(ip, 0, 40);
     ip[0] = 0x60;
+    ip[1] = (uint8_t)(s->ecn << 4);
     put16(ip + 4, (unsigned)l4_len);
     ip[6] = s->proto;
     ip[7] = 64;

@@ -74,6 +74,7 @@ enum {
     WN_VIEW_EXT = 16,     /* IPv4 options or IPv6 extension headers are present */
     WN_VIEW_LATER = 32    /* a fragment whose offset is not zero: no L4 header follows */
 };
+enum { WN_TCP_FIN = 0x01, WN_TCP_PSH = 0x08, WN_TCP_ACK = 0x10, WN_TCP_CWR = 0x80 };
 typedef struct wn_view {
     uint32_t l3_off;      /* bytes from frame start to the IP header; 14 + 4 per VLAN tag */
     uint32_t l4_off;      /* to the TCP/UDP header (with WN_VIEW_L4), or to the end of the IP header(s) */

@@ -32,9 +32,10 @@
 #define WN_DGRAM_SLOT 65728u /* 64 KiB and three cache lines, so that slots do not alias in the cache */
 #define WN_BUFFERS 16u       /* see wn_batch.buffers */
 #define WN_CAPTURE_BUDGET (1024u * 1024u)
-#define WN_SEGMENTS_MAX 1500u /* pieces of one super-frame */
-#define WN_GSO_SEGMENTS 64u   /* datagrams in one GSO batch; older kernels accept no more */
-#define WN_IOV_PER_MSG 1024u  /* UIO_MAXIOV */
+#define WN_SEGMENTS_MAX 1500u       /* pieces of one super-frame */
+#define WN_SEGMENT_HEADERS_MAX 512u /* of a super-frame, from Ethernet to TCP */
+#define WN_GSO_SEGMENTS 64u         /* datagrams in one GSO batch; older kernels accept no more */
+#define WN_IOV_PER_MSG 1024u        /* UIO_MAXIOV */
 #define WN_DROP_NONE 0xffffu
 #define WN_PEER_BROADCAST 0xfffeu
 
@@ -61,12 +62,13 @@ typedef struct wn_frame {
     uint8_t *data;
     uint32_t len;
     uint16_t src_peer;
-    uint16_t dst_peer;   /* WN_PEER_BROADCAST: flood */
-    uint16_t from;       /* forwarder that received it; WN_FORWARDER_NONE: captured here */
-    uint16_t drop;       /* WN_DROP_NONE or counter index */
-    uint16_t to;         /* forwarder to which it was sent last, or for which it is a copy; or WN_FORWARDER_NONE */
-    uint8_t is_copy;     /* of a frame for several neighbours; see wn_batch.copies */
-    uint8_t is_verified; /* received: its checksums are known to be right */
+    uint16_t dst_peer;    /* WN_PEER_BROADCAST: flood */
+    uint16_t from;        /* forwarder that received it; WN_FORWARDER_NONE: captured here */
+    uint16_t drop;        /* WN_DROP_NONE or counter index */
+    uint16_t to;          /* forwarder to which it was sent last, or for which it is a copy; or WN_FORWARDER_NONE */
+    uint8_t is_copy;      /* of a frame for several neighbours; see wn_batch.copies */
+    uint8_t is_verified;  /* received: its checksums are known to be right */
+    uint8_t is_predicted; /* received: it has the headers of the frame before it; encapsulation/prediction.h */
     uint8_t deliver;
     uint8_t flood;
     uint8_t relay;
@@ -78,7 +80,7 @@ typedef struct wn_frame {
     uint8_t n_targets; /* captured, for a group: it goes only to so many peers; see wn_targets_of */
     uint8_t buffer;    /* index in wn_batch.buffers plus 1; 0: it is in none */
     wn_vnet vnet;
-    int32_t next; /* next frame of the same super-frame, -1: last */
+    int16_t next; /* next frame of the same super-frame, -1: last */
 } wn_frame;
 
 /* One sleeve record to send: p1 starts with the record header and has 6 writable bytes before it. */
@@ -95,7 +97,6 @@ typedef struct wn_slot {
     uint8_t df;
     int32_t first;
     int32_t last;
-    uint32_t count;
 } wn_slot;
 
 typedef struct wn_msg {

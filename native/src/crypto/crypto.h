@@ -21,7 +21,7 @@
 typedef struct wn_boxes {
     uint8_t *data[WN_BATCH_BOXES];
     uint32_t len[WN_BATCH_BOXES]; /* whole datagram */
-    uint8_t good[WN_BATCH_BOXES]; /* opening: 1 if authentic; sealing with GCM: 1 if sealed */
+    uint8_t good[WN_BATCH_BOXES]; /* opening: 1 if authentic */
     uint32_t n;
 } wn_boxes;
 
@@ -33,6 +33,9 @@ typedef struct wn_gcm_key {
     uint8_t raw[WN_KEY_LEN];
     uint64_t epoch;
     bool valid;
+#ifdef WEFT_IPSEC_MB
+    IMB_MGR *manager; /* that has expanded it; NULL: OpenSSL is used */
+#endif
 } wn_gcm_key;
 
 /* The memory that a batch needs to run ciphers; made at first use, and used only by the batch's thread. */
@@ -82,9 +85,13 @@ void wn_secretbox_decrypt(const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
 
 /* gcm.c: AES-256-GCM, a subkey per direction, channel and 2^20 datagrams. */
 void wn_gcm_derive(wn_gcm_key *out, const uint8_t key[WN_KEY_LEN], uint8_t role, int df, uint64_t epoch);
-void wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes);
-/* Open and set good[]; datagrams that are not authentic stay unchanged. */
-void wn_gcm_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes);
+/* Seal the datagram of `len` bytes at `data`, whose name and field are set. Its records are at `records`, which is
+ * either in their place or apart from the datagram. False: the library failed. */
+bool wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len,
+                 const uint8_t *records);
+/* Open the datagrams from `first` to before `end`, and set good[]; those that are not authentic stay unchanged. */
+void wn_gcm_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes, uint32_t first,
+                 uint32_t end);
 
 /* salsa_x86.c: 16 blocks at once. Each lane XORs one 64-byte block of key stream into dst, for the bytes whose
  * bit is set in mask; head, if not NULL, gets the block's first 32 bytes. */

@@ -1,4 +1,4 @@
-/* gcm.c - AES-256-GCM for several datagrams, by Intel's IPsec-MB if available, else by OpenSSL
+/* gcm.c - AES-256-GCM by Intel's IPsec-MB if available, else by OpenSSL
  * (docs/protocol/sleeve.md#ciphers).
  *
  *     nonce (12): role byte | 0 0 0 | field (8)          additional data: the datagram's first 14 bytes
@@ -97,14 +97,14 @@ void wn_gcm_derive(wn_gcm_key *out, const uint8_t key[WN_KEY_LEN], uint8_t role,
     const size_t label = sizeof "weftnet aes-256-gcm" - 1;
     info[label] = role;
     info[label + 1] = df ? 1 : 0;
-    wn_put32(info + label + 2, (uint32_t)(epoch >> 32));
-    wn_put32(info + label + 6, (uint32_t)epoch);
+    wn_put64(info + label + 2, epoch);
     crypto_auth_hmacsha256(out->raw, info, label + 10, key);
     out->epoch = epoch;
     out->valid = true;
 #ifdef WEFT_IPSEC_MB
-    if (wide())
-        IMB_AES256_GCM_PRE(wide(), out->raw, &out->expanded);
+    out->manager = wide();
+    if (out->manager)
+        IMB_AES256_GCM_PRE(out->manager, out->raw, &out->expanded);
 #endif
 }
 
@@ -125,7 +125,8 @@ static bool keyed(wn_scratch *scratch, const wn_gcm_key *key)
     return scratch->gcm_keyed;
 }
 
-static bool evp_run(EVP_CIPHER_CTX *gcm, uint8_t role, uint8_t *data, uint32_t len, bool sealing)
+/* Seal or open the text of a datagram, which is read at `from`. */
+static bool evp_run(EVP_CIPHER_CTX *gcm, uint8_t role, uint8_t *data, uint32_t len, const uint8_t *from, bool sealing)
 {
     uint8_t nonce[NONCE_LEN];
     int done = 0;
@@ -135,73 +136,65 @@ static bool evp_run(EVP_CIPHER_CTX *gcm, uint8_t role, uint8_t *data, uint32_t l
     return EVP_CipherInit_ex(gcm, NULL, NULL, NULL, nonce, sealing) == 1 &&
            EVP_CipherUpdate(gcm, NULL, &done, data, AAD_LEN) == 1 &&
            (sealing || EVP_CIPHER_CTX_ctrl(gcm, EVP_CTRL_GCM_SET_TAG, WN_TAG_LEN, data + WN_TAG_AT) == 1) &&
-           (text_len == 0 || EVP_CipherUpdate(gcm, text, &done, text, text_len) == 1) &&
+           (text_len == 0 || EVP_CipherUpdate(gcm, text, &done, from, text_len) == 1) &&
            EVP_CipherFinal_ex(gcm, text, &done) == 1 &&
            (!sealing || EVP_CIPHER_CTX_ctrl(gcm, EVP_CTRL_GCM_GET_TAG, WN_TAG_LEN, data + WN_TAG_AT) == 1);
 }
 
-static void evp_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes)
+/* Open a datagram in place. GCM XORs the text with a key stream, so sealing restores a text that was opened but is not
+ * authentic. */
+static bool evp_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len)
 {
-    for (uint32_t i = 0; i < boxes->n; i++)
-        boxes->good[i] = keyed(scratch, key) && evp_run(scratch->gcm, role, boxes->data[i], boxes->len[i], true);
+    uint8_t tag[WN_TAG_LEN];
+    memcpy(tag, data + WN_TAG_AT, WN_TAG_LEN);
+    if (keyed(scratch, key) && evp_run(scratch->gcm, role, data, len, data + WN_BOX_AT, false))
+        return true;
+    evp_run(scratch->gcm, role, data, len, data + WN_BOX_AT, true);
+    memcpy(data + WN_TAG_AT, tag, WN_TAG_LEN);
+    return false;
 }
 
-/* Open each datagram in place. GCM XORs the text with a key stream, so sealing restores a text that was opened but is
- * not authentic. */
-static void evp_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes)
+bool wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len,
+                 const uint8_t *records)
 {
-    for (uint32_t i = 0; i < boxes->n; i++) {
-        uint8_t *data = boxes->data[i];
+#ifdef WEFT_IPSEC_MB
+    if (key->manager) {
+        struct gcm_context_data context;
+        uint8_t nonce[NONCE_LEN];
+        put_nonce(nonce, role, data);
+        IMB_AES256_GCM_ENC(key->manager, &key->expanded, &context, data + WN_BOX_AT, records, len - WN_BOX_AT, nonce,
+                           data, AAD_LEN, data + WN_TAG_AT, WN_TAG_LEN);
+        return true;
+    }
+#endif
+    return keyed(scratch, key) && evp_run(scratch->gcm, role, data, len, records, true);
+}
+
+static inline bool open_one(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8_t *data, uint32_t len)
+{
+#ifdef WEFT_IPSEC_MB
+    if (key->manager) {
+        struct gcm_context_data context;
+        uint8_t *text = data + WN_BOX_AT;
+        uint8_t nonce[NONCE_LEN];
         uint8_t tag[WN_TAG_LEN];
-        memcpy(tag, data + WN_TAG_AT, WN_TAG_LEN);
-        boxes->good[i] = keyed(scratch, key) && evp_run(scratch->gcm, role, data, boxes->len[i], false);
-        if (boxes->good[i])
-            continue;
-        evp_run(scratch->gcm, role, data, boxes->len[i], true);
-        memcpy(data + WN_TAG_AT, tag, WN_TAG_LEN);
-    }
-}
-
-void wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes)
-{
-#ifdef WEFT_IPSEC_MB
-    if (wide()) {
-        struct gcm_context_data context;
-        for (uint32_t i = 0; i < boxes->n; i++) {
-            uint8_t *data = boxes->data[i];
-            uint8_t nonce[NONCE_LEN];
-            put_nonce(nonce, role, data);
-            IMB_AES256_GCM_ENC(manager, &key->expanded, &context, data + WN_BOX_AT, data + WN_BOX_AT,
-                               boxes->len[i] - WN_BOX_AT, nonce, data, AAD_LEN, data + WN_TAG_AT, WN_TAG_LEN);
-            boxes->good[i] = 1;
-        }
-        return;
+        put_nonce(nonce, role, data);
+        IMB_AES256_GCM_DEC(key->manager, &key->expanded, &context, text, text, len - WN_BOX_AT, nonce, data, AAD_LEN,
+                           tag, WN_TAG_LEN);
+        if (crypto_verify_16(tag, data + WN_TAG_AT) == 0)
+            return true;
+        /* restore the text, as in evp_open */
+        IMB_AES256_GCM_ENC(key->manager, &key->expanded, &context, text, text, len - WN_BOX_AT, nonce, data, AAD_LEN,
+                           tag, WN_TAG_LEN);
+        return false;
     }
 #endif
-    evp_seal(scratch, key, role, boxes);
+    return evp_open(scratch, key, role, data, len);
 }
 
-void wn_gcm_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes)
+void wn_gcm_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes, uint32_t first,
+                 uint32_t end)
 {
-#ifdef WEFT_IPSEC_MB
-    if (wide()) {
-        struct gcm_context_data context;
-        for (uint32_t i = 0; i < boxes->n; i++) {
-            uint8_t *data = boxes->data[i];
-            uint8_t *text = data + WN_BOX_AT;
-            uint64_t text_len = boxes->len[i] - WN_BOX_AT;
-            uint8_t nonce[NONCE_LEN];
-            uint8_t tag[WN_TAG_LEN];
-            put_nonce(nonce, role, data);
-            IMB_AES256_GCM_DEC(manager, &key->expanded, &context, text, text, text_len, nonce, data, AAD_LEN, tag,
-                               WN_TAG_LEN);
-            boxes->good[i] = crypto_verify_16(tag, data + WN_TAG_AT) == 0;
-            if (!boxes->good[i]) /* restore the text, as in evp_open */
-                IMB_AES256_GCM_ENC(manager, &key->expanded, &context, text, text, text_len, nonce, data, AAD_LEN, tag,
-                                   WN_TAG_LEN);
-        }
-        return;
-    }
-#endif
-    evp_open(scratch, key, role, boxes);
+    for (uint32_t i = first; i < end; i++)
+        boxes->good[i] = open_one(scratch, key, role, boxes->data[i], boxes->len[i]);
 }

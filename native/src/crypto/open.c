@@ -18,18 +18,15 @@
 typedef struct opener {
     wn_datapath *dp;
     wn_batch *batch;
-    wn_session *session; /* of the collected datagrams */
-    wn_forwarder *from;  /* the session's */
+    wn_session *session;         /* of the collected datagrams */
+    wn_forwarder *from;          /* the session's */
+    uint8_t sender[WN_NAME_LEN]; /* the name of that forwarder's peer */
     wn_boxes boxes;
     uint8_t *state[WN_BATCH_BOXES];
     int opened;
 } opener;
 
-static uint64_t field_of(const uint8_t *data)
-{
-    return (uint64_t)wn_get32(data + WN_FIELD_AT) << 32 | wn_get32(data + WN_FIELD_AT + 4);
-}
-
+static uint64_t field_of(const uint8_t *data) { return wn_get64(data + WN_FIELD_AT); }
 static int channel_of(uint64_t field) { return field >> 63 != 0; }
 static uint64_t sequence_of(uint64_t field) { return field & ~WN_SEQUENCE_END; }
 
@@ -98,15 +95,9 @@ static void open_gcm(opener *o, wn_session *session)
     for (uint32_t i = 0; i < all->n;) {
         uint64_t field = field_of(all->data[i]);
         uint64_t epoch = sequence_of(field) >> WN_WINDOW_BITS;
-        wn_boxes some = {.n = 0};
-        uint32_t end = i;
-        for (; end < all->n; end++) {
-            uint64_t other = field_of(all->data[end]);
-            if (channel_of(other) != channel_of(field) || sequence_of(other) >> WN_WINDOW_BITS != epoch)
-                break;
-            some.data[some.n] = all->data[end];
-            some.len[some.n++] = all->len[end];
-        }
+        uint32_t end = i + 1;
+        while (end < all->n && field_of(all->data[end]) >> WN_WINDOW_BITS == field >> WN_WINDOW_BITS)
+            end++;
         wn_gcm_key *kept = &rx->gcm[channel_of(field)][epoch & 1u];
         wn_gcm_key *key = &o->batch->scratch->key;
         pthread_mutex_lock(&session->rx_lock);
@@ -116,13 +107,8 @@ static void open_gcm(opener *o, wn_session *session)
         pthread_mutex_unlock(&session->rx_lock);
         if (!known)
             wn_gcm_derive(key, session->key, rx->role, channel_of(field), epoch);
-        wn_gcm_open(o->batch->scratch, key, rx->role, &some);
-        bool any = false;
-        for (uint32_t k = 0; k < some.n; k++) {
-            all->good[i + k] = some.good[k];
-            any = any || some.good[k];
-        }
-        if (any && !known)
+        wn_gcm_open(o->batch->scratch, key, rx->role, all, i, end);
+        if (!known && memchr(all->good + i, 1, end - i))
             keep_subkey(session, kept, key);
         i = end;
     }
@@ -132,6 +118,7 @@ static void open_gcm(opener *o, wn_session *session)
 static void try_key(opener *o, wn_session *session)
 {
     wn_boxes *boxes = &o->boxes;
+    const int opened_before = o->opened;
     if (session->cipher == WN_CIPHER_GCM) {
         open_gcm(o, session);
         check_window(o, session);
@@ -141,7 +128,8 @@ static void try_key(opener *o, wn_session *session)
         wn_secretbox_decrypt(session->rx.salsa_key, boxes);
     }
     uint32_t left = 0;
-    for (uint32_t i = 0; i < boxes->n; i++) {
+    const bool are_all_open = (uint32_t)(o->opened - opened_before) == boxes->n;
+    for (uint32_t i = 0; !are_all_open && i < boxes->n; i++) {
         if (*o->state[i] != WN_OPEN_PLAIN)
             continue;
         boxes->data[left] = boxes->data[i];
@@ -167,34 +155,34 @@ static void flush(opener *o)
     o->boxes.n = 0;
 }
 
-static void use_session(opener *o, wn_session *session)
+/* Go on with the session of a datagram's sender; return false if it has none. */
+static bool use_session_of(opener *o, const uint8_t *sender)
 {
-    if (session == o->session)
-        return;
+    if (o->session && memcmp(sender, o->sender, WN_NAME_LEN) == 0)
+        return true;
+    const uint16_t forwarder = wn_forwarder_of(o->dp, wn_tables_find(o->dp->tables, sender));
+    if (forwarder == WN_FORWARDER_NONE || !o->dp->forwarders[forwarder].session)
+        return false; /* decap handles it */
     flush(o);
-    o->session = session;
+    o->from = &o->dp->forwarders[forwarder];
+    o->session = o->from->session;
+    memcpy(o->sender, sender, WN_NAME_LEN);
+    return true;
 }
 
 static void open_datagram(opener *o, uint8_t *data, uint32_t len, uint8_t *state)
 {
-    if (len < WN_NAME_LEN)
-        return;
-    const uint16_t forwarder = wn_forwarder_of(o->dp, wn_tables_find(o->dp->tables, data));
-    if (forwarder == WN_FORWARDER_NONE)
-        return; /* decap counts it */
-    wn_session *session = o->dp->forwarders[forwarder].session;
-    if (!session)
+    if (len < WN_NAME_LEN || !use_session_of(o, data))
         return;
     if (len < WN_BOX_AT) {
         reject(o, state, data, len);
         return;
     }
-    use_session(o, session);
-    o->from = &o->dp->forwarders[forwarder];
-    o->boxes.data[o->boxes.n] = data;
-    o->boxes.len[o->boxes.n] = len;
-    o->state[o->boxes.n++] = state;
-    if (o->boxes.n == WN_BATCH_BOXES)
+    const uint32_t i = o->boxes.n++;
+    o->boxes.data[i] = data;
+    o->boxes.len[i] = len;
+    o->state[i] = state;
+    if (i + 1 == WN_BATCH_BOXES)
         flush(o);
 }
 
@@ -232,7 +220,7 @@ int wn_open(wn_datapath *dp, wn_batch *batch)
         for (uint32_t k = 0; k < WN_GRO_MAX && (k == 0 || at < dgram->len); k++, at += step)
             open_datagram(&o, dgram->data + at, dgram->len - at < step ? dgram->len - at : step, &states[k]);
     }
-    use_session(&o, NULL);
+    flush(&o);
     wn_gate_leave(&dp->lock);
     return o.opened;
 }

@@ -1,46 +1,24 @@
 /* seal.c - encrypts the datagrams for encrypted neighbours just before they are sent.
  *
- * The pieces of each datagram are copied to the batch's own memory, with room for field and tag, and encrypted
- * there: several neighbours may share a payload, so it must not change. The datagrams of a message still have the
- * same length, so UDP GSO can be used. Sequence numbers are reserved for a whole message at a time.
+ * The sealed datagrams are written to the batch's own memory, with room for field and tag: several neighbours may share
+ * a payload, so it must remain as it is. AES-GCM reads records where they lie, if they can be had in one piece; other
+ * records are copied first. The datagrams of a message still have the same length, so UDP GSO can be used. Sequence
+ * numbers are reserved for a whole message at a time.
  */
-#include <stdlib.h>
+#include "crypto.h"
+
 #include <sys/mman.h>
 
 #include "packets/bytes.h"
-#include "crypto.h"
 
 #define SEAL_AT 64u /* offset of the first datagram */
+#define PIECE_HEADERS_MAX (WN_RECORD_LEN + WN_SEGMENT_HEADERS_MAX)
 
 typedef struct sealer {
     wn_datapath *dp;
     wn_batch *batch;
     wn_scratch *scratch;
 } sealer;
-
-/* A position in a list of iovecs. */
-typedef struct cursor {
-    const struct iovec *iov;
-    uint32_t left; /* iovecs */
-    size_t off;
-} cursor;
-
-static void take(cursor *from, uint8_t *to, size_t len)
-{
-    while (len > 0 && from->left > 0) {
-        size_t here = from->iov->iov_len - from->off;
-        size_t n = here < len ? here : len;
-        memcpy(to, (const uint8_t *)from->iov->iov_base + from->off, n);
-        to += n;
-        len -= n;
-        from->off += n;
-        if (from->off == from->iov->iov_len) {
-            from->iov++;
-            from->left--;
-            from->off = 0;
-        }
-    }
-}
 
 /* Reserve sequence numbers for n datagrams; false if fewer are left. */
 static bool reserve(wn_session *session, int df, uint64_t n, uint64_t *first)
@@ -67,56 +45,86 @@ static void subkey(const sealer *s, wn_session *session, int df, uint64_t epoch)
     pthread_mutex_unlock(&session->tx_lock);
 }
 
-static bool all_good(const wn_boxes *boxes)
+/* Write the sender's name, which begins the datagram at `iov`, and the field. */
+static void put_head(uint8_t *out, const struct iovec *iov, const wn_msg *msg, uint64_t sequence)
 {
-    for (uint32_t i = 0; i < boxes->n; i++)
-        if (!boxes->good[i])
-            return false;
-    return true;
+    memcpy(out, iov->iov_base, WN_NAME_LEN);
+    wn_put64(out + WN_FIELD_AT, sequence | (msg->df ? WN_SEQUENCE_END : 0));
 }
 
-static bool run(const sealer *s, wn_session *session, wn_boxes *boxes)
+/* Copy the records of the datagram of `len` bytes at `iov`; return the iovec of the next datagram. */
+static const struct iovec *gather(uint8_t *to, const struct iovec *iov, size_t len)
 {
-    if (session->cipher == WN_CIPHER_SECRETBOX) {
-        wn_secretbox_seal(s->scratch, session->tx.salsa_key, boxes);
-        return true;
+    for (size_t skip = WN_NAME_LEN; len > 0; skip = 0, iov++) {
+        memcpy(to, (const uint8_t *)iov->iov_base + skip, iov->iov_len - skip);
+        to += iov->iov_len - skip;
+        len -= iov->iov_len;
     }
-    wn_gcm_seal(s->scratch, &s->scratch->key, session->tx.role, boxes);
-    return all_good(boxes);
+    return iov;
 }
 
-/* Gather and seal all datagrams of a message at `out`, numbered from `sequence`. */
-static bool seal_datagrams(const sealer *s, wn_session *session, const wn_msg *msg, uint8_t *out, uint64_t sequence)
+static void seal_by_secretbox(const sealer *s, const wn_session *session, const wn_msg *msg, uint8_t *out,
+                              uint64_t sequence)
 {
-    cursor from = {.iov = s->batch->iovs + msg->iov, .left = msg->n_iov};
-    int df = msg->df != 0;
-    uint64_t epoch = ~0ull;
-    uint32_t left = msg->len;
+    const struct iovec *iov = s->batch->iovs + msg->iov;
     wn_boxes boxes = {.n = 0};
-    while (left > 0) {
-        uint32_t len = left < msg->gso_size ? left : msg->gso_size;
-        if (session->cipher == WN_CIPHER_GCM && sequence >> WN_WINDOW_BITS != epoch) {
-            epoch = sequence >> WN_WINDOW_BITS;
-            subkey(s, session, df, epoch);
-        }
-        take(&from, out, WN_NAME_LEN);
-        uint64_t field = sequence | (df ? WN_SEQUENCE_END : 0);
-        wn_put32(out + WN_FIELD_AT, (uint32_t)(field >> 32));
-        wn_put32(out + WN_FIELD_AT + 4, (uint32_t)field);
-        take(&from, out + WN_BOX_AT, len - WN_NAME_LEN);
+    for (uint32_t left = msg->len, len; left > 0; left -= len, out += len + WN_SEAL_LEN) {
+        len = left < msg->gso_size ? left : msg->gso_size;
+        put_head(out, iov, msg, sequence++);
+        iov = gather(out + WN_BOX_AT, iov, len);
         boxes.data[boxes.n] = out;
         boxes.len[boxes.n++] = len + WN_SEAL_LEN;
-        /* GCM takes one datagram at a time anyway, and the CPU prefetches the next one meanwhile */
-        if (boxes.n == WN_BATCH_BOXES || session->cipher == WN_CIPHER_GCM) {
-            if (!run(s, session, &boxes))
-                return false;
+        if (boxes.n == WN_BATCH_BOXES || len == left) {
+            wn_secretbox_seal(s->scratch, session->tx.salsa_key, &boxes);
             boxes.n = 0;
         }
-        out += len + WN_SEAL_LEN;
-        left -= len;
-        sequence++;
     }
-    return boxes.n == 0 || run(s, session, &boxes);
+}
+
+/* Return true if the datagram of `len` bytes at `iov`, which is not the first of its message, is a later piece of a
+ * super-frame: its headers, and a payload that follows that of the datagram before, which is longer than the headers.
+ */
+static bool is_later_piece(const struct iovec *iov, uint32_t len)
+{
+    return iov[0].iov_len + iov[1].iov_len == len && (uint8_t *)iov[-1].iov_base + iov[-1].iov_len == iov[1].iov_base &&
+           iov[0].iov_len <= iov[-1].iov_len && iov[0].iov_len <= WN_NAME_LEN + PIECE_HEADERS_MAX;
+}
+
+/* Seal a later piece without a copy of its payload: its headers stand in front of that for a moment. */
+static bool seal_piece(const sealer *s, uint8_t role, uint8_t *out, const struct iovec *iov, uint32_t len)
+{
+    uint8_t displaced[PIECE_HEADERS_MAX];
+    const size_t headers_len = iov[0].iov_len - WN_NAME_LEN;
+    uint8_t *records = (uint8_t *)iov[1].iov_base - headers_len;
+    memcpy(displaced, records, headers_len);
+    memcpy(records, (const uint8_t *)iov[0].iov_base + WN_NAME_LEN, headers_len);
+    const bool is_sealed = wn_gcm_seal(s->scratch, &s->scratch->key, role, out, len + WN_SEAL_LEN, records);
+    memcpy(records, displaced, headers_len);
+    return is_sealed;
+}
+
+static bool seal_by_gcm(const sealer *s, wn_session *session, const wn_msg *msg, uint8_t *out, uint64_t sequence)
+{
+    const struct iovec *const first = s->batch->iovs + msg->iov, *iov = first;
+    const uint8_t role = session->tx.role;
+    bool is_sealed = true;
+    for (uint32_t left = msg->len, len; left > 0 && is_sealed; left -= len, out += len + WN_SEAL_LEN, sequence++) {
+        len = left < msg->gso_size ? left : msg->gso_size;
+        if (iov == first || sequence % (1u << WN_WINDOW_BITS) == 0)
+            subkey(s, session, msg->df != 0, sequence >> WN_WINDOW_BITS);
+        put_head(out, iov, msg, sequence);
+        if (iov->iov_len == len) {
+            const uint8_t *records = (const uint8_t *)iov++->iov_base + WN_NAME_LEN;
+            is_sealed = wn_gcm_seal(s->scratch, &s->scratch->key, role, out, len + WN_SEAL_LEN, records);
+        } else if (iov != first && is_later_piece(iov, len)) {
+            is_sealed = seal_piece(s, role, out, iov, len);
+            iov += 2;
+        } else {
+            iov = gather(out + WN_BOX_AT, iov, len);
+            is_sealed = wn_gcm_seal(s->scratch, &s->scratch->key, role, out, len + WN_SEAL_LEN, out + WN_BOX_AT);
+        }
+    }
+    return is_sealed;
 }
 
 /* Seal a message. Return WN_DROP_NONE, or the drop counter if it must not be sent. */
@@ -139,7 +147,9 @@ static int seal_message(const sealer *s, wn_msg *msg)
     if (!reserve(session, msg->df != 0, msg->datagrams, &sequence))
         return WN_C_DROP_NONCE_EXHAUSTED;
     uint8_t *out = s->batch->seal + SEAL_AT + s->batch->seal_used;
-    if (!seal_datagrams(s, session, msg, out, sequence))
+    if (session->cipher == WN_CIPHER_SECRETBOX)
+        seal_by_secretbox(s, session, msg, out, sequence);
+    else if (!seal_by_gcm(s, session, msg, out, sequence))
         return WN_C_DROP_BATCH_FULL;
     s->batch->seal_used += (sealed + 63u) & ~63u;
     s->batch->iovs[msg->iov] = (struct iovec){.iov_base = out, .iov_len = sealed};

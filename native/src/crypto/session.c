@@ -247,11 +247,6 @@ int wn_forwarder_resume(wn_datapath *dp, uint16_t forwarder, const wn_session_in
     return result;
 }
 
-static uint64_t get_field(const uint8_t *data)
-{
-    return (uint64_t)wn_get32(data + WN_FIELD_AT) << 32 | wn_get32(data + WN_FIELD_AT + 4);
-}
-
 /* Seal or open one datagram without a session. */
 static int single(int cipher, const uint8_t key[32], uint8_t role, uint8_t *data, size_t len, bool sealing)
 {
@@ -260,9 +255,12 @@ static int single(int cipher, const uint8_t key[32], uint8_t role, uint8_t *data
     if (!scratch)
         return WN_ERR_NOMEM;
     if (cipher == WN_CIPHER_GCM) {
-        uint64_t field = get_field(data);
+        uint64_t field = wn_get64(data + WN_FIELD_AT);
         wn_gcm_derive(&scratch->key, key, role, field >> 63 != 0, (field & ~WN_SEQUENCE_END) >> WN_WINDOW_BITS);
-        (sealing ? wn_gcm_seal : wn_gcm_open)(scratch, &scratch->key, role, &boxes);
+        if (sealing)
+            boxes.good[0] = wn_gcm_seal(scratch, &scratch->key, role, data, boxes.len[0], data + WN_BOX_AT);
+        else
+            wn_gcm_open(scratch, &scratch->key, role, &boxes, 0, 1);
     } else {
         uint8_t salsa_key[WN_KEY_LEN];
         wn_secretbox_key(salsa_key, key, role);
@@ -282,8 +280,7 @@ int wn_datagram_seal(int cipher, const uint8_t key[32], int sender_dialled, uint
 {
     if (len < WN_BOX_AT || len > WN_PAYLOAD_MAX || (cipher != WN_CIPHER_SECRETBOX && cipher != WN_CIPHER_GCM))
         return WN_ERR_RANGE;
-    wn_put32(data + WN_FIELD_AT, (uint32_t)(field >> 32));
-    wn_put32(data + WN_FIELD_AT + 4, (uint32_t)field);
+    wn_put64(data + WN_FIELD_AT, field);
     return single(cipher, key, sender_dialled ? WN_DIALLER : 0, data, len, true);
 }
 

@@ -46,38 +46,43 @@ void wn_window_free(wn_window *window)
     free(window);
 }
 
-static int test_and_set(wn_window *window, bitmap *map, uint32_t offset)
+static uint8_t **page_of(wn_window *window, uint64_t sequence)
 {
-    uint8_t **page = &map->pages[offset >> PAGE_BITS];
-    uint32_t bit = offset & ((1u << PAGE_BITS) - 1u);
-    if (!*page) {
-        *page = calloc(1, PAGE_BYTES);
-        if (!*page)
-            return 0; /* without memory, drop the datagram rather than risk a replay */
-        window->pages++;
-    }
-    uint8_t mask = (uint8_t)(1u << (bit & 7u));
-    if ((*page)[bit >> 3] & mask)
-        return 0;
-    (*page)[bit >> 3] |= mask;
-    return 1;
+    return &window->maps[sequence >> WN_WINDOW_BITS & 1u].pages[(sequence >> PAGE_BITS) % PAGES];
 }
 
-int wn_window_accept(wn_window *window, uint64_t sequence)
+/* Return the page with the bit of a number that is not in the current window, or whose page does not exist yet. NULL:
+ * the number is too old, or there is no memory; the datagram is then dropped rather than a replay risked. */
+__attribute__((noinline)) static uint8_t *provide_page(wn_window *window, uint64_t sequence)
 {
-    uint64_t number = sequence >> WN_WINDOW_BITS;
-    uint32_t offset = (uint32_t)(sequence & ((1u << WN_WINDOW_BITS) - 1u));
-    int64_t ahead = (int64_t)(number - window->current);
-    if (ahead < -1 || sequence < window->floor)
-        return 0;
+    const uint64_t number = sequence >> WN_WINDOW_BITS;
+    const int64_t ahead = (int64_t)(number - window->current);
+    if (ahead < -1)
+        return NULL;
     if (ahead > 0) {
         empty(window, &window->maps[~window->current & 1u]);
         if (ahead > 1)
             empty(window, &window->maps[window->current & 1u]);
         window->current = number;
     }
-    if (!test_and_set(window, &window->maps[number & 1u], offset))
+    uint8_t **page = page_of(window, sequence);
+    if (!*page && (*page = calloc(1, PAGE_BYTES)))
+        window->pages++;
+    return *page;
+}
+
+int wn_window_accept(wn_window *window, uint64_t sequence)
+{
+    if (sequence < window->floor)
         return 0;
+    uint8_t *page = sequence >> WN_WINDOW_BITS == window->current ? *page_of(window, sequence) : NULL;
+    if (!page && !(page = provide_page(window, sequence)))
+        return 0;
+    uint8_t *byte = &page[sequence / 8 % PAGE_BYTES];
+    const uint8_t bit = (uint8_t)(1u << sequence % 8);
+    if (*byte & bit)
+        return 0;
+    *byte |= bit;
     if (sequence >= window->next)
         window->next = sequence + 1;
     return 1;

@@ -9,16 +9,13 @@
  * Only those kinds of super-frames are made that the port accepts. Behind VLAN tags only TCP is joined.
  */
 #include "inject.h"
-#include "packets/bytes.h"
+#include "prediction.h"
 #include "stages.h"
 
 #define FLOWS 64u
 #define IP_MAX 65535u
 #define UDP_GROUP_MAX 64u
-#define TCP_GROUP_MAX (WN_IOV_PER_MSG - 2u) /* one write: virtio header and a piece per frame */
-#define GROUP_MAX (WN_IOV_PER_MSG - 2u)     /* one writev, which begins with the virtio header */
-#define TCP_ACK 0x10
-#define TCP_PSH 0x08
+#define TCP_GROUP_MAX (WN_IOV_PER_MSG - 2u) /* one writev: the virtio header, and a piece for each frame */
 
 typedef struct group {
     wn_frame *first;
@@ -29,35 +26,26 @@ typedef struct group {
     uint32_t count;
     uint32_t next_seq;
     uint16_t next_id;
-    bool verified; /* the first frame's checksum is correct */
     bool closed;
 } group;
 
-bool wn_checksums_right(const wn_frame *frame, const wn_view *view)
+static bool verify(wn_frame *frame, const wn_view *view)
 {
-    if (frame->is_verified)
-        return true;
-    const uint8_t *ip = frame->data + view->l3_off;
-    uint32_t l4_len = view->ip_len - (view->l4_off - view->l3_off);
-    uint32_t sum = 0;
-    if (view->ip_version == 4) {
-        if (wn_csum_fold(wn_csum_add(ip, view->l4_off - view->l3_off, 0)) != 0xffff)
-            return false;
-        sum = wn_csum_pseudo4(ip + 12, view->l4_proto, l4_len);
-    } else {
-        sum = wn_csum_pseudo6(ip + 8, view->l4_proto, l4_len);
-    }
-    return wn_csum_fold(wn_csum_add(frame->data + view->l4_off, l4_len, sum)) == 0xffff;
+    frame->is_verified = frame->is_verified || wn_checksums_right(frame->data, view);
+    return frame->is_verified;
 }
 
 static uint32_t payload_of(const wn_view *view) { return view->ip_len - (view->payload_off - view->l3_off); }
 
-/* Return true if the frame can be part of a group; `kinds` are the WN_JOIN_ kinds that may be made. */
-static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
+/* Return the WN_JOIN_ kind of the super-frames that a TCP or UDP packet may be part of. */
+static uint32_t kind_of(const wn_view *view)
 {
-    uint32_t kind = view->l4_proto == IPPROTO_UDP ? WN_JOIN_UDP4 : WN_JOIN_TCP4;
-    if (!(kinds & (view->ip_version == 6 ? kind << 1 : kind)))
-        return false;
+    const uint32_t kind = view->l4_proto == IPPROTO_UDP ? WN_JOIN_UDP4 : WN_JOIN_TCP4;
+    return view->ip_version == 6 ? kind << 1 : kind;
+}
+
+bool wn_is_joinable(const wn_frame *frame, const wn_view *view)
+{
     if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) || frame->flood ||
         frame->relay || frame->fragment || payload_of(view) == 0)
         return false;
@@ -66,9 +54,15 @@ static bool joinable(const wn_frame *frame, const wn_view *view, uint32_t kinds)
         return false;
     const uint8_t *l4 = frame->data + view->l4_off;
     if (view->l4_proto == IPPROTO_TCP)
-        return (l4[13] & (uint8_t)~TCP_PSH) == TCP_ACK && (l4[12] & 0x0f) == 0;
+        return (l4[13] & (uint8_t)~WN_TCP_PSH) == WN_TCP_ACK && (l4[12] & 0x0f) == 0;
     return view->l4_proto == IPPROTO_UDP && !view->vlan_tags && wn_get16(l4 + 6) != 0 &&
            wn_get16(l4 + 4) == 8 + payload_of(view);
+}
+
+/* Return the number of frames that a group may still take. */
+static uint32_t frames_left(const group *g)
+{
+    return g->closed ? 0 : (g->view.l4_proto == IPPROTO_UDP ? UDP_GROUP_MAX : TCP_GROUP_MAX) - g->count;
 }
 
 static bool same_ip(const group *g, const uint8_t *a, const uint8_t *b)
@@ -83,13 +77,13 @@ static bool same_ip(const group *g, const uint8_t *a, const uint8_t *b)
 
 static bool follows(const group *g, const wn_frame *frame, const wn_view *view)
 {
-    if (g->closed || view->ip_version != g->view.ip_version || view->l4_proto != g->view.l4_proto ||
+    if (!frames_left(g) || view->ip_version != g->view.ip_version || view->l4_proto != g->view.l4_proto ||
         view->l4_off != g->view.l4_off || view->payload_off != g->view.payload_off)
         return false;
     const uint8_t *a = g->first->data;
     const uint8_t *b = frame->data;
     uint32_t len = payload_of(view);
-    if (len > g->segment || g->ip_len + len > IP_MAX || g->count == GROUP_MAX || memcmp(a, b, view->l3_off) != 0 ||
+    if (len > g->segment || g->ip_len + len > IP_MAX || memcmp(a, b, view->l3_off) != 0 ||
         !same_ip(g, a + view->l3_off, b + view->l3_off))
         return false;
     a += view->l4_off;
@@ -97,10 +91,10 @@ static bool follows(const group *g, const wn_frame *frame, const wn_view *view)
     if (memcmp(a, b, 4) != 0)
         return false;
     if (view->l4_proto == IPPROTO_UDP)
-        return g->count < UDP_GROUP_MAX;
+        return true;
     uint32_t header = view->payload_off - view->l4_off;
-    return g->count < TCP_GROUP_MAX && wn_get32(b + 4) == g->next_seq && memcmp(a + 8, b + 8, 5) == 0 &&
-           memcmp(a + 14, b + 14, 2) == 0 && memcmp(a + 18, b + 18, header - 18) == 0;
+    return wn_get32(b + 4) == g->next_seq && memcmp(a + 8, b + 8, 5) == 0 && memcmp(a + 14, b + 14, 2) == 0 &&
+           memcmp(a + 18, b + 18, header - 18) == 0;
 }
 
 /* Set the values that the next frame must have, or close the group if no frame may follow. */
@@ -114,7 +108,7 @@ static void advance(group *g, const wn_frame *frame, const wn_view *view)
         g->closed = true;
     if (view->l4_proto == IPPROTO_TCP) {
         g->next_seq = wn_get32(l4 + 4) + len;
-        if (l4[13] & TCP_PSH)
+        if (l4[13] & WN_TCP_PSH)
             g->closed = true;
     }
 }
@@ -127,26 +121,46 @@ static void open_group(group *g, wn_frame *frame, const wn_view *view)
     advance(g, frame, view);
 }
 
+/* Add `count` frames in a row, which have the same view, to a group. */
+static void append(wn_batch *batch, group *g, wn_frame *frames, uint32_t count, const wn_view *view)
+{
+    int16_t index = (int16_t)(frames - batch->frames);
+    g->last->next = index;
+    g->last = frames + count - 1;
+    for (wn_frame *frame = frames; frame < g->last; frame++)
+        frame->next = ++index;
+    g->last->next = -1;
+    g->ip_len += count * payload_of(view);
+    g->count += count;
+    advance(g, g->last, view);
+}
+
+/* Return true if the checksums of a group's first frame are right; else close the group. */
+static bool verify_first(group *g)
+{
+    g->closed = g->closed || !verify(g->first, &g->view);
+    return !g->closed;
+}
+
+/* Add a joinable frame to a group if it may follow; return false otherwise. */
 static bool join(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view)
 {
-    if (!g->verified) {
-        if (!wn_checksums_right(g->first, &g->view)) {
-            g->closed = true;
-            return false;
-        }
-        g->verified = true;
-    }
-    if (!wn_checksums_right(frame, view))
+    if (!follows(g, frame, view) || !verify_first(g) || !verify(frame, view))
         return false;
-    if (view->l4_proto == IPPROTO_TCP)
-        g->first->data[g->view.l4_off + 13] |= frame->data[view->l4_off + 13] & TCP_PSH;
-    g->last->next = (int32_t)(frame - batch->frames);
-    g->last = frame;
-    frame->next = -1;
-    g->ip_len += payload_of(view);
-    g->count++;
-    advance(g, frame, view);
+    append(batch, g, frame, 1, view);
     return true;
+}
+
+/* Add the predicted frames after a group's last one, as far as it has room; return their number. */
+static uint32_t join_predicted(wn_batch *batch, group *g)
+{
+    uint32_t count = wn_predicted_after(g->last, batch->frames + batch->n_frames, frames_left(g));
+    if (count * g->segment > IP_MAX - g->ip_len)
+        count = (IP_MAX - g->ip_len) / g->segment;
+    if (count == 0 || !verify_first(g))
+        return 0;
+    append(batch, g, g->last + 1, count, &g->view);
+    return count;
 }
 
 /* Turn the headers of the first frame into those of the super-frame. */
@@ -166,7 +180,9 @@ static void write_headers(const group *g, wn_vnet *vnet)
         pseudo = wn_csum_pseudo6(ip + 8, view->l4_proto, l4_len);
     }
     bool tcp = view->l4_proto == IPPROTO_TCP;
-    if (!tcp)
+    if (tcp)
+        l4[13] |= g->last->data[view->l4_off + 13] & WN_TCP_PSH;
+    else
         wn_put16(l4 + 4, (uint16_t)l4_len);
     wn_put16(l4 + (tcp ? 16 : 6), wn_csum_fold(pseudo));
     vnet->flags = WN_VNET_NEEDS_CSUM;
@@ -209,7 +225,7 @@ void wn_split(wn_frame *first, const wn_vnet *vnet)
     if (udp)
         wn_put16(l4 + 4, (uint16_t)l4_len);
     else
-        l4[13] &= (uint8_t)~TCP_PSH; /* PSH came from the last frame, since it ends a group */
+        l4[13] &= (uint8_t)~WN_TCP_PSH; /* PSH came from the last frame, since it ends a group */
     wn_put16(l4 + vnet->csum_offset, 0);
     uint16_t csum = (uint16_t)~wn_csum_fold(wn_csum_add(l4, l4_len, sum));
     wn_put16(l4 + vnet->csum_offset, udp && csum == 0 ? 0xffff : csum);
@@ -230,13 +246,14 @@ static void emit(wn_datapath *dp, wn_batch *batch, const group *g, uint32_t othe
     inject->first = (int32_t)(g->first - batch->frames);
     write_headers(g, &inject->vnet);
     wn_put_iov(batch, g->first->data, g->first->len);
-    inject->len = g->first->len;
-    for (int32_t at = g->first->next; at >= 0; at = batch->frames[at].next) {
-        wn_frame *frame = &batch->frames[at];
-        wn_put_iov(batch, frame->data + g->view.payload_off, frame->len - g->view.payload_off);
-        inject->len += frame->len - g->view.payload_off;
-    }
+    const wn_frame *frames = batch->frames;
+    const uint32_t headers = g->view.payload_off;
+    struct iovec *iov = batch->iovs + batch->n_iovs;
+    for (int32_t at = g->first->next; at >= 0; at = frames[at].next)
+        *iov++ = (struct iovec){.iov_base = frames[at].data + headers, .iov_len = frames[at].len - headers};
+    batch->n_iovs += g->count - 1;
     inject->n_iov = batch->n_iovs - inject->iov;
+    inject->len = g->view.l3_off + g->ip_len;
     wn_count(dp, WN_C_COALESCED_FRAMES, g->count);
 }
 
@@ -275,13 +292,15 @@ int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds)
         } else if (kinds && view.ip_version) {
             memset(flows, 0xff, sizeof flows); /* fragments and packets with options may be of any flow */
         }
-        bool can = flow < FLOWS && joinable(frame, &view, kinds);
-        if (can && open && follows(open, frame, &view) && join(batch, open, frame, &view))
-            continue;
-        open_group(&groups[n_groups], frame, &view);
-        if (flow < FLOWS)
-            flows[flow] = can ? (uint16_t)n_groups : none;
-        n_groups++;
+        const bool can = flow < FLOWS && (kinds & kind_of(&view)) && wn_is_joinable(frame, &view);
+        if (!can || !open || !join(batch, open, frame, &view)) {
+            if (flow < FLOWS)
+                flows[flow] = can ? (uint16_t)n_groups : none;
+            open = &groups[n_groups++];
+            open_group(open, frame, &view);
+        }
+        if (can)
+            i += join_predicted(batch, open);
     }
     for (uint32_t i = 0; i < n_groups; i++)
         emit(dp, batch, &groups[i], n_groups - i - 1);

@@ -1,4 +1,4 @@
-/* decap.c - splits received datagrams into frames, and finds the destination of each.
+/* decap.c - splits received datagrams into frames; resolve.c then finds the destination of each.
  *
  * Ref: docs/protocol/sleeve.md#received-frames, docs/protocol/sleeve.md#received-datagrams,
  * docs/protocol/sleeve.md#special-frames.
@@ -8,11 +8,13 @@
  * still used.
  */
 #include "echoes/echoes.h"
-#include "floods/floods.h"
 #include "packets/bytes.h"
 #include "ping.h"
+#include "prediction.h"
 #include "stages.h"
 #include "tables/tables.h"
+
+#include <sys/param.h>
 
 #define STRANGERS_PER_SECOND 1000
 /* Enough for the heartbeats of a path to every peer. */
@@ -48,16 +50,14 @@ typedef struct decoder {
     wn_batch *batch;
     const wn_tables *tables;
     names senders, sources, destinations;
-    const wn_frame *last; /* last frame whose MAC addresses were looked up */
-    uint64_t now_ms;
     uint16_t forwarder; /* the present datagram's */
     uint16_t sender;
     bool proven; /* it is authentic, or from the sender's address or stream */
     uint32_t now_s;
-    uint64_t frames;
     struct {
         uint16_t forwarder;
-        uint64_t frames, bytes, datagrams;
+        uint32_t first_frame;
+        uint64_t bytes, datagrams;
     } uncounted; /* for the last forwarder, whose counters all workers share */
     response *responses;
     uint32_t n_responses;
@@ -95,7 +95,7 @@ static void take_echo(decoder *d, uint8_t *frame)
 }
 
 /* Responses keep their room in the frame table, or one peer's flood would make us silent for all others. */
-static bool has_room(const decoder *d) { return d->batch->n_frames + d->n_responses < WN_FRAMES; }
+static uint32_t frames_left(const decoder *d) { return WN_FRAMES - d->batch->n_frames - d->n_responses; }
 
 /* Add the responses after the received frames, so that they do not count as such. */
 static void add_responses(const decoder *d)
@@ -136,7 +136,7 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     if (of_renewal)
         memcpy(event.renewal, record->frame + BODY_AT, sizeof event.renewal);
     if (of_path || of_renewal || event.special == WN_SPECIAL_HEARTBEAT)
-        event.uid = ((uint64_t)wn_get32(record->frame + 14) << 32) | wn_get32(record->frame + 18);
+        event.uid = wn_get64(record->frame + 14);
     if (of_path)
         event.body = wn_get32(record->frame + BODY_AT);
     if (!wn_special_allowed(d->dp, d->proven, d->now_s)) {
@@ -145,51 +145,6 @@ static void take_special(decoder *d, const wn_dgram *dgram, const wn_record *rec
     }
     wn_count(d->dp, WN_C_SPECIAL_FRAMES, 1);
     wn_batch_add_event(d->batch, &event);
-}
-
-/* Frames have no hop count. So while peers disagree about the tree, the check of the parent prevents a loop. */
-static bool floods_on(const wn_peer *source, uint16_t from)
-{
-    return source->n_hops > 0 && !wn_is_path(from) && (source->parent == WN_FORWARDER_NONE || source->parent == from);
-}
-
-/* Learn the source of a frame that is addressed to us, and find out whether its destination is here. */
-static void look_up(decoder *d, wn_frame *frame)
-{
-    if (d->last && d->last->src_peer == frame->src_peer && memcmp(d->last->data, frame->data, 2 * WN_MAC_LEN) == 0) {
-        frame->here = d->last->here;
-        return;
-    }
-    int learned = wn_fdb_learn_remote(d->dp->fdb, frame->data + WN_MAC_LEN, frame->src_peer, d->now_s);
-    if (learned == WN_LEARN_NEW)
-        wn_count(d->dp, WN_C_FDB_LEARNED, 1);
-    else if (learned == WN_LEARN_MOVED)
-        wn_count(d->dp, WN_C_FDB_MOVED, 1);
-    else if (learned == WN_LEARN_FULL)
-        wn_count(d->dp, WN_C_FDB_FULL, 1);
-    uint16_t at = wn_fdb_lookup(d->dp->fdb, frame->data, d->now_s);
-    frame->here = at == d->tables->ourself;
-    d->last = frame;
-    if (frame->here)
-        wn_notify_sender(d->dp, d->batch, frame, d->now_s);
-}
-
-/* Pass a frame that is addressed to us on, unless it is directed, a duplicate, or its destination is here. */
-static void resolve(decoder *d, wn_frame *frame)
-{
-    const wn_peer *source = &d->tables->peers[frame->src_peer];
-    const bool directed = wn_is_directed(frame->data);
-    if (directed)
-        wn_restore(d->dp, frame);
-    look_up(d, frame);
-    frame->flood = !frame->here && !directed && floods_on(source, frame->from);
-    /* unicast for our bridge does not show whether it was flooded, so it is checked only after a change */
-    if (d->tables->overlaps && !directed && (!frame->here || d->now_ms < source->overlap_until_ms))
-        wn_suppress_duplicate(d->dp, frame, d->now_ms);
-    if (frame->data[0] & 1) {
-        wn_moves_received(&d->dp->moves, frame, d->now_s);
-        wn_group_arrived(d->dp, frame, d->now_s);
-    }
 }
 
 static bool is_heartbeat(const decoder *d, const wn_record *record)
@@ -258,27 +213,19 @@ static void take_record(decoder *d, const wn_dgram *dgram, const wn_record *reco
     }
 }
 
-/* Look up the MAC addresses of all frames of the batch that are addressed to us. */
-static void resolve_all(decoder *d)
+/* Add to the counters of the last forwarder, and go on with the present one. */
+static void count_received(decoder *d)
 {
-    wn_batch *batch = d->batch;
-    const uint32_t count = batch->n_frames; /* without ICMP errors and reverse ARP, which are added to the end */
-    const uint32_t mtu = __atomic_load_n(&d->dp->port_mtu, __ATOMIC_RELAXED);
-    for (uint32_t i = 0; i < count && i < WN_FDB_AHEAD; i++)
-        wn_fdb_prefetch_frame(d->dp->fdb, &batch->frames[i]);
-    for (uint32_t i = 0; i < count; i++) {
-        wn_frame *frame = &batch->frames[i];
-        if (i + WN_FDB_AHEAD < count)
-            wn_fdb_prefetch_frame(d->dp->fdb, &batch->frames[i + WN_FDB_AHEAD]);
-        if (!frame->deliver)
-            continue;
-        if (wn_is_ping(frame->data))
-            wn_ping_arrived(d->dp, frame, d->now_s);
-        else
-            resolve(d, frame);
-        if (frame->deliver && mtu && frame->len > mtu + WN_ETH_LEN)
-            wn_oversize(d->dp, batch, frame, d->tables->ourself, mtu, d->now_s);
+    const uint32_t frames = d->batch->n_frames - d->uncounted.first_frame;
+    if (frames || d->uncounted.datagrams) {
+        wn_forwarder *from = &d->dp->forwarders[d->uncounted.forwarder];
+        wn_add64(&from->rx_frames, frames);
+        wn_add64(&from->rx_datagrams, d->uncounted.datagrams);
+        wn_add64(&from->rx_bytes, d->uncounted.bytes);
     }
+    memset(&d->uncounted, 0, sizeof d->uncounted);
+    d->uncounted.forwarder = d->forwarder;
+    d->uncounted.first_frame = d->batch->n_frames;
 }
 
 /* Find the sender of the datagram at `data`; false if we accept nothing from it. */
@@ -305,74 +252,93 @@ static bool open_sender(decoder *d, const wn_dgram *dgram, const uint8_t *data, 
     }
     d->proven = from->session || wn_is_address_of(from, &dgram->addr) ||
                 (dgram->by_stream && from->stream_use != WN_STREAM_UNUSED);
+    if (d->uncounted.forwarder != d->forwarder)
+        count_received(d);
     return true;
 }
 
-/* Add to the counters of the last forwarder, and go on with the present one. */
-static void count_received(decoder *d)
+/* Take the first records of the present sender for as long as they are predicted; return their number. */
+static uint32_t take_predicted(decoder *d, wn_records records)
 {
-    if (d->uncounted.frames || d->uncounted.datagrams) {
-        wn_forwarder *from = &d->dp->forwarders[d->uncounted.forwarder];
-        wn_add64(&from->rx_frames, d->uncounted.frames);
-        wn_add64(&from->rx_datagrams, d->uncounted.datagrams);
-        wn_add64(&from->rx_bytes, d->uncounted.bytes);
-    }
-    memset(&d->uncounted, 0, sizeof d->uncounted);
-    d->uncounted.forwarder = d->forwarder;
+    const wn_batch *batch = d->batch;
+    records.count = MIN(records.count, frames_left(d));
+    if (!records.count || !batch->n_frames || batch->frames[batch->n_frames - 1].from != d->forwarder || !d->proven)
+        return 0;
+    return wn_take_predicted(d->batch, &records);
 }
 
-/* Take the records of one datagram from offset *off on. False: the frame table is full, and *off is the offset
- * at which to continue. */
-static bool take_datagram(decoder *d, const wn_dgram *dgram, const uint8_t *data, uint32_t len, uint8_t state,
-                          uint32_t *off)
+/* Take the records of one datagram of the present sender from offset *off on. False: the frame table is full, and *off
+ * is the offset at which to continue. */
+static bool take_datagram(decoder *d, const wn_dgram *dgram, uint8_t *data, uint32_t len, uint32_t *off)
 {
-    wn_record record;
-    if (state == WN_OPEN_DROPPED || !open_sender(d, dgram, data, len, state))
-        return true;
-    uint32_t first = d->batch->n_frames;
-    uint32_t at = *off ? *off : WN_NAME_LEN;
-    uint64_t bytes = *off ? 0 : len;
-    int got = 0;
-    bool room = true;
-    while ((room = has_room(d)) && (got = wn_sleeve_next(data + at, len - at, &record)) == 1) {
+    if (*off == 0 && d->proven) {
+        d->uncounted.datagrams++;
+        d->uncounted.bytes += len;
+    }
+    for (uint32_t at = *off ? *off : WN_NAME_LEN; at < len;) {
+        wn_record record;
+        if (!frames_left(d)) {
+            *off = at;
+            return false;
+        }
+        const int got = wn_sleeve_next(data + at, len - at, &record);
+        if (got != 1) {
+            count_drop(d, got == WN_ERR_TRUNCATED ? WN_C_DROP_TRUNCATED_RECORD : WN_C_DROP_TRAILING_BYTES);
+            break;
+        }
         take_record(d, dgram, &record);
         at += record.next;
+        const wn_records rest = {data + at, record.next, record.next, (len - at) / record.next, dgram->buffer};
+        at += take_predicted(d, rest) * record.next;
     }
-    if (room && got == WN_ERR_TRUNCATED)
-        count_drop(d, WN_C_DROP_TRUNCATED_RECORD);
-    else if (room && got == WN_ERR_TRAILING)
-        count_drop(d, WN_C_DROP_TRAILING_BYTES);
-    if (d->uncounted.forwarder != d->forwarder)
-        count_received(d);
-    d->uncounted.frames += d->batch->n_frames - first;
-    if (bytes && d->proven) {
-        d->uncounted.datagrams++;
-        d->uncounted.bytes += bytes;
-    }
-    d->frames += d->batch->n_frames - first;
-    *off = room ? 0 : at;
-    return room;
+    return true;
+}
+
+/* Return the index after the datagrams of a slot that have the length, the state and the sender of datagram `first`,
+ * whose sender's name is at `name`. */
+static uint32_t end_of_alike(const wn_batch *batch, const wn_dgram *dgram, uint32_t first, const uint8_t *name)
+{
+    const uint32_t whole = dgram->gso_size ? dgram->len / dgram->gso_size : 0;
+    const uint8_t state = wn_open_state(batch, batch->decap_dgram, first);
+    uint32_t end = first + 1;
+    for (const uint8_t *other = name + dgram->gso_size; end < whole; end++, other += dgram->gso_size)
+        if (wn_open_state(batch, batch->decap_dgram, end) != state || memcmp(name, other, WN_NAME_LEN) != 0)
+            break;
+    return end;
 }
 
 /* Take all datagrams of one receive slot; false when the frame table is full. */
 static bool take_gro_batch(decoder *d, const wn_dgram *dgram)
 {
     wn_batch *batch = d->batch;
-    uint32_t step = dgram->gso_size ? dgram->gso_size : dgram->len;
+    const uint32_t step = dgram->gso_size ? dgram->gso_size : dgram->len;
     /* decap_off: the high 16 bits count complete datagrams, the low ones are an offset in the next */
     uint32_t done = batch->decap_off >> 16;
     uint32_t within = batch->decap_off & 0xffffu;
-    do {
-        uint32_t at = done * step;
-        uint32_t len = dgram->len - at < step ? dgram->len - at : step;
-        uint8_t state = wn_open_state(batch, batch->decap_dgram, done);
-        uint32_t skip = state == WN_OPEN_DONE ? WN_SEAL_LEN : 0;
-        if (!take_datagram(d, dgram, dgram->data + at + skip, len - skip, state, &within)) {
+    uint32_t accepted = 0; /* the datagrams before this one are of the present sender, and equally long */
+    for (uint32_t taken; done == 0 || (step && done * step < dgram->len); done += taken, within = 0) {
+        const uint8_t state = wn_open_state(batch, batch->decap_dgram, done);
+        const uint32_t skip = state == WN_OPEN_DONE ? WN_SEAL_LEN : 0;
+        const uint32_t len = MIN(dgram->len - done * step, step) - skip;
+        uint8_t *data = dgram->data + done * step + skip;
+        taken = 1;
+        if (done >= accepted) {
+            if (state == WN_OPEN_DROPPED || !open_sender(d, dgram, data, len, state))
+                continue;
+            accepted = end_of_alike(batch, dgram, done, data);
+        }
+        /* the segments of a super-frame fill a datagram each */
+        const wn_records alone = {data + WN_NAME_LEN, len - WN_NAME_LEN, step, accepted - done, dgram->buffer};
+        const uint32_t predicted = within ? 0 : take_predicted(d, alone);
+        if (predicted) {
+            d->uncounted.datagrams += predicted;
+            d->uncounted.bytes += predicted * len;
+            taken = predicted;
+        } else if (!take_datagram(d, dgram, data, len, &within)) {
             batch->decap_off = (done << 16) | within;
             return false;
         }
-        done++;
-    } while (step && done * step < dgram->len);
+    }
     batch->decap_off = 0;
     return true;
 }
@@ -421,13 +387,9 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         }
     }
     count_received(&d);
+    wn_count(dp, WN_C_RECEIVED_FRAMES, batch->n_frames);
     add_responses(&d);
-    pthread_mutex_lock(&dp->fdb_lock);
-    wn_datapath_sweep(dp, now_s);
-    d.now_ms = wn_coarse_ms(dp);
-    resolve_all(&d);
-    pthread_mutex_unlock(&dp->fdb_lock);
+    wn_resolve(dp, batch, now_s);
     wn_gate_leave(&dp->lock);
-    wn_count(dp, WN_C_RECEIVED_FRAMES, d.frames);
     return (int)batch->n_frames | more;
 }

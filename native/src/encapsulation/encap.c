@@ -202,20 +202,12 @@ static int send_fragments(const unit *u, const uint8_t *frame, const wn_view *vi
 static int send_pieces(const unit *u, const wn_segments *plan, uint8_t df)
 {
     uint32_t each = (WN_NAME_LEN + WN_RECORD_LEN + plan->header_len + 31u) & ~15u;
-    uint32_t longest = plan->pieces > 1 ? plan->header_len + plan->gso_size : plan->frame->len;
+    uint32_t longest = plan->pieces > 1 ? plan->header_len + plan->gso_size : u->frame->len;
     if (longest > FRAME_LONGEST)
         return drop(u, WN_C_DROP_FRAME_TOO_LONG);
     if (!wn_pack_room(u->batch, plan->pieces, plan->pieces * each))
         return UNIT_NO_ROOM;
-    wn_slot *slot = wn_pack_slot(u->batch, u->forwarder, df);
-    for (uint32_t i = 0; i < plan->pieces; i++) {
-        const uint8_t *payload = NULL;
-        uint32_t payload_len = 0;
-        uint8_t *record = wn_pack_header(u->batch, plan->header_len);
-        wn_segments_head(plan, i, record + WN_RECORD_LEN, &payload, &payload_len);
-        wn_sleeve_put_record(record, u->src, u->dst, (uint16_t)(plan->header_len + payload_len));
-        wn_pack_add(u->batch, slot, record, WN_RECORD_LEN + plan->header_len, payload, payload_len);
-    }
+    wn_segments_pack(plan, u->batch, wn_pack_slot(u->batch, u->forwarder, df), u->src, u->dst);
     return UNIT_SENT;
 }
 
@@ -231,12 +223,8 @@ static int fragment_pieces(const unit *u, const wn_segments *plan, uint32_t long
         return UNIT_NO_ROOM;
     uint8_t *whole = wn_pack_header(u->batch, longest); /* temporary memory, used for each piece */
     for (uint32_t i = 0; i < plan->pieces; i++) {
-        const uint8_t *payload = NULL;
-        uint32_t payload_len = 0;
         wn_view view = plan->view;
-        wn_segments_head(plan, i, whole, &payload, &payload_len);
-        memcpy(whole + plan->header_len, payload, payload_len);
-        view.ip_len = plan->header_len + payload_len - view.l3_off;
+        view.ip_len = wn_segments_build(plan, i, whole) - view.l3_off;
         if (send_fragments(u, whole, &view) == UNIT_NO_ROOM)
             return drop(u, WN_C_DROP_BATCH_FULL);
     }

@@ -20,12 +20,14 @@ bool wn_pack_room(const wn_batch *batch, uint32_t recs, uint32_t hdr_bytes)
            batch->n_slots < WN_SLOTS && batch->packed_bytes <= WN_SEAL_BYTES - WN_SEAL_RESERVE;
 }
 
+static uint32_t header_bytes(uint32_t len) { return (WN_NAME_LEN + WN_RECORD_LEN + len + 15u) & ~15u; }
+
 /* Allocate memory for a record header and len bytes after it, with 6 writable bytes before; return a pointer to
  * the record header. The caller has asked wn_pack_room for len + 48 bytes. */
 uint8_t *wn_pack_header(wn_batch *batch, uint32_t len)
 {
     uint8_t *at = batch->hdr + batch->hdr_used + WN_NAME_LEN;
-    batch->hdr_used += (WN_NAME_LEN + WN_RECORD_LEN + len + 15u) & ~15u;
+    batch->hdr_used += header_bytes(len);
     return at;
 }
 
@@ -42,95 +44,120 @@ wn_slot *wn_pack_slot(wn_batch *batch, uint16_t forwarder, uint8_t df)
     return slot;
 }
 
+/* Append the batch's next `count` records, which have `len` bytes each and are linked already, to a slot. */
+static void append(wn_batch *batch, wn_slot *slot, uint32_t count, uint32_t len)
+{
+    *(slot->last < 0 ? &slot->first : &batch->recs[slot->last].next) = (int32_t)batch->n_recs;
+    batch->n_recs += count;
+    slot->last = (int32_t)batch->n_recs - 1;
+    batch->recs[slot->last].next = -1;
+    batch->packed_bytes += count * (len + WN_NAME_LEN + WN_SEAL_LEN);
+}
+
 void wn_pack_add(wn_batch *batch, wn_slot *slot, uint8_t *p1, uint32_t len1, const uint8_t *p2, uint32_t len2)
 {
-    int32_t at = (int32_t)batch->n_recs++;
-    batch->recs[at] = (wn_out_rec){.p1 = p1, .p2 = p2, .len1 = len1, .len2 = len2, .next = -1};
-    if (slot->last < 0)
-        slot->first = at;
-    else
-        batch->recs[slot->last].next = at;
-    slot->last = at;
-    slot->count++;
-    batch->packed_bytes += len1 + len2 + WN_NAME_LEN + WN_SEAL_LEN;
+    batch->recs[batch->n_recs] = (wn_out_rec){.p1 = p1, .p2 = p2, .len1 = len1, .len2 = len2};
+    append(batch, slot, 1, len1 + len2);
 }
 
-/* Make one datagram from the records at *at, and advance *at. Return its length; *frames is the number of its
- * records. */
-static uint32_t put_datagram(wn_batch *batch, int32_t *at, uint32_t max_payload, const uint8_t *sender,
-                             uint32_t *frames)
+/* Add records whose payloads follow each other in memory, and return the first. Each has memory at p1 for its record
+ * header and header_len more bytes, which the caller fills. */
+const wn_out_rec *wn_pack_add_alike(wn_batch *batch, wn_slot *slot, uint32_t count, uint32_t header_len,
+                                    const uint8_t *payload, uint32_t payload_len)
 {
-    uint32_t len = WN_NAME_LEN;
-    uint32_t n = 0;
-    while (*at >= 0 && n < WN_AGGREGATE_MAX) {
-        const wn_out_rec *rec = &batch->recs[*at];
-        uint32_t rec_len = rec->len1 + rec->len2;
-        if (n > 0 && len + rec_len > max_payload)
-            break;
-        struct iovec *iov = &batch->iovs[batch->n_iovs++];
-        iov->iov_base = rec->p1;
-        iov->iov_len = rec->len1;
-        if (n == 0) {
-            memcpy(rec->p1 - WN_NAME_LEN, sender, WN_NAME_LEN);
-            iov->iov_base = rec->p1 - WN_NAME_LEN;
-            iov->iov_len += WN_NAME_LEN;
-        }
-        if (rec->len2) {
-            iov = &batch->iovs[batch->n_iovs++];
-            iov->iov_base = (void *)(uintptr_t)rec->p2;
-            iov->iov_len = rec->len2;
-        }
-        len += rec_len;
-        n++;
-        *at = rec->next;
+    wn_out_rec *const recs = batch->recs + batch->n_recs;
+    uint8_t *header = batch->hdr + batch->hdr_used + WN_NAME_LEN;
+    int32_t next = (int32_t)batch->n_recs;
+    for (uint32_t i = 0; i < count; i++, header += header_bytes(header_len), payload += payload_len)
+        recs[i] = (wn_out_rec){header, payload, WN_RECORD_LEN + header_len, payload_len, ++next};
+    batch->hdr_used += count * header_bytes(header_len);
+    append(batch, slot, count, WN_RECORD_LEN + header_len + payload_len);
+    return recs;
+}
+
+/* What a datagram or a message has. */
+typedef struct contents {
+    uint32_t len;
+    uint32_t n_iov;
+    uint32_t frames;
+    uint32_t datagrams;
+} contents;
+
+/* Make one datagram of at most `longest` bytes at `iov` from the records at *at, and advance *at. The first record may
+ * exceed that length. */
+static inline contents put_datagram(const wn_out_rec *recs, int32_t *at, uint32_t longest, const uint8_t *sender,
+                                    struct iovec *restrict iov)
+{
+    const wn_out_rec *rec = &recs[*at];
+    contents made = {.len = WN_NAME_LEN + rec->len1 + rec->len2, .n_iov = 1, .frames = 1, .datagrams = 1};
+    iov[0] = (struct iovec){memcpy(rec->p1 - WN_NAME_LEN, sender, WN_NAME_LEN), WN_NAME_LEN + rec->len1};
+    for (;;) {
+        if (rec->len2)
+            iov[made.n_iov++] = (struct iovec){(void *)(uintptr_t)rec->p2, rec->len2};
+        if ((*at = rec->next) < 0)
+            return made;
+        rec = &recs[*at];
+        if (made.len + rec->len1 + rec->len2 > longest || made.frames == WN_AGGREGATE_MAX)
+            return made;
+        iov[made.n_iov++] = (struct iovec){rec->p1, rec->len1};
+        made.len += rec->len1 + rec->len2;
+        made.frames++;
     }
-    *frames = n;
-    return len;
 }
 
-/* Return true if a datagram of `len` bytes in n_iov pieces can join the message: all its datagrams except the last
- * must have the same length. Sealing makes each `growth` bytes longer. */
-static bool joins(const wn_msg *msg, uint32_t len, uint32_t n_iov, uint32_t max_payload, uint32_t growth)
+/* Return true if a GSO batch whose datagrams have `each` bytes has room for another. Sealing makes each datagram
+ * `growth` bytes longer. */
+static bool joins(contents all, uint32_t each, contents next, uint32_t growth)
 {
-    return msg->datagrams < WN_GSO_SEGMENTS && msg->gso_size <= max_payload && len <= msg->gso_size &&
-           msg->len == (uint32_t)msg->gso_size * msg->datagrams &&
-           msg->len + len + (msg->datagrams + 1u) * growth <= WN_PAYLOAD_MAX && msg->n_iov + n_iov <= WN_IOV_PER_MSG;
+    return all.datagrams < WN_GSO_SEGMENTS && next.len <= each &&
+           all.len + next.len + (all.datagrams + 1u) * growth <= WN_PAYLOAD_MAX &&
+           all.n_iov + next.n_iov <= WN_IOV_PER_MSG;
 }
 
-static void finish_slot(wn_batch *batch, const wn_slot *slot, const wn_forwarder *to, const uint8_t *sender)
+/* Make a message of the records from *first on, and advance *first. All its datagrams except the last have the same
+ * length. */
+static void put_message(wn_batch *batch, const wn_slot *slot, int32_t *first, const wn_forwarder *to,
+                        const uint8_t *sender)
 {
-    wn_msg *msg = NULL;
-    int32_t at = slot->first;
-    uint32_t growth = to->session ? WN_SEAL_LEN : 0;
-    uint32_t max_payload = to->max_payload - growth;
-    uint32_t aggregate = to->stream_use == WN_STREAM_SENDS ? STREAM_AGGREGATE_BYTES : max_payload;
-    while (at >= 0) {
-        uint32_t first_iov = batch->n_iovs;
-        uint32_t frames = 0;
-        uint32_t len = put_datagram(batch, &at, aggregate, sender, &frames);
-        uint32_t n_iov = batch->n_iovs - first_iov;
-        if (!msg || !joins(msg, len, n_iov, max_payload, growth)) {
-            msg = &batch->msgs[batch->n_msgs++];
-            *msg = (wn_msg){.iov = first_iov,
-                            .gso_size = (uint16_t)len,
-                            .forwarder = slot->forwarder,
-                            .df = slot->df,
-                            .key = wn_session_generation(to->session)};
-            wn_address_msg(msg, to);
-        }
-        msg->n_iov += n_iov;
-        msg->len += len;
-        msg->datagrams++;
-        msg->frames = (uint16_t)(msg->frames + frames);
+    const uint32_t growth = to->session ? WN_SEAL_LEN : 0;
+    const uint32_t max_payload = to->max_payload - growth;
+    const uint32_t aggregate = to->stream_use == WN_STREAM_SENDS ? STREAM_AGGREGATE_BYTES : max_payload;
+    const wn_out_rec *const recs = batch->recs;
+    struct iovec *const iovs = batch->iovs + batch->n_iovs;
+    int32_t at = *first;
+    contents all = put_datagram(recs, &at, aggregate, sender, iovs);
+    const uint32_t each = all.len;
+    for (bool is_open = each <= max_payload; is_open && at >= 0;) {
+        int32_t after = at;
+        const contents next = put_datagram(recs, &after, aggregate, sender, iovs + all.n_iov);
+        if (!joins(all, each, next, growth))
+            break; /* the next message makes it again */
+        all = (contents){all.len + next.len, all.n_iov + next.n_iov, all.frames + next.frames, all.datagrams + 1};
+        is_open = next.len == each;
+        at = after;
     }
+    wn_msg *msg = &batch->msgs[batch->n_msgs++];
+    *msg = (wn_msg){.iov = batch->n_iovs,
+                    .n_iov = all.n_iov,
+                    .len = all.len,
+                    .gso_size = (uint16_t)each,
+                    .datagrams = (uint16_t)all.datagrams,
+                    .frames = (uint16_t)all.frames,
+                    .forwarder = slot->forwarder,
+                    .df = slot->df,
+                    .key = wn_session_generation(to->session)};
+    wn_address_msg(msg, to);
+    batch->n_iovs += all.n_iov;
+    *first = at;
 }
 
 /* Pack all slots. Called with the datapath's read lock. */
 void wn_pack_finish(wn_datapath *dp, wn_batch *batch)
 {
     const uint8_t *sender = dp->tables->peers[dp->tables->ourself].name;
-    for (uint32_t i = 0; i < batch->n_slots; i++)
-        finish_slot(batch, &batch->slots[i], &dp->forwarders[batch->slots[i].forwarder], sender);
+    for (const wn_slot *slot = batch->slots; slot < batch->slots + batch->n_slots; slot++)
+        for (int32_t at = slot->first; at >= 0;)
+            put_message(batch, slot, &at, &dp->forwarders[slot->forwarder], sender);
     batch->n_slots = 0;
     batch->n_recs = 0;
 }

@@ -2,16 +2,18 @@
  *
  * The kernel delivers up to 64 KiB under one set of headers, with a partial checksum (TSO, USO). Each
  * piece gets a copy of the headers with its own length, IPv4 ID, sequence number, flags and complete
- * checksums; the payload is not copied.
+ * checksums; the payload is not copied. All pieces between the first and the last differ only in the *varying* fields,
+ * which are ID, sequence number and checksums. So their other fields are written and summed once.
  *   TCP: FIN and PSH only on the last piece, CWR only on the first (RFC 3168 6.1.2, as Linux TSO).
  *   UDP: every piece is a separate datagram (UDP_SEGMENT).
  */
-#include "packets/bytes.h"
+#include "packets/checksum.h"
 #include "stages.h"
 
-#define TCP_FIN 0x01
-#define TCP_PSH 0x08
-#define TCP_CWR 0x80
+/* The sums for the checksums of the IPv4 header, and of TCP or UDP. */
+typedef struct sums {
+    uint32_t ip, l4;
+} sums;
 
 /* Check a super-frame and plan its pieces. WN_OK, or WN_ERR_RANGE when the virtio header does not match the
  * frame. wn_segments_limit may shorten the pieces afterwards. */
@@ -27,13 +29,15 @@ int wn_segments_plan(wn_segments *plan, const wn_frame *frame, const wn_view *vi
         return WN_ERR_RANGE;
     if (frame->vnet.gso_size == 0 || view->payload_off >= frame->len || view->l3_off + view->ip_len != frame->len)
         return WN_ERR_RANGE;
-    uint32_t payload = frame->len - view->payload_off;
-    plan->frame = frame;
-    plan->view = *view;
-    plan->gso_size = frame->vnet.gso_size;
-    plan->header_len = view->payload_off;
-    plan->pieces = (payload + plan->gso_size - 1) / plan->gso_size;
-    if (plan->pieces > WN_SEGMENTS_MAX || plan->header_len > 512)
+    *plan = (wn_segments){.frame = frame->data,
+                          .view = *view,
+                          .header_len = view->payload_off,
+                          .payload_len = frame->len - view->payload_off,
+                          .gso_size = frame->vnet.gso_size,
+                          .id = wn_get16(frame->data + view->l3_off + 4),
+                          .seq = wn_get32(frame->data + view->l4_off + 4)};
+    plan->pieces = (plan->payload_len + plan->gso_size - 1) / plan->gso_size;
+    if (plan->pieces > WN_SEGMENTS_MAX || plan->header_len > WN_SEGMENT_HEADERS_MAX)
         return WN_ERR_RANGE;
     return WN_OK;
 }
@@ -43,61 +47,105 @@ void wn_segments_limit(wn_segments *plan, uint32_t gso_size)
 {
     if (gso_size == 0 || gso_size >= plan->gso_size || plan->view.l4_proto != IPPROTO_TCP)
         return;
-    uint32_t payload = plan->frame->len - plan->header_len;
     plan->gso_size = gso_size;
-    plan->pieces = (payload + gso_size - 1) / gso_size;
+    plan->pieces = (plan->payload_len + gso_size - 1) / gso_size;
 }
 
-static void set_tcp(const wn_segments *plan, uint32_t index, uint8_t *tcp, uint32_t sum, const uint8_t *payload,
-                    uint32_t payload_len)
+/* Set the fields that differ between all pieces, in the headers of piece `index`, which has `len` bytes of payload. The
+ * sums are those of all other fields. */
+static inline void set_varying_fields(const wn_segments *plan, uint32_t index, uint32_t len, sums shared,
+                                      uint8_t *header)
 {
-    uint32_t header = plan->header_len - plan->view.l4_off;
-    wn_put32(tcp + 4, wn_get32(tcp + 4) + index * plan->gso_size);
-    if (index + 1 < plan->pieces)
-        tcp[13] &= (uint8_t)~(TCP_FIN | TCP_PSH);
-    if (index > 0)
-        tcp[13] &= (uint8_t)~TCP_CWR;
-    wn_put16(tcp + 16, 0);
-    sum = wn_csum_add(tcp, header, sum);
-    sum = wn_csum_add(payload, payload_len, sum);
-    wn_put16(tcp + 16, (uint16_t)~wn_csum_fold(sum));
+    const uint32_t at = index * plan->gso_size;
+    const uint8_t *payload = plan->frame + plan->header_len + at;
+    uint8_t *ip = header + plan->view.l3_off, *l4 = header + plan->view.l4_off;
+    if (plan->view.ip_version == 4) {
+        const uint16_t id = (uint16_t)(plan->id + index);
+        wn_put16(ip + 4, id);
+        wn_put16(ip + 10, (uint16_t)~wn_csum_fold32(shared.ip + id));
+    }
+    if (plan->view.l4_proto == IPPROTO_TCP) {
+        wn_put32(l4 + 4, plan->seq + at);
+        wn_put16(l4 + 16, (uint16_t)~wn_csum_add(payload, len, shared.l4 + wn_csum_fold32(plan->seq + at)));
+    } else {
+        const uint16_t csum = (uint16_t)~wn_csum_add(payload, len, shared.l4);
+        wn_put16(l4 + 6, csum ? csum : 0xffff);
+    }
 }
 
-static void set_udp(uint8_t *udp, uint32_t sum, const uint8_t *payload, uint32_t payload_len)
+static uint32_t payload_len_of(const wn_segments *plan, uint32_t index)
 {
-    wn_put16(udp + 4, (uint16_t)(8 + payload_len));
-    wn_put16(udp + 6, 0);
-    sum = wn_csum_add(udp, 8, sum);
-    sum = wn_csum_add(payload, payload_len, sum);
-    uint16_t csum = (uint16_t)~wn_csum_fold(sum);
-    wn_put16(udp + 6, csum ? csum : 0xffff);
+    return index + 1 == plan->pieces ? plan->payload_len - index * plan->gso_size : plan->gso_size;
 }
 
-/* Write the headers of piece `index` to header (plan->header_len bytes); *payload points into the frame. */
-void wn_segments_head(const wn_segments *plan, uint32_t index, uint8_t *header, const uint8_t **payload,
-                      uint32_t *payload_len)
+/* Write the headers of piece `index` with zeros in the varying fields, and return their sums. */
+static sums put_shared_fields(const wn_segments *plan, uint32_t index, uint8_t *header)
 {
     const wn_view *view = &plan->view;
-    uint32_t total = plan->frame->len - plan->header_len;
-    uint32_t at = index * plan->gso_size;
-    uint32_t len = total - at < plan->gso_size ? total - at : plan->gso_size;
-    memcpy(header, plan->frame->data, plan->header_len);
-    *payload = plan->frame->data + plan->header_len + at;
-    *payload_len = len;
-    uint8_t *ip = header + view->l3_off;
-    uint32_t l4_len = plan->header_len - view->l4_off + len;
-    uint32_t sum = 0;
+    const uint32_t len = plan->header_len + payload_len_of(plan, index), l4_len = len - view->l4_off;
+    uint8_t *ip = header + view->l3_off, *l4 = header + view->l4_off;
+    sums shared = {0};
+    memcpy(header, plan->frame, plan->header_len);
     if (view->ip_version == 4) {
-        wn_put16(ip + 2, (uint16_t)(plan->header_len - view->l3_off + len));
-        wn_put16(ip + 4, (uint16_t)(wn_get16(ip + 4) + index));
-        wn_ip4_set_csum(ip, view->l4_off - view->l3_off);
-        sum = wn_csum_pseudo4(ip + 12, view->l4_proto, l4_len);
+        wn_put16(ip + 2, (uint16_t)(len - view->l3_off));
+        wn_put16(ip + 4, 0);
+        wn_put16(ip + 10, 0);
+        shared.ip = wn_csum_add(ip, view->l4_off - view->l3_off, 0);
+        shared.l4 = wn_csum_pseudo4(ip + 12, view->l4_proto, l4_len);
     } else {
-        wn_put16(ip + 4, (uint16_t)(plan->header_len - view->l3_off - 40 + len));
-        sum = wn_csum_pseudo6(ip + 8, view->l4_proto, l4_len);
+        wn_put16(ip + 4, (uint16_t)(len - view->l3_off - 40));
+        shared.l4 = wn_csum_pseudo6(ip + 8, view->l4_proto, l4_len);
     }
-    if (view->l4_proto == IPPROTO_TCP)
-        set_tcp(plan, index, header + view->l4_off, sum, *payload, len);
-    else
-        set_udp(header + view->l4_off, sum, *payload, len);
+    if (view->l4_proto == IPPROTO_TCP) {
+        if (index + 1 < plan->pieces)
+            l4[13] &= (uint8_t)~(WN_TCP_FIN | WN_TCP_PSH);
+        if (index > 0)
+            l4[13] &= (uint8_t)~WN_TCP_CWR;
+        wn_put32(l4 + 4, 0);
+        wn_put16(l4 + 16, 0);
+    } else {
+        wn_put16(l4 + 4, (uint16_t)l4_len);
+        wn_put16(l4 + 6, 0);
+    }
+    shared.l4 = wn_csum_add(l4, plan->header_len - view->l4_off, shared.l4);
+    return shared;
+}
+
+/* Write piece `index` as a whole frame; return its length. */
+uint32_t wn_segments_build(const wn_segments *plan, uint32_t index, uint8_t *out)
+{
+    const uint32_t len = payload_len_of(plan, index);
+    set_varying_fields(plan, index, len, put_shared_fields(plan, index, out), out);
+    memcpy(out + plan->header_len, plan->frame + plan->header_len + index * plan->gso_size, len);
+    return plan->header_len + len;
+}
+
+/* Add records for the pieces from `first` to before `end`, which differ only in the varying fields. */
+static void pack_alike(const wn_segments *planned, uint32_t first, uint32_t end, wn_batch *batch, wn_slot *slot,
+                       const uint8_t *src, const uint8_t *dst)
+{
+    if (first >= end)
+        return;
+    const wn_segments plan = *planned; /* a copy, which the compiler need not read again after each store */
+    const uint32_t len = payload_len_of(&plan, first), head_len = WN_RECORD_LEN + plan.header_len;
+    uint8_t template[WN_RECORD_LEN + WN_SEGMENT_HEADERS_MAX];
+    wn_sleeve_put_record(template, src, dst, (uint16_t)(plan.header_len + len));
+    const sums shared = put_shared_fields(planned, first, template + WN_RECORD_LEN);
+    const wn_out_rec *rec = wn_pack_add_alike(batch, slot, end - first, plan.header_len,
+                                              plan.frame + plan.header_len + first * plan.gso_size, len);
+    for (uint32_t i = first; i < end; i++, rec++) {
+        uint8_t *record = memcpy(rec->p1, template, head_len);
+        set_varying_fields(&plan, i, len, shared, record + WN_RECORD_LEN);
+    }
+}
+
+/* Add a record for each piece to a slot; the caller has asked wn_pack_room. */
+void wn_segments_pack(const wn_segments *plan, wn_batch *batch, wn_slot *slot, const uint8_t *src, const uint8_t *dst)
+{
+    const uint32_t last = plan->pieces - 1;
+    const bool has_cwr = plan->view.l4_proto == IPPROTO_TCP && (plan->frame[plan->view.l4_off + 13] & WN_TCP_CWR);
+    const uint32_t first_plain = has_cwr && last > 0;
+    pack_alike(plan, 0, first_plain, batch, slot, src, dst);
+    pack_alike(plan, first_plain, last, batch, slot, src, dst);
+    pack_alike(plan, last, plan->pieces, batch, slot, src, dst);
 }

@@ -75,22 +75,16 @@ __attribute__((constructor)) static void choose_backend(void)
 /* Add a raw sum and a sum of big-endian words, and fold the result. */
 static uint16_t finish(uint64_t raw, uint32_t sum)
 {
-    uint16_t folded = wn_csum_fold64(raw);
-#if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
-    folded = __builtin_bswap16(folded);
-#endif
-    return wn_csum_fold33((uint64_t)folded + sum);
+    /* reversing all four bytes swaps those of both words, and the order of words does not matter */
+    return be16toh(wn_csum_fold64(wn_csum_add64(raw, htobe32(sum))));
 }
 
 uint32_t wn_csum_add(const uint8_t *data, size_t len, uint32_t sum)
 {
-    if (len < 32) {
-        return finish(wn_csum_raw_tail(data, len, 0), sum);
+    if (len >= WN_CSUM_WIDE) {
+        return finish(chosen->raw(data, len), sum);
     }
-    if (len < WN_CSUM_WIDE) {
-        return finish(wn_csum_raw_portable(data, len), sum);
-    }
-    return finish(chosen->raw(data, len), sum);
+    return finish(len < 32 ? wn_csum_raw_tail(data, len, 0) : wn_csum_raw_portable(data, len), sum);
 }
 
 uint32_t wn_csum_add_portable(const uint8_t *data, size_t len, uint32_t sum)
@@ -110,7 +104,7 @@ int wn_csum_add_by(const char *backend, const uint8_t *data, size_t len, uint32_
 
 const char *wn_csum_backend(void) { return chosen->name; }
 
-uint16_t wn_csum_fold(uint32_t sum) { return wn_csum_fold33(sum); }
+uint16_t wn_csum_fold(uint32_t sum) { return wn_csum_fold32(sum); }
 
 /* Without padding, protocol and length are the same in the pseudo headers of IPv4 and IPv6. */
 static uint32_t pseudo(const uint8_t *addrs, size_t addrs_len, uint8_t proto, uint32_t l4_len)
@@ -132,8 +126,8 @@ uint32_t wn_csum_pseudo6(const uint8_t *addrs, uint8_t proto, uint32_t l4_len)
 uint16_t wn_csum_update16(uint16_t csum, uint16_t before, uint16_t after)
 {
     /* HC' = ~(~HC + ~m + m') */
-    const uint64_t sum = (uint64_t)(csum ^ 0xffffu) + (before ^ 0xffffu) + after;
-    return (uint16_t)(wn_csum_fold33(sum) ^ 0xffffu);
+    const uint32_t sum = (csum ^ 0xffffu) + (before ^ 0xffffu) + after;
+    return (uint16_t)(wn_csum_fold32(sum) ^ 0xffffu);
 }
 
 void wn_ip4_set_csum(uint8_t *ip, size_t header_len)

@@ -1,14 +1,16 @@
-/* checksum.h - the interface between checksum.c and its vectorised implementations.
+/* checksum.h - the parts of the Internet checksum that are inlined, and its vectorised implementations.
  *
  * A *raw* sum adds the 16-bit words of a buffer in the machine's byte order. The sum of swapped words
  * is the swapped sum (RFC 1071 section 2 B), so it is enough to swap the result. */
 #ifndef WEFT_CHECKSUM_H
 #define WEFT_CHECKSUM_H
 
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdint.h>
 
 #include "bytes.h"
+#include "weft_native.h"
 
 /* The raw sum of len bytes, congruent modulo 65535 and 0 only if every byte is 0; not folded. */
 typedef uint64_t (*wn_csum_raw_fn)(const uint8_t *data, size_t len);
@@ -27,16 +29,15 @@ static inline uint64_t wn_csum_add64(uint64_t a, uint64_t b)
     return a + (a < b);
 }
 
-/* Fold up to 33 bits to 16. Only 0 gives 0, so that two congruent sums fold to the same number. */
-static inline uint16_t wn_csum_fold33(uint64_t sum)
-{
-    sum = (sum & 0xffffu) + (sum >> 16); /* at most 0x2fffe */
-    sum = (sum & 0xffffu) + (sum >> 16); /* at most 0x10001 */
-    return (uint16_t)((sum & 0xffffu) + (sum >> 16));
-}
+/* Fold 32 bits to 16. Only 0 gives 0, so that two congruent sums fold to the same number. When a number is added to
+ * itself with its halves swapped, the high half gets the sum of both, and the carry of the low half. */
+static inline uint16_t wn_csum_fold32(uint32_t sum) { return (uint16_t)((sum + (sum << 16 | sum >> 16)) >> 16); }
 
 /* Fold 64 bits to 16, in the same way. */
-static inline uint16_t wn_csum_fold64(uint64_t sum) { return wn_csum_fold33((sum & 0xffffffffu) + (sum >> 32)); }
+static inline uint16_t wn_csum_fold64(uint64_t sum)
+{
+    return wn_csum_fold32((uint32_t)((sum + (sum << 32 | sum >> 32)) >> 32));
+}
 
 /* Add the last bytes of a buffer, up to 31, which a loop over wider words has left. */
 static inline uint64_t wn_csum_raw_tail(const uint8_t *data, size_t len, uint64_t sum)
@@ -64,6 +65,18 @@ static inline uint64_t wn_csum_raw_tail(const uint8_t *data, size_t len, uint64_
         rest += wn_load_u16(last);
     }
     return wn_csum_add64(sum, rest);
+}
+
+/* Return true if the checksums of a frame with WN_VIEW_L4 and without WN_VIEW_EXT are right. */
+static inline bool wn_checksums_right(const uint8_t *frame, const wn_view *view)
+{
+    const uint8_t *ip = frame + view->l3_off;
+    if (view->ip_version == 4 && wn_csum_fold64(wn_csum_raw_tail(ip, 20, 0)) != 0xffff)
+        return false;
+    /* the addresses of the pseudo header end the IP header, so one pass sums them with the segment */
+    const uint32_t addrs_off = view->ip_version == 4 ? 12 : 8;
+    const uint32_t l4_len = view->ip_len - (view->l4_off - view->l3_off);
+    return wn_csum_add(ip + addrs_off, view->ip_len - addrs_off, view->l4_proto + l4_len) == 0xffff;
 }
 
 #endif

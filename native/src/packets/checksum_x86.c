@@ -15,6 +15,7 @@
 
 #include <immintrin.h>
 
+#define WN_VECTOR 32u
 #define WN_CHUNK 65536u
 #define WN_BIAS 0x8000u
 
@@ -27,44 +28,62 @@ __attribute__((target("avx2"))) static inline int32_t add_lanes(__m256i v)
     return _mm_cvtsi128_si32(half);
 }
 
-__attribute__((target("avx2"))) static inline __m256i add_words256(__m256i sum, const uint8_t *data)
+__attribute__((target("avx2"))) static inline __m256i load(const uint8_t *data)
 {
-    const __m256i words = _mm256_loadu_si256((const __m256i *)(const void *)data);
+    return _mm256_loadu_si256((const __m256i *)(const void *)data);
+}
+
+__attribute__((target("avx2"))) static inline __m256i add_words(__m256i sum, __m256i words)
+{
     const __m256i centred = _mm256_xor_si256(words, _mm256_set1_epi16((short)-0x8000));
     return _mm256_add_epi32(sum, _mm256_madd_epi16(centred, _mm256_set1_epi16(1)));
 }
 
-/* Sum one chunk; len is a multiple of 32 and at most WN_CHUNK. */
-__attribute__((target("avx2"))) static uint64_t chunk_avx2(const uint8_t *data, size_t len)
+/* Add n vectors, and advance *data; n is a constant, so that the loop is unrolled. */
+__attribute__((target("avx2"))) static inline __m256i add_vectors(__m256i sum, const uint8_t **data, size_t n)
 {
-    __m256i sum0 = _mm256_setzero_si256();
-    __m256i sum1 = sum0;
-    __m256i sum2 = sum0;
-    __m256i sum3 = sum0;
-    size_t at = 0;
-    for (; len - at >= 128; at += 128) {
-        sum0 = add_words256(sum0, data + at);
-        sum1 = add_words256(sum1, data + at + 32);
-        sum2 = add_words256(sum2, data + at + 64);
-        sum3 = add_words256(sum3, data + at + 96);
-    }
-    for (; at < len; at += 32) {
-        sum0 = add_words256(sum0, data + at);
-    }
-    sum0 = _mm256_add_epi32(_mm256_add_epi32(sum0, sum1), _mm256_add_epi32(sum2, sum3));
-    return (uint64_t)((int64_t)add_lanes(sum0) + (int64_t)(len / 2) * (int64_t)WN_BIAS);
+    for (size_t i = 0; i < n; i++, *data += WN_VECTOR)
+        sum = add_words(sum, load(*data));
+    return sum;
 }
 
-__attribute__((target("avx2"))) uint64_t wn_csum_raw_avx2(const uint8_t *data, size_t len)
+/* Sum one chunk; len is even, and from WN_VECTOR to WN_CHUNK. */
+__attribute__((target("avx2"))) static inline uint64_t sum_chunk(const uint8_t *data, size_t len)
+{
+    /* the bytes that fill no whole vector come first, in a vector whose other bytes are cleared */
+    static const uint64_t ones_then_zeros[8] = {~0ull, ~0ull, ~0ull, ~0ull};
+    const size_t head = len % WN_VECTOR, vectors = len / WN_VECTOR;
+    const __m256i mask = load((const uint8_t *)ones_then_zeros + WN_VECTOR - head);
+    __m256i sum = add_words(_mm256_setzero_si256(), _mm256_and_si256(load(data), mask));
+    const uint8_t *end = data + len;
+    data += head;
+    if (vectors & 1)
+        sum = add_vectors(sum, &data, 1);
+    if (vectors & 2)
+        sum = add_vectors(sum, &data, 2);
+    if (vectors & 4)
+        sum = add_vectors(sum, &data, 4);
+    while (data < end)
+        sum = add_vectors(sum, &data, 8);
+    return (uint64_t)((int64_t)add_lanes(sum) + (int64_t)((vectors + 1) * (WN_VECTOR / 2) * WN_BIAS));
+}
+
+/* Sum a buffer that is no single chunk. */
+__attribute__((target("avx2"), noinline)) static uint64_t sum_chunks(const uint8_t *data, size_t len)
 {
     uint64_t sum = 0;
-    while (len >= 32) {
-        const size_t take = len < WN_CHUNK ? len & ~(size_t)31 : WN_CHUNK;
-        sum += chunk_avx2(data, take);
+    while (len >= WN_VECTOR) {
+        const size_t take = len < WN_CHUNK ? len & ~(size_t)1 : WN_CHUNK;
+        sum += sum_chunk(data, take);
         data += take;
         len -= take;
     }
     return wn_csum_raw_tail(data, len, sum);
+}
+
+__attribute__((target("avx2"))) uint64_t wn_csum_raw_avx2(const uint8_t *data, size_t len)
+{
+    return len >= WN_VECTOR && len <= WN_CHUNK && len % 2 == 0 ? sum_chunk(data, len) : sum_chunks(data, len);
 }
 
 #else

@@ -23,42 +23,63 @@ static size_t size_of(uint32_t size_class)
 
 static wn_block *block_of(void *memory) { return (wn_block *)memory - 1; }
 
-void *wn_pool_allocate(wn_pool *pool, size_t bytes)
+uint32_t wn_pool_allocate_many(wn_pool *pool, size_t bytes, uint8_t **memory, uint32_t count)
 {
-    uint32_t size_class = 0;
+    uint32_t size_class = 0, got = 0;
     if (bytes > WN_BLOCK_MAX)
-        return NULL;
+        return 0;
     while (size_of(size_class) < bytes)
         size_class++;
+    const wn_block fresh = {.owners = 1, .size_class = size_class};
+    wn_block *block = NULL;
     pthread_mutex_lock(&pool->lock);
-    wn_block *block = pool->free[size_class];
-    if (block) {
+    for (; got < count && (block = pool->free[size_class]); got++) {
         pool->free[size_class] = block->next;
-        __atomic_store_n(&pool->bytes, pool->bytes - size_of(size_class), __ATOMIC_RELAXED);
+        *block = fresh;
+        memory[got] = block->memory;
     }
+    __atomic_store_n(&pool->bytes, pool->bytes - got * size_of(size_class), __ATOMIC_RELAXED);
     pthread_mutex_unlock(&pool->lock);
-    if (!block && !(block = malloc(sizeof *block + size_of(size_class))))
-        return NULL;
-    *block = (wn_block){.owners = 1, .size_class = size_class};
-    return block->memory;
+    for (; got < count && (block = malloc(sizeof *block + size_of(size_class))); got++) {
+        *block = fresh;
+        memory[got] = block->memory;
+    }
+    return got;
+}
+
+void *wn_pool_allocate(wn_pool *pool, size_t bytes)
+{
+    uint8_t *memory = NULL;
+    wn_pool_allocate_many(pool, bytes, &memory, 1);
+    return memory;
 }
 
 void wn_pool_share(void *memory) { block_of(memory)->owners++; }
 
-void wn_pool_release(wn_pool *pool, void *memory)
+void wn_pool_release_many(wn_pool *pool, uint8_t *const *memory, uint32_t count)
 {
-    wn_block *block = block_of(memory);
+    wn_block *surplus = NULL;
+    if (count == 0)
+        return;
     pthread_mutex_lock(&pool->lock);
-    const bool is_free = --block->owners == 0, is_kept = is_free && pool->bytes < pool->limit;
-    if (is_kept) {
-        block->next = pool->free[block->size_class];
-        pool->free[block->size_class] = block;
-        __atomic_store_n(&pool->bytes, pool->bytes + size_of(block->size_class), __ATOMIC_RELAXED);
+    size_t bytes = pool->bytes;
+    while (count > 0) { /* from the end, so that the next allocation gets them in the same order */
+        wn_block *block = block_of(memory[--count]);
+        if (--block->owners > 0)
+            continue;
+        const bool is_kept = bytes < pool->limit;
+        wn_block **list = is_kept ? &pool->free[block->size_class] : &surplus;
+        block->next = *list;
+        *list = block;
+        bytes += is_kept ? size_of(block->size_class) : 0;
     }
+    __atomic_store_n(&pool->bytes, bytes, __ATOMIC_RELAXED);
     pthread_mutex_unlock(&pool->lock);
-    if (is_free && !is_kept)
-        free(block);
+    for (wn_block *block; (block = surplus); free(block))
+        surplus = block->next;
 }
+
+void wn_pool_release(wn_pool *pool, void *memory) { wn_pool_release_many(pool, &(uint8_t *){memory}, 1); }
 
 void wn_pool_empty(wn_pool *pool)
 {

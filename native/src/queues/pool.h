@@ -18,9 +18,12 @@ typedef struct wn_pool {
 
 /* Return memory with one owner, the caller; NULL if there is none. */
 void *wn_pool_allocate(wn_pool *pool, size_t bytes);
+/* The same for several blocks, under one lock; return the number that there was memory for. */
+uint32_t wn_pool_allocate_many(wn_pool *pool, size_t bytes, uint8_t **memory, uint32_t count);
 /* Add an owner to memory that no other thread knows yet. */
 void wn_pool_share(void *memory);
 void wn_pool_release(wn_pool *pool, void *memory);
+void wn_pool_release_many(wn_pool *pool, uint8_t *const *memory, uint32_t count);
 /* Give the free blocks back to the C library. */
 void wn_pool_empty(wn_pool *pool);
 

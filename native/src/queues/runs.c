@@ -4,9 +4,12 @@
  * borrowed from the pool. A run ends where coalesce.c would end a super-frame, so that a pause between two runs costs
  * no further write.
  */
+#include "encapsulation/prediction.h"
 #include "encapsulation/stages.h"
 #include "packets/bytes.h"
 #include "queues.h"
+
+#include <sys/param.h>
 
 #define RUN_FRAMES_MAX 256u
 #define IP_MAX 65535u
@@ -14,7 +17,6 @@
 #define FRAME_COST 128u
 /* TCP sets PSH at the end of a super-frame. Short segments may all have it, and are better off in one run. */
 #define PUSH_BYTES 8192u
-#define TCP_PSH 0x08
 #define ECN_MASK 3u
 
 typedef struct identity {
@@ -95,21 +97,24 @@ static void mark_congestion(const wn_frame *frame)
 
 void wn_runs_lend(wn_queues *queues, wn_batch *batch, uint32_t n_buffers)
 {
-    while (batch->n_buffers < n_buffers &&
-           (batch->buffers[batch->n_buffers] = wn_pool_allocate(&queues->pool, WN_DGRAM_SLOT)))
-        batch->n_buffers++;
+    n_buffers = MIN(n_buffers, WN_BUFFERS);
+    if (n_buffers > batch->n_buffers)
+        batch->n_buffers += wn_pool_allocate_many(&queues->pool, WN_DGRAM_SLOT, batch->buffers + batch->n_buffers,
+                                                  n_buffers - batch->n_buffers);
 }
 
 void wn_runs_take_back(wn_queues *queues, wn_batch *batch)
 {
-    while (batch->n_buffers)
-        wn_pool_release(&queues->pool, batch->buffers[--batch->n_buffers]);
+    wn_pool_release_many(&queues->pool, batch->buffers, batch->n_buffers);
+    batch->n_buffers = 0;
 }
 
 static void release_buffers(wn_queues *queues, const wn_run *run)
 {
-    for (uint32_t i = 0; i < WN_RUN_BUFFERS && run->buffers[i]; i++)
-        wn_pool_release(&queues->pool, run->buffers[i]);
+    uint32_t count = 0;
+    while (count < WN_RUN_BUFFERS && run->buffers[count])
+        count++;
+    wn_pool_release_many(&queues->pool, run->buffers, count);
 }
 
 void wn_run_free(wn_queues *queues, wn_run *run)
@@ -167,34 +172,46 @@ static void add(draft *d, const wn_frame *frame, const wn_view *view, identity f
     d->bytes += (uint32_t)sizeof *frame + room_for(frame);
     d->ip_len += payload_of(frame, view);
     const bool is_pushed =
-        (view->flags & WN_VIEW_L4) && view->l4_proto == IPPROTO_TCP && (frame->data[view->l4_off + 13] & TCP_PSH);
+        (view->flags & WN_VIEW_L4) && view->l4_proto == IPPROTO_TCP && (frame->data[view->l4_off + 13] & WN_TCP_PSH);
     d->is_complete = d->n_frames == RUN_FRAMES_MAX || (is_pushed && d->ip_len >= PUSH_BYTES);
 }
 
-/* Give a run the buffers that it keeps; return the bytes that need no copy. */
-static uint32_t keep_buffers(const draft *d, const wn_batch *batch, wn_run *run)
+/* Add the predicted frames after a draft's last one, which has this view, as far as it has room; return their number.
+ */
+static uint32_t add_predicted(draft *d, const wn_frame *end, const wn_view *view)
 {
-    uint32_t kept = 0, n_kept = 0, bytes = 0;
-    for (uint32_t i = 0; i < d->n_frames && n_kept < WN_RUN_BUFFERS; i++) {
-        const uint8_t buffer = d->frames[i]->buffer;
-        bytes += room_for(d->frames[i]);
-        if (i + 1 < d->n_frames && d->frames[i + 1]->buffer == buffer)
-            continue;
-        if (buffer && bytes >= WN_KEEP_BYTES) {
-            wn_pool_share(run->buffers[n_kept++] = batch->buffers[buffer - 1]);
-            kept += bytes;
-        }
-        bytes = 0;
-    }
-    return kept;
+    const wn_frame *last = d->frames[d->n_frames - 1];
+    const uint32_t payload = payload_of(last, view), bytes = (uint32_t)sizeof *last + room_for(last);
+    uint32_t count = wn_predicted_after(last, end, RUN_FRAMES_MAX - d->n_frames);
+    if (count == 0)
+        return 0;
+    count = MIN(count, MIN((IP_MAX - d->ip_len) / payload, (WN_BLOCK_MAX - d->bytes) / bytes));
+    for (uint32_t i = 0; i < count; i++)
+        d->frames[d->n_frames + i] = last + 1 + i;
+    d->n_frames += count;
+    d->bytes += count * bytes;
+    d->ip_len += count * payload;
+    d->is_complete = d->n_frames == RUN_FRAMES_MAX;
+    return count;
 }
 
-static bool is_kept(const wn_run *run, const wn_batch *batch, const wn_frame *frame)
+/* Give a run the buffers that it keeps; return the bytes that need no copy. `kept` gets a bit for the wn_frame.buffer
+ * of each. */
+static uint32_t keep_buffers(const draft *d, const wn_batch *batch, wn_run *run, uint32_t *kept)
 {
-    for (uint32_t i = 0; frame->buffer && i < WN_RUN_BUFFERS; i++)
-        if (run->buffers[i] == batch->buffers[frame->buffer - 1])
-            return true;
-    return false;
+    uint32_t kept_bytes = 0, n_kept = 0;
+    for (uint32_t i = 0; i < d->n_frames && n_kept < WN_RUN_BUFFERS;) {
+        const uint8_t buffer = d->frames[i]->buffer;
+        uint32_t bytes = 0;
+        for (; i < d->n_frames && d->frames[i]->buffer == buffer; i++)
+            bytes += room_for(d->frames[i]);
+        if (buffer && bytes >= WN_KEEP_BYTES) {
+            wn_pool_share(run->buffers[n_kept++] = batch->buffers[buffer - 1]);
+            *kept |= 1u << buffer;
+            kept_bytes += bytes;
+        }
+    }
+    return kept_bytes;
 }
 
 /* Make the run of a draft, append it at `end`, and return the new end. */
@@ -208,7 +225,8 @@ static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, w
                    .is_tcp = d->is_tcp,
                    .is_ack = d->is_ack,
                    .is_ect = d->is_ect};
-    wn_run *run = wn_pool_allocate(&queues->pool, d->bytes - keep_buffers(d, batch, &head));
+    uint32_t kept = 0, cost = 0;
+    wn_run *run = wn_pool_allocate(&queues->pool, d->bytes - keep_buffers(d, batch, &head, &kept));
     if (!run) {
         release_buffers(queues, &head);
         wn_count(queues->dp, WN_C_DROP_QUEUE_FULL, d->n_frames);
@@ -219,12 +237,13 @@ static wn_run **emit(wn_queues *queues, const wn_batch *batch, const draft *d, w
     for (uint32_t i = 0; i < d->n_frames; i++) {
         wn_frame *frame = &run->frames[i];
         *frame = *d->frames[i];
-        run->cost += frame->len + FRAME_COST;
-        if (!is_kept(run, batch, frame)) {
+        cost += frame->len + FRAME_COST;
+        if (!(kept >> frame->buffer & 1)) {
             at += room_for(frame);
             frame->data = memcpy(at - frame->len, frame->data, frame->len);
         }
     }
+    run->cost = cost;
     *end = run;
     return &run->next;
 }
@@ -246,9 +265,11 @@ static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, wn_frame *frame
         }
         /* A frame that continues a run is likely to be coalesced. It is in the cache now, and not when its turn comes.
          */
-        if (d.n_frames && frame->deliver && (view.flags & WN_VIEW_L4))
-            frame->is_verified = wn_checksums_right(frame, &view);
+        if (d.n_frames && frame->deliver && !frame->is_verified && wn_is_joinable(frame, &view))
+            frame->is_verified = wn_checksums_right(frame->data, &view);
+        frame->is_predicted = 0; /* if it was, it begins a run */
         add(&d, frame, &view, flow);
+        frame += add_predicted(&d, frames + n_frames, &view);
     }
     if (d.n_frames)
         emit(queues, batch, &d, end);
@@ -281,6 +302,8 @@ int wn_runs_load(wn_run *job, wn_batch *batch, int received)
             continue;
         if (run->is_marked)
             mark_congestion(&run->frames[0]);
+        if ((run->is_marked || run->first) && run->n_frames > 1)
+            run->frames[1].is_predicted = 0;
         const uint32_t n_frames = (uint32_t)(run->n_frames - run->first);
         run->loaded_at = (uint16_t)batch->n_frames;
         memcpy(batch->frames + batch->n_frames, run->frames + run->first, n_frames * sizeof(wn_frame));

@@ -45,7 +45,7 @@ static int read_port(wn_worker *self, const wn_reader *from, uint64_t pause_ns)
     wn_datapath *dp = self->all->dp;
     const int kind = from->number == WN_SOURCE_PORT ? self->all->set.kind : WN_PORT_TAP;
     const uint32_t most = pause_ns < BURST_NS || from->standing_ns ? from->most : 1;
-    if (kind == WN_PORT_TAP && from->is_bulk)
+    if (kind == WN_PORT_TAP && from->long_reads)
         wn_runs_lend(self->all->queues, self->batch, most);
     int got = wn_port_read(dp, self->batch, from->fd, kind, most);
     if (got < 0) /* a packet socket reports once that its interface was down */
@@ -61,7 +61,7 @@ static int read_socket(wn_worker *self, wn_reader *from, uint64_t now_ns)
         from->shed_until_ns = now_ns + OVERLOAD_NS;
         return wn_udp_recv_short(self->all->dp, self->batch, from->fd, SHORT_LEN);
     }
-    if (from->is_bulk)
+    if (from->long_reads)
         wn_runs_lend(self->all->queues, self->batch, from->most);
     return wn_udp_recv(self->all->dp, self->batch, from->fd, from->most);
 }
@@ -89,14 +89,15 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
     from->standing_frames = batch->is_drained ? 0 : from->standing_frames;
     if (got <= 0)
         return got;
-    uint32_t bytes = 0;
-    for (uint32_t i = 0; i < batch->n_frames; i++)
-        bytes += batch->frames[i].len;
-    for (uint32_t i = 0; i < batch->n_dgrams; i++)
-        bytes += batch->dgrams[i].len;
+    uint32_t bytes = 0, longest = 0;
+    for (uint32_t i = 0; i < batch->n_frames + batch->n_dgrams; i++) { /* a read gives only one of the two */
+        const uint32_t len = batch->n_frames ? batch->frames[i].len : batch->dgrams[i].len;
+        bytes += len;
+        longest = len > longest ? len : longest;
+    }
+    from->long_reads = (uint8_t)(from->long_reads << 1 | (longest >= WN_KEEP_BYTES));
     uint32_t most = READ_BYTES / (bytes / (uint32_t)got + 1);
-    from->is_bulk = bytes / (uint32_t)got >= WN_KEEP_BYTES;
-    if (from->is_bulk && most > WN_BUFFERS)
+    if (bytes / (uint32_t)got >= WN_KEEP_BYTES && most > WN_BUFFERS)
         most = WN_BUFFERS;
     if (got == 1 && batch->is_drained) /* each slot that is offered delays a lone datagram */
         most = READ_MIN;

@@ -14,8 +14,11 @@ _Static_assert(WN_TICKETS * WN_DGRAMS * WN_GRO_MAX <= 1u << (WN_WINDOW_BITS - 1)
 typedef struct wn_reader {
     int number; /* WN_SOURCE_ */
     int fd;
-    uint32_t most;            /* frames or receive slots of the next read */
-    bool is_bulk;             /* the last ones were long, so the next are read into buffers that their runs keep */
+    uint32_t most; /* frames or receive slots of the next read */
+    /* A bit for each of the last reads that had a long frame or GRO batch. While there is one, the next reads go into
+     * buffers that their runs can keep: the short rest of a super-frame, or an acknowledgement, does not end a stream.
+     */
+    uint8_t long_reads;
     uint64_t last_ns;         /* of the last read */
     uint64_t standing_ns;     /* time of reading since the descriptor was last empty */
     uint64_t shed_until_ns;   /* it was overloaded lately */

@@ -178,6 +178,18 @@ def test_groups_of_very_small_segments_can_still_be_written() -> None:
     assert len(pieces) == 2
 
 
+def test_gro_batches_with_more_segments_than_the_frame_table_holds_all_arrive() -> None:
+    segments = series(Segment(), *[10] * 64 * 40)
+    datagrams = [datagram(1, record(1, 0, segment.frame())) for segment in segments]
+    gro_batches = [b"".join(datagrams[at : at + 60]) for at in range(0, len(datagrams), 60)]
+    world = world_with(segments[0].frame()[:6])
+    outcome = world.receive(*gro_batches, gso_size=len(datagrams[0]))
+    assert outcome.rounds == 2
+    start = segments[0].payload_offset
+    assert b"".join(frame[start:] for _, frame in outcome.injects) == PAYLOAD[: 10 * len(segments)]
+    assert world.counted()["coalesced_frames"] == len(segments)
+
+
 def test_joining_can_be_off() -> None:
     frames = frames_of(series(TCP4, *[1000] * 5))
     assert joined(frames, join=False) == [(NO_VNET, frame) for frame in frames]
