@@ -28,7 +28,8 @@ from bench.policy.export import ExportResult
 from bench.policy.run import PolicyResult
 from bench.policy.size import SizeResult
 from bench.startup.run import StartupResult
-from bench.system.ciphers import PIPELINE, CipherResult
+from bench.system import limit
+from bench.system.ciphers import CipherResult
 from bench.system.families import FamilyResult
 from bench.system.keys import KeysResult
 from bench.system.networks import NetworksResult
@@ -203,7 +204,7 @@ def add_wan(figures: Figures, result: WanResult) -> None:
 
 
 def add_ciphers(figures: Figures, result: CipherResult) -> None:
-    """Add the ratios of encrypted traffic to clear traffic and to the rivals, and the medians."""
+    """Add the ratios to unencrypted traffic, to the limit and to the rivals, and the medians."""
     tcp, udp = result.tcp1_gbps, result.udp64_pps
     for cipher in ("secretbox", "gcm"):
         _ratio(figures, f"tcp1_{cipher}_over_plain", tcp[cipher], tcp["plain"])
@@ -212,14 +213,12 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
     idle, loaded = result.under_load.idle_us, result.under_load.loaded_us
     compared = {"tcp1": tcp, "rr": rr, "crr": crr, "redis": redis, "loaded_rtt": loaded}
     _ratio(figures, "gcm_loaded_rtt_over_idle", loaded["gcm"], idle["gcm"])
-    tcp16 = result.tcp16_gbps
-    _ratio(figures, "workers_tcp16_over_pipeline", tcp16["gcm"], tcp16[PIPELINE])
+    _ratio(figures, "gcm_tcp1_over_limit", tcp["gcm"], tcp[limit.VARIANT])
     for rival in result.rivals:
         for name, measured in compared.items():
             _ratio(figures, f"gcm_{name}_over_{rival}", measured["gcm"], measured[rival])
     for name, measured in (
         ("tcp1_gbps", tcp),
-        ("tcp16_gbps", tcp16),
         ("udp64_pps", udp),
         ("rr_per_s", rr),
         ("crr_per_s", crr),

@@ -195,7 +195,7 @@ PARTS: Final = {
         ),
         Part(
             "ciphers",
-            "plain, secretbox, AES-256-GCM, wireguard-go, Nebula",
+            "plain, secretbox, AES-256-GCM, a minimal tunnel, wireguard-go, Nebula",
             CipherResult,
             lambda: run_ciphers(BUILD),
             add_ciphers,

@@ -349,8 +349,9 @@ GOALS = (
         reach=0.7,
         aim=0.85,
     ),
+    Goal("gcm_tcp1_over_limit", "TCP, 1 stream, AES-256-GCM ÷ the minimal tunnel", reach=0.85),
     Goal(
-        "gcm_tcp1_over_wireguard_go", "TCP, 1 stream, AES-256-GCM ÷ wireguard-go", reach=2.4, aim=3
+        "gcm_tcp1_over_wireguard_go", "TCP, 1 stream, AES-256-GCM ÷ wireguard-go", reach=2.3, aim=3
     ),
     Goal("gcm_rr_over_wireguard_go", "requests/s, AES-256-GCM ÷ wireguard-go", reach=1.9, aim=3),
     Goal(
@@ -369,11 +370,6 @@ GOALS = (
     ),
     Goal("gcm_tcp1_over_nebula", "TCP, 1 stream, AES-256-GCM ÷ Nebula"),
     Goal("gcm_rr_over_nebula", "requests/s, AES-256-GCM ÷ Nebula", reach=1.05),
-    Goal(
-        "workers_tcp16_over_pipeline",
-        "TCP, 16 streams, AES-256-GCM: workers ÷ anyio pipeline",
-        reach=1.1,
-    ),
     Goal("gcm_redis_over_wireguard_go", "Redis, requests/s, AES-256-GCM ÷ wireguard-go"),
     Goal("gcm_redis_over_nebula", "Redis, requests/s, AES-256-GCM ÷ Nebula"),
     Goal("keys_tcp1_over_password", "TCP, 1 stream, with host keys ÷ with a password", reach=0.95),

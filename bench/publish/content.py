@@ -12,7 +12,7 @@ from bench.figures import Figures
 from bench.publish import chart
 from bench.publish.chart import Series
 from bench.publish.selection import Selection
-from bench.system import ciphers, paths
+from bench.system import ciphers, limit, paths
 from bench.system.load import LOADED_STREAMS, UDP_PAYLOAD_BYTES
 from bench.targets import GOALS
 
@@ -36,6 +36,7 @@ _CIPHERS: Final = {
     "plain": "Weftnet, workers, unencrypted",
     "gcm": "Weftnet, AES-256-GCM",
     "secretbox": "Weftnet, secretbox",
+    limit.VARIANT: "minimal tunnel (the limit)",
 }
 _RIVALS: Final = {"wireguard_go": "wireguard-go", "nebula": "Nebula"}
 _TCP1: Final = "TCP, 1 stream, Gbit/s"
@@ -53,7 +54,11 @@ _SUBJECTS: Final = {
         "cache-ratios": r"_over_un(cached|hooked)",
         "local-ratios": r"^local_",
     },
-    "ciphers": {"cipher-cost": r"_over_plain", "loaded-ratios": r"_loaded_"},
+    "ciphers": {
+        "cipher-cost": r"_over_plain",
+        "limit": r"_over_limit",
+        "loaded-ratios": r"_loaded_",
+    },
     "stages": {"workers": r"^workers"},
     "mesh": {"mesh-idle": r"^idle_|^control_cpu", "mesh-memory": r"_mb"},
 }

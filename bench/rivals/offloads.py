@@ -1,4 +1,4 @@
-"""Whether a rival uses its offloads, seen from the kernel's counters while TCP flows.
+"""Whether a tunnel uses its offloads, seen from the kernel's counters while TCP flows.
 
 A setting or a log line only shows an intention. An offload is in use where the mean packet is
 longer than any packet of the underlay can be.
@@ -65,7 +65,7 @@ def _counters(pair: Pair) -> list[tuple[int, int]]:
 
 
 async def observe(pair: Pair) -> Offloads:
-    """Send TCP through a rival's tunnel for a second; return the mean lengths of its packets."""
+    """Send TCP through a tunnel for a second; return the mean lengths of its packets."""
     before = _counters(pair)
     await load.tcp_gbps(pair, streams=1, seconds=1)
     tun_read, udp_send, udp_receive, tun_write = (

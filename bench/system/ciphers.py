@@ -1,8 +1,7 @@
-"""Encrypted paths in one lab: Weftnet with each cipher and unencrypted, wireguard-go, and Nebula.
+"""Encrypted paths in one lab: Weftnet with each cipher and without, the limit, and the rivals.
 
 Each variant has its own two hosts, and only one of them has traffic at a time. All have the same
-container MTU. Every round measures each variant once, in an order that rotates. Two more hosts
-encrypt in the anyio pipeline, which is compared with the workers at 16 streams.
+container MTU. Every round measures each variant once, in an order that rotates.
 """
 
 from __future__ import annotations
@@ -15,9 +14,9 @@ import msgspec
 
 from bench.rivals import offloads, programs
 from bench.rivals.overlays import RIVALS, Rival
-from bench.system import load
+from bench.system import limit, load
 from bench.system.load import LoadedRtt, LoadError, Pair
-from bench.system.paths import CONTAINER_MTU, MESHES
+from bench.system.paths import CONTAINER_MTU
 from bench.system.redis import Redis
 from bench.system.run import Settings
 from weftnet.lab import preflight
@@ -26,7 +25,6 @@ from weftnet.lab.lab import Lab
 
 #: Weftnet's variants, and the cipher that each offers; None: without a password.
 VARIANTS = {"plain": None, "secretbox": "secretbox", "gcm": "aes-256-gcm"}
-PIPELINE = "gcm_pipeline"
 _PASSWORD = "a benchmark's password"
 
 
@@ -49,17 +47,15 @@ class CipherResult(msgspec.Struct):
     ciphers: dict[str, str]
     rivals: dict[str, RivalFacts]
     under_load: LoadedRtt
-    tcp16_gbps: dict[str, list[float]]
 
 
 async def _start_weft(
-    variant: str, cipher: str | None, hosts: Sequence[Host], result: CipherResult, *options: str
+    variant: str, cipher: str | None, hosts: Sequence[Host], result: CipherResult
 ) -> Pair:
     first, second = hosts
     for host, peers in ((first, []), (second, [first.address])):
         await host.start_weft(
             "--no-fastdp",  # compare frames that the router alone forwards
-            *options,
             mtu=CONTAINER_MTU,
             peers=peers,
             password=_PASSWORD if cipher else None,
@@ -85,28 +81,24 @@ async def _describe(rival: Rival, pair: Pair) -> RivalFacts:
 
 
 async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) -> CipherResult:
-    """Build the lab, measure Weftnet's variants and ``rivals``, and remove the lab.
+    """Build the lab, measure Weftnet's variants, the limit and ``rivals``, and remove the lab.
 
     Raises:
         WeftError: something in the lab does not work, or a cipher is not available here.
     """
     udp_tool, rr_tool = (load.build_tool(name, build_dir) for name in ("udp_blast", "tcp_rr"))
     redis = Redis(build_dir)
-    result = CipherResult({}, {}, {}, {}, {}, {}, {}, LoadedRtt(), {})
+    result = CipherResult({}, {}, {}, {}, {}, {}, {}, LoadedRtt())
     async with Lab(nodes=2 * (len(VARIANTS) + 1 + len(rivals))) as lab:
         ends = zip(lab.hosts[::2], lab.hosts[1::2], strict=True)
-        ours = {
-            name: await _start_weft(name, cipher, next(ends), result)
-            for name, cipher in VARIANTS.items()
-        }
-        pipeline = await _start_weft(
-            PIPELINE, VARIANTS["gcm"], next(ends), result, *MESHES["pipeline"]
-        )
-        pairs = list(ours.values())
+        pairs = [
+            await _start_weft(name, cipher, next(ends), result) for name, cipher in VARIANTS.items()
+        ]
+        pairs.append(await limit.connect(lab, next(ends), build_dir, limit.router_backend()))
         for rival in rivals:
             pairs.append(await rival.connect(lab, next(ends), CONTAINER_MTU))
             result.rivals[rival.variant] = await _describe(rival, pairs[-1])
-        for pair in (*pairs, pipeline):
+        for pair in pairs:
             await load.warm_up(pair, settings.turn_mb)
         for number in range(settings.rounds):
             print(f"  ciphers, round {number + 1} of {settings.rounds}", flush=True)
@@ -115,13 +107,6 @@ async def measure(build_dir: Path, settings: Settings, rivals: Sequence[Rival]) 
                 turn, streams=1, seconds=settings.tcp_s, turn_mb=settings.turn_mb
             )
             load.add_round(result.tcp1_gbps, gbps)
-            gbps = await load.tcp_in_turns(
-                load.rotated([ours["gcm"], pipeline], number),
-                streams=load.LOADED_STREAMS,
-                seconds=settings.tcp_s,
-                turn_mb=settings.turn_mb,
-            )
-            load.add_round(result.tcp16_gbps, gbps)
             requests = await load.requests_in_turns(turn, rr_tool, turns=settings.request_turns)
             load.add_round(result.rr_per_s, requests["rr"])
             load.add_round(result.crr_per_s, requests["crr"])
@@ -144,7 +129,7 @@ def run(build_dir: Path) -> CipherResult:
         WeftError: a rival cannot be built, or as :func:`measure`.
     """
     settings = Settings.from_environment()
-    preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
+    preflight.check((*preflight.ALWAYS, "iperf3", "nft", "tc"))
     programs.build()
     return anyio.run(measure, build_dir, settings, RIVALS)
 

@@ -67,7 +67,7 @@ async def measure(settings: Settings) -> FamilyResult:
     result = FamilyResult({}, {})
     underlay = ["ipv6"] * 2 + [family for family, _ in _NETWORKS.values() for _ in range(2)]
     async with Lab(len(underlay), containers=0, underlay=underlay) as lab:
-        await paths.track_connections(lab)
+        await paths.track_connections(lab.hosts)
         networks = list(zip(_NETWORKS, lab.hosts[2::2], lab.hosts[3::2], strict=True))
         pairs = [pair for each in networks for pair in await _start(lab, *each)]
         reference = _reference(lab, next(each for each in pairs if each.variant == "underlay6"))

@@ -112,20 +112,25 @@ def add_round(rounds: dict[str, list[float]], found: Mapping[str, float]) -> Non
 
 
 def build_tool(name: str, build_dir: Path) -> Path:
-    """Compile ``bench/tools/NAME.c`` if the binary is missing or old; return the binary's path.
+    """Call :func:`compile_tool` if the binary is missing or old; return the binary's path."""
+    source, binary = TOOLS / f"{name}.c", build_dir / name
+    if binary.exists() and binary.stat().st_mtime >= source.stat().st_mtime:
+        return binary
+    return compile_tool(name, build_dir)
+
+
+def compile_tool(name: str, build_dir: Path, options: Sequence[str] = ()) -> Path:
+    """Compile ``bench/tools/NAME.c`` with further ``options``; return the binary's path.
 
     Raises:
         LoadError: the compiler is missing or fails.
     """
-    source = TOOLS / f"{name}.c"
-    binary = build_dir / name
-    if binary.exists() and binary.stat().st_mtime >= source.stat().st_mtime:
-        return binary
+    source, binary = TOOLS / f"{name}.c", build_dir / name
     build_dir.mkdir(parents=True, exist_ok=True)
     command = ["cc", "-D_GNU_SOURCE", "-std=gnu11", "-O2", "-Wall", "-Wextra", "-Werror"]
     try:
         subprocess.run(
-            [*command, "-o", str(binary), str(source)],
+            [*command, "-o", str(binary), str(source), *options],
             check=True,
             capture_output=True,
             text=True,

@@ -6,6 +6,7 @@ them. Each of Weftnet's variants has two more.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from bench.system.load import Pair
@@ -50,10 +51,10 @@ def pass_iptables(host: Node, bridge: str) -> None:
     host.ip(f"link set {bridge} type bridge nf_call_iptables 1 nf_call_ip6tables 1")
 
 
-async def track_connections(lab: Lab) -> None:
-    """Switch on connection tracking on all hosts, in both families."""
+async def track_connections(trackers: Iterable[Host]) -> None:
+    """Switch on connection tracking on these hosts, in both families."""
     rules = "".join(map(_TRACKING.format, ("ip", "ip6")))
-    for host in lab.hosts:
+    for host in trackers:
         await host.run("nft", "-f", "-", stdin=rules.encode())
 
 
@@ -63,7 +64,7 @@ async def start(lab: Lab) -> None:
     Raises:
         WeftError: a node does not start, or does not connect.
     """
-    await track_connections(lab)
+    await track_connections(lab.hosts)
     for variant, options in MESHES.items():
         first, second = hosts(lab, variant)
         await first.start_weft(*options, mtu=CONTAINER_MTU, peers=[])
@@ -94,12 +95,13 @@ def on_one_host(lab: Lab) -> list[Pair]:
     bridges = {"bridge": (plain, "plain")}
     bridges |= {name: (hosts(lab, name)[0], BRIDGE) for name in CACHE_VARIANTS}
     return [
-        Pair(name, _container(lab, host, bridge, 2), _container(lab, host, bridge, 3))
+        Pair(name, add_container(lab, host, bridge, 2), add_container(lab, host, bridge, 3))
         for name, (host, bridge) in bridges.items()
     ]
 
 
-def _container(lab: Lab, host: Host, bridge: str, number: int) -> Container:
+def add_container(lab: Lab, host: Host, bridge: str, number: int) -> Container:
+    """Create a container of a host on one of its bridges."""
     container = lab.new_container(
         host,
         f"c{host.index}.{number}",

@@ -60,7 +60,8 @@ def system_result() -> SystemResult:
 def cipher_result() -> CipherResult:
     def rounds(*values: list[float]) -> dict[str, list[float]]:
         variants = ("plain", "secretbox", "gcm", "wireguard_go", "nebula")
-        return dict(zip(variants, values, strict=True))
+        found = dict(zip(variants, values, strict=True))
+        return found | {"limit": [value + 1 for value in found["plain"]]}
 
     return CipherResult(
         tcp1_gbps=rounds([10, 8, 9], [5, 6, 4], [9, 8, 8], [4, 4, 5], [2, 1, 2]),
@@ -73,7 +74,6 @@ def cipher_result() -> CipherResult:
             rounds([900] * 3, [1500] * 3, [1000, 2000, 1500], [30e3] * 3, [9e3] * 3),
             rounds([9] * 3, [5] * 3, [8] * 3, [4] * 3, [2] * 3),
         ),
-        tcp16_gbps={"gcm": [6, 7, 5], "gcm_pipeline": [5] * 3},
         ciphers={},
         rivals={
             "wireguard_go": RivalFacts("v0.1.2", "go1.2.3", Offloads(6e4, 5e4, 5e4, 4e4, 1500)),

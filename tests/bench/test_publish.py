@@ -99,7 +99,7 @@ def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
 def test_latency_under_load_is_published_for_every_path_and_rival(tree: Tree) -> None:
     tree.publish()
     rows = tree.region("loaded").strip().splitlines()[2:]
-    assert len(rows) == 10
+    assert len(rows) == 11
     assert "| Weftnet, fast path | 0.20 | 0.30 | 0.25 to 0.90 | 16.0 |" in rows
     assert "| wireguard-go | 0.80 | 30.00 | 30.00 to 30.00 | 4.0 |" in rows
     assert "| 3.00 | 2.00 to 4.00 | `gcm_loaded_rtt_over_idle` |" in tree.region("loaded-ratios")
@@ -117,7 +117,8 @@ def test_the_page_gets_results_machine_and_versions(tree: Tree) -> None:
         "| 1.50 | 1.25 to 1.75 | `udp1382_pps_over_vxlan` |",
         "| 1.50 | 1.25 to 1.75 | `udp_large_over_vxlan` |",
         "| 0.80 | 0.75 to 0.90 | `gcm_rr_over_nebula` |",
-        "| 1.20 | 1.00 to 1.40 | `workers_tcp16_over_pipeline` |",
+        "| minimal tunnel (the limit) | 10.0 | 901 |",
+        "| 0.80 | 0.80 to 0.89 | `gcm_tcp1_over_limit` |",
         "| Weftnet, no flow cache | 6.4 | 16,000 |",
         "| plain bridge | 20.0 | 40,000 | 80,000 |",
         "| From a container to a ClusterIP Service | 15,000 | 10,000 |",
@@ -229,6 +230,7 @@ def test_each_figure_stands_once_under_its_subject(tree: Tree) -> None:
         ("rtt_over_vxlan_us", "latency"),
         ("router_rss_mb", "system"),
         ("tcp1_gcm_over_plain", "cipher-cost"),
+        ("gcm_tcp1_over_limit", "limit"),
     ):
         assert f"`{key}`" in tree.region(region)
         assert tree.files()[PAGE].count(f"`{key}`") == 1

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from bench.figures import Figures, add_families, add_keys, add_system
-from bench.system import ciphers, families, keys, paths, redis
+from bench.system import ciphers, families, keys, limit, paths, redis
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
 from bench.system.run import Settings, SystemBench
 from weftnet.lab.lab import Lab
@@ -74,16 +74,24 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
 @pytest.mark.daily
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:
     result = await ciphers.measure(tmp_path, SHORT, rivals=())
-    assert result.ciphers == {
-        "plain": "none",
-        "secretbox": "secretbox",
-        "gcm": "aes-256-gcm",
-        "gcm_pipeline": "aes-256-gcm",
-    }
-    assert all(result.tcp16_gbps[variant][0] > 0 for variant in ("gcm", ciphers.PIPELINE))
+    assert result.ciphers == {"plain": "none", "secretbox": "secretbox", "gcm": "aes-256-gcm"}
     requests = (result.rr_per_s, result.crr_per_s, result.redis_per_s)
     for measured in (result.tcp1_gbps, result.udp64_pps, *requests):
-        assert all(measured[variant][0] > 0 for variant in ciphers.VARIANTS)
+        assert all(measured[variant][0] > 0 for variant in (*ciphers.VARIANTS, limit.VARIANT))
+
+
+@pytest.mark.netns
+@pytest.mark.timeout(120)
+@pytest.mark.anyio
+@pytest.mark.daily
+@pytest.mark.parametrize("backend", sorted({"openssl", limit.router_backend()}))
+async def test_the_minimal_tunnel_forwards_through_conntrack(backend: str, tmp_path: Path) -> None:
+    async with Lab(2) as lab:
+        pair = await limit.connect(lab, lab.hosts, tmp_path, backend)
+        full = await pair.client.ping(pair.server, size=CONTAINER_MTU - 28, dont_fragment=True)
+        assert full.ok
+        for host in lab.hosts:
+            assert f"dst={pair.server.ipv4} " in host.read("/proc/net/nf_conntrack")
 
 
 @pytest.mark.netns
