@@ -19,7 +19,8 @@ import msgspec
 
 from bench import environment, report
 from bench.environment import BUSY_PERCENT, RESULTS
-from bench.figures import Benchmark, BenchmarkFile, Figures
+from bench.figures import Figures
+from bench.figures.stages import Benchmark, BenchmarkFile
 from bench.parts import PARTS, Part
 from bench.system.ciphers import CipherResult
 from bench.system.run import SystemResult

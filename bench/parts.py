@@ -25,33 +25,27 @@ from bench.dns.run import DnsResult
 from bench.dns.run import run as run_dns
 from bench.docker.run import DockerResult
 from bench.docker.run import run as run_docker
-from bench.figures import (
-    BenchmarkFile,
-    Figures,
-    add_attach,
+from bench.figures import Figures
+from bench.figures.containers import add_attach, add_dns, add_docker, add_ipam, add_startup
+from bench.figures.datapath import (
     add_ciphers,
-    add_cluster,
-    add_cluster_size,
-    add_commands,
-    add_dns,
-    add_docker,
-    add_export,
     add_families,
-    add_host_restart,
-    add_ipam,
     add_keys,
-    add_kubernetes,
-    add_mesh,
     add_networks,
-    add_node_start,
-    add_policy,
-    add_policy_size,
-    add_stages,
-    add_startup,
     add_system,
     add_underlays,
     add_wan,
 )
+from bench.figures.kubernetes import (
+    add_cluster,
+    add_cluster_size,
+    add_export,
+    add_kubernetes,
+    add_policy,
+    add_policy_size,
+)
+from bench.figures.nodes import add_commands, add_host_restart, add_mesh, add_node_start
+from bench.figures.stages import BenchmarkFile, add_stages
 from bench.host_restart.run import HostRestartResult
 from bench.host_restart.run import run as run_host_restart
 from bench.ipam.run import IpamResult
@@ -230,7 +224,7 @@ PARTS: Final = {
         ),
         Part(
             "attach",
-            "containers by weft, by ip, by the reference plugins",
+            "containers by weft, ip and the reference plugins; among 250 others; many at once",
             AttachResult,
             lambda: run_attach(BUILD),
             add_attach,

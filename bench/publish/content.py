@@ -59,6 +59,7 @@ _SUBJECTS: Final = {
         "limit": r"_over_limit",
         "loaded-ratios": r"_loaded_",
     },
+    "attach": {"attach-cpu": r"^attach_.*cpu", "bursts": r"^burst_"},
     "stages": {"workers": r"^workers"},
     "mesh": {"mesh-idle": r"^idle_|^control_cpu", "mesh-memory": r"_mb"},
 }

@@ -17,6 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+import msgspec
+
 from weftnet.base.errors import WeftError
 from weftnet.lab import syscalls
 
@@ -34,6 +36,19 @@ class Network:
         path = directory / f"{name}.json"
         path.write_text(json.dumps({"cniVersion": "1.0.0", "name": name, **shape}))
         return cls(plugin, path)
+
+
+class Burst(msgspec.Struct, frozen=True):
+    """Simultaneous ADDs: their number, the time until the last end, the output of failed ones."""
+
+    calls: int
+    seconds: float
+    errors: list[str]
+
+    @property
+    def share(self) -> float:
+        """The share of the calls that succeeded."""
+        return 1 - len(self.errors) / self.calls
 
 
 class Pods:
@@ -71,9 +86,15 @@ class Pods:
 
 
 class Caller:
-    """A thread that starts plugins in a host's network namespace."""
+    """A thread that starts plugins in a host's network namespace.
 
-    def __init__(self, netns: str, directory: Path, path: str) -> None:
+    With ``passes_names`` a container's ID is also its name, which the node registers in DNS.
+    """
+
+    def __init__(
+        self, netns: str, directory: Path, path: str, *, passes_names: bool = False
+    ) -> None:
+        self._passes_names = passes_names
         self._output = directory / "stdout"
         self._path = path
         self._thread = ThreadPoolExecutor(1, initializer=_enter, initargs=(netns,))
@@ -90,6 +111,8 @@ class Caller:
             "CNI_PATH": self._path,
             "PATH": os.environ["PATH"],
         }
+        if self._passes_names:
+            environment["CNI_ARGS"] = f"IgnoreUnknown=1;K8S_POD_NAME={container}"
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
         actions = [
             (os.POSIX_SPAWN_OPEN, 0, str(network.config), os.O_RDONLY, 0),
@@ -116,15 +139,15 @@ class Caller:
             raise WeftError(f"{command} of {network.plugin}: {self._output.read_text()}")
         return took_s
 
-    def at_once(self, network: Network, pods: Pods, directory: Path) -> tuple[float, list[str]]:
-        """Call ADD for all pods at once; return the seconds until the last end, and the addresses.
+    def at_once(self, network: Network, pods: Pods, directory: Path) -> Burst:
+        """Call ADD for all pods at once.
 
         Raises:
-            WeftError: a call failed.
+            WeftError: an address was given twice.
         """
         return self._thread.submit(self._at_once, network, pods, directory).result()
 
-    def _at_once(self, network: Network, pods: Pods, directory: Path) -> tuple[float, list[str]]:
+    def _at_once(self, network: Network, pods: Pods, directory: Path) -> Burst:
         outputs = [directory / f"stdout-{number}" for number in range(len(pods.fds))]
         begin = time.perf_counter()
         pids = [
@@ -133,11 +156,15 @@ class Caller:
         ]
         statuses = [os.waitpid(pid, 0)[1] for pid in pids]
         took_s = time.perf_counter() - begin
+        addresses, errors = set(), []
         for status, output in zip(statuses, outputs, strict=True):
-            if status != 0:
-                raise WeftError(f"ADD of many: {output.read_text()}")
-        shapes = [json.loads(output.read_bytes()) for output in outputs]
-        return took_s, [shape["ips"][0]["address"] for shape in shapes]
+            if status == 0:
+                addresses.add(json.loads(output.read_bytes())["ips"][0]["address"])
+            else:
+                errors.append(output.read_text())
+        if len(addresses) + len(errors) != len(pids):
+            raise WeftError("an address was given twice")
+        return Burst(len(pids), took_s, errors)
 
     def close(self) -> None:
         """End the thread."""

@@ -61,10 +61,10 @@ async def run(rounds: int = ROUNDS, calls: int = CALLS, many: int = MANY) -> Sta
                 networks = _networks(directory, host.run_path, dual.run_path)
                 result = StartupResult([], [], [], [], [], 0.0, many)
                 _turns(result, caller, networks, one.path(0), rounds, calls)
-                took_s, addresses = caller.at_once(networks["weave"], others, directory)
-                if len(set(addresses)) != many:
-                    raise WeftError("an address was given twice")
-                result.many_s = took_s
+                burst = caller.at_once(networks["weave"], others, directory)
+                if burst.errors:
+                    raise WeftError(f"ADD of many: {burst.errors[0]}")
+                result.many_s = burst.seconds
                 for number in range(many):
                     caller.call("DEL", networks["weave"], f"many{number}")
     return result

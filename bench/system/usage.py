@@ -64,6 +64,13 @@ def usage(pids: Iterable[int]) -> Usage:
     return Usage(cpu_ns, wakeups)
 
 
+def cpu_with_children_ns(pid: int) -> int:
+    """Return the CPU time of a process, and that of its ended children, which is in clock ticks."""
+    fields = (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
+    ticks = sum(map(int, fields[13:15]))  # proc(5): cutime, cstime
+    return _cpu_ns(pid) + ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+
+
 def _cpu_ns(pid: int) -> int:
     clock = ctypes.c_int()
     if code := ctypes.CDLL(None).clock_getcpuclockid(pid, ctypes.byref(clock)):

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from bench.attach.cost import Costs, HostCost
+from bench.attach.latency import Times
+from bench.attach.run import AttachResult
 from bench.rivals.offloads import Offloads
+from bench.startup.plugins import Burst
 from bench.system.ciphers import CipherResult, RivalFacts
 from bench.system.load import LoadedRtt
 from bench.system.run import Idle, LocalResult, SystemResult
@@ -55,6 +59,16 @@ def system_result() -> SystemResult:
             by_variant([20] * 3, [15] * 3, [16] * 3),
         ),
     )
+
+
+def attach_result() -> AttachResult:
+    ways = {"weft": [[10.0, 20.0, 30.0], [20.0, 40.0, 60.0]], "ip": [[10.0], [10.0]]}
+    few = HostCost({"router": [10] * 3, "control": [30] * 3}, {"router": [80], "control": [20]})
+    many = HostCost(
+        {"router": [20] * 3, "control": [30, 30, 120]}, {"router": [270], "control": [30]}
+    )
+    bursts = {"cpu": Burst(250, 20.0, ["too busy"]), "disk": Burst(60, 3.0, [])}
+    return AttachResult(Times(ways, [[5.0], [7.0]]), Costs(few, many), bursts)
 
 
 def cipher_result() -> CipherResult:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from bench.figures import Figures, add_export
+from bench.figures import Figures
+from bench.figures.kubernetes import add_export
 from bench.policy.export import run
 
 

@@ -6,26 +6,14 @@ from typing import Any
 
 import pytest
 
-from bench.attach.run import AttachResult
 from bench.cluster.run import ClusterResult
 from bench.commands.run import CommandResult
-from bench.figures import (
-    Benchmark,
-    BenchmarkFile,
-    Figures,
-    add_attach,
-    add_ciphers,
-    add_cluster,
-    add_commands,
-    add_host_restart,
-    add_ipam,
-    add_mesh,
-    add_stages,
-    add_startup,
-    add_system,
-    add_underlays,
-    stage_table,
-)
+from bench.figures import Figures
+from bench.figures.containers import add_attach, add_ipam, add_startup
+from bench.figures.datapath import add_ciphers, add_system, add_underlays
+from bench.figures.kubernetes import add_cluster
+from bench.figures.nodes import add_commands, add_host_restart, add_mesh
+from bench.figures.stages import Benchmark, BenchmarkFile, add_stages, stage_table
 from bench.host_restart.run import HostRestartResult, Restart
 from bench.ipam.core import Merging
 from bench.ipam.disk import Disk
@@ -43,10 +31,11 @@ from bench.mesh.result import (
     ThinCost,
 )
 from bench.startup.run import StartupResult
-from bench.targets import GOALS, Goal
+from bench.targets import GOALS
+from bench.targets.goal import Goal
 from bench.underlays.measure import KernelResult
 from bench.underlays.run import UnderlayResult
-from tests.bench.samples import cipher_result, system_result
+from tests.bench.samples import attach_result, cipher_result, system_result
 
 
 def goal(key: str) -> Goal:
@@ -184,8 +173,7 @@ def test_the_slowest_command_counts() -> None:
 
 def test_attachments_are_pooled_and_compared_by_rounds() -> None:
     figures = Figures()
-    ways = {"weft": [[10.0, 20.0, 30.0], [20.0, 40.0, 60.0]], "ip": [[10.0], [10.0]]}
-    add_attach(figures, AttachResult(ways, [[5.0], [7.0]]))
+    add_attach(figures, attach_result())
     assert figures.values["attach_median_ms"] == pytest.approx(25)
     assert list(figures.spread["attach_median_ms"]) == pytest.approx([20, 40])
     assert figures.values["attach_p99_ms"] == pytest.approx(60)
@@ -194,6 +182,27 @@ def test_attachments_are_pooled_and_compared_by_rounds() -> None:
     assert list(figures.spread["attach_over_ip"]) == pytest.approx([2, 4])
     assert "attach_over_bridge_plugin" not in figures.values
     assert figures.verdict(goal("attach_median_ms")) == "aim"
+
+
+def test_the_cost_of_a_container_is_a_ratio_of_means_for_both_processes_and_for_each() -> None:
+    figures = Figures()
+    add_attach(figures, attach_result())
+    assert figures.values["attach_cpu_2_ms"] == 40
+    assert figures.values["attach_cpu_250_over_2"] == 2
+    assert figures.spread["attach_cpu_250_over_2"] == (1.25, 3.5)
+    assert figures.values["attach_router_cpu_250_over_2"] == 2
+    assert figures.values["attach_control_cpu_250_over_2"] == 2
+    assert figures.spread["attach_control_cpu_250_over_2"] == (1, 4)
+    assert figures.values["attach_lasting_cpu_250_over_2"] == 3
+    assert figures.verdict(goal("attach_cpu_250_over_2")) == "missed"
+
+
+def test_one_failed_add_in_either_burst_misses_the_target() -> None:
+    figures = Figures()
+    add_attach(figures, attach_result())
+    assert figures.values["burst_disk_add_share"] == 1
+    assert figures.values["burst_add_share"] == 0.996
+    assert figures.verdict(goal("burst_add_share")) == "missed"
 
 
 def test_startup_figures() -> None:

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.figures import Figures, add_families, add_keys, add_system
+from bench.figures import Figures
+from bench.figures.datapath import add_families, add_keys, add_system
 from bench.system import ciphers, families, keys, limit, paths, redis
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
 from bench.system.run import Settings, SystemBench

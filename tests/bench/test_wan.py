@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.figures import Figures, add_wan
+from bench.figures import Figures
+from bench.figures.datapath import add_wan
 from bench.system.load import build_tool
 from bench.wan import run
 from bench.wan.lines import Settings

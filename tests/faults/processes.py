@@ -24,13 +24,8 @@ _ROLES: tuple[Role, ...] = ("launch", "control", "router")
 def _cgroup(scene: Scene, controller: str) -> Path:
     """Put the processes of the faulty host's node into a cgroup, which ends with the lab."""
     host = scene.faulty.host
-    group = cgroups.ROOT if cgroups.is_v2() else cgroups.ROOT / controller
-    for part in Path(host.control_group).parts:
-        cgroups.delegate(group)
-        (group := group / part).mkdir(exist_ok=True)
-    for pid in (pid for role in _ROLES for pid in host.pids(role)):
-        (group / "cgroup.procs").write_text(str(pid))
-    return group
+    pids = [pid for role in _ROLES for pid in host.pids(role)]
+    return cgroups.confine(host.control_group, controller, pids)
 
 
 async def no_process_ids(scene: Scene) -> Staged:

@@ -15,6 +15,7 @@ import errno
 import os
 import sys
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -61,6 +62,21 @@ def delegate(group: Path = ROOT) -> None:
         for pid in set((group / "cgroup.procs").read_text().split()) - {"0"}:  # 0: not visible
             with suppress(ProcessLookupError):
                 (group / LEAF / "cgroup.procs").write_text(pid)
+
+
+def confine(name: str, controller: str, pids: Iterable[int]) -> Path:
+    """Move processes into the group ``name``; return its directory, with a controller's files.
+
+    Raises:
+        OSError: the hierarchy is read-only, or a process has ended.
+    """
+    group = ROOT if is_v2() else ROOT / controller
+    for part in Path(name).parts:
+        delegate(group)
+        (group := group / part).mkdir(exist_ok=True)
+    for pid in pids:
+        (group / "cgroup.procs").write_text(str(pid))
+    return group
 
 
 def mount(name: str, disk: Path) -> None:

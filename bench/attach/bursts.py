@@ -1,0 +1,62 @@
+"""Containers that all start at once, as after a boot: with little CPU time, and with a slow disk.
+
+Each burst has a new node, which has attached one container before. No ADD is repeated.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from bench.attach.runtime import start_node
+from bench.startup.plugins import Burst, Pods
+from bench.system import load
+from weftnet.base.errors import WeftError
+from weftnet.lab import cgroups
+from weftnet.lab.host import Host
+from weftnet.lab.lab import Lab
+
+CORES: Final = 0.7
+FLUSH_MS: Final = 300
+#: The period of a new cgroup's CPU quota.
+_PERIOD_US: Final = 100_000
+
+
+def _limit_cpu(host: Host) -> None:
+    pids = [pid for role in ("launch", "control", "router") for pid in host.pids(role)]
+    try:
+        group = cgroups.confine(host.control_group, "cpu", pids)
+        quota = group / ("cpu.max" if cgroups.is_v2() else "cpu.cfs_quota_us")
+        quota.write_text(str(round(CORES * _PERIOD_US)))
+    except OSError as err:
+        raise WeftError(f"the node's CPU time cannot be limited by a cgroup: {err}") from err
+
+
+async def with_little_cpu(count: int = 250) -> Burst:
+    """Add ``count`` containers to a node whose processes together may use ``CORES``.
+
+    Raises:
+        WeftError: the lab does not work, or an address was given twice.
+    """
+    async with Lab(1, containers=0) as lab, start_node(lab.hosts[0]) as runtime:
+        with Pods(1) as first, Pods(count) as pods:
+            await runtime.call("ADD", "first", first.path(0))
+            _limit_cpu(lab.hosts[0])
+            return await runtime.add_at_once(pods)
+
+
+async def with_slow_disk(build: Path, count: int = 60) -> Burst:
+    """Add ``count`` containers to a node for which each flush takes ``FLUSH_MS``.
+
+    Raises:
+        WeftError: the lab does not work, flushes are not delayed, or an address was given twice.
+    """
+    library = load.compile_tool("slow_flush", build, ["-shared", "-fPIC", f"-DFLUSH_MS={FLUSH_MS}"])
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        lab.namespaces.set_prefix(host.namespace, ["env", f"LD_PRELOAD={library.resolve()}"])
+        async with start_node(host) as runtime:
+            with Pods(1) as first, Pods(count) as pods:
+                if await runtime.call("ADD", "first", first.path(0)) * 1000 < FLUSH_MS:
+                    raise WeftError("an ADD took less time than one flush of the slow disk")
+                return await runtime.add_at_once(pods)
