@@ -117,11 +117,6 @@ class Run(msgspec.Struct, frozen=True):
         now = {"began": datetime.now(UTC), "busy_before_percent": round(busy, 1)}
         return msgspec.convert({**now, "version": VERSION, **machine()}, type=cls)
 
-    def differences(self, other: Run) -> list[str]:
-        """Return the names of the properties of code and machine in which two runs differ."""
-        names = ("version", "commit", "cpu", "kernel", "cores", "python")
-        return [name for name in names if getattr(self, name) != getattr(other, name)]
-
 
 def sysctls() -> dict[str, str]:
     """Return all sysctls that affect the figures, from this network namespace."""

@@ -1,4 +1,4 @@
-"""The command ``python -m bench.publish [PART]``, which publishes the results in ``bench/results``.
+"""The command ``python -m bench.publish [PART]...``, which publishes ``bench/results``.
 
 Exit codes: 0 if the files were written; 1 if not, with the reason.
 """
@@ -9,8 +9,7 @@ import argparse
 import sys
 
 from bench.environment import RESULTS, ROOT
-from bench.parts import PARTS
-from bench.publish.files import publish, publish_part
+from bench.publish.files import publish
 from weftnet.base.errors import WeftError
 
 if __name__ == "__main__":
@@ -18,10 +17,9 @@ if __name__ == "__main__":
         prog="python -m bench.publish",
         description="Write the results in bench/results into docs/benchmarks.md and README.md.",
     )
-    parser.add_argument("part", nargs="?", choices=PARTS, metavar="PART", help="only this part")
-    part = parser.parse_args().part
+    parser.add_argument("parts", nargs="*", metavar="PART", help="only these parts")
     try:
-        print("\n".join(publish_part(part, RESULTS, ROOT) if part else publish(RESULTS, ROOT)))
+        print("\n".join(publish(RESULTS, ROOT, parser.parse_args().parts)))
     except WeftError as err:
         print(f"bench.publish: {err}", file=sys.stderr)
         sys.exit(1)

@@ -1,9 +1,10 @@
-"""The published text and charts, made from a selection of results; no I/O."""
+"""The published text and charts, made from the result of one part; no I/O."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from statistics import median
 from typing import Final
 
@@ -11,10 +12,12 @@ from bench.environment import BUSY_PERCENT, Run
 from bench.figures import Figures
 from bench.publish import chart
 from bench.publish.chart import Series
-from bench.publish.selection import Selection
 from bench.system import ciphers, limit, paths
-from bench.system.load import LOADED_STREAMS, UDP_PAYLOAD_BYTES
+from bench.system.ciphers import CipherResult
+from bench.system.load import LOADED_STREAMS, UDP_PAYLOAD_BYTES, LoadedRtt
+from bench.system.run import SystemResult
 from bench.targets import GOALS
+from bench.wan.run import WanResult
 
 #: The charts, relative to the page.
 PLAIN_CHART: Final = "benchmarks/unencrypted.svg"
@@ -90,6 +93,15 @@ _WAN_ROWS: Final = {
 _PANELS: Final = 4
 
 
+@dataclass(slots=True)
+class Content:
+    """What is published: the regions of both pages by name, and each chart's SVG by its path."""
+
+    page: dict[str, str] = field(default_factory=dict)
+    readme: dict[str, str] = field(default_factory=dict)
+    charts: dict[str, str] = field(default_factory=dict)
+
+
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(
         [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
@@ -97,8 +109,7 @@ def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     )
 
 
-def _plain_series(found: Selection) -> list[Series]:
-    system = found.system
+def _plain_series(system: SystemResult) -> list[Series]:
     udp = (
         Series(_UDP_OF.format(size), {name: rates[size] for name, rates in system.udp_pps.items()})
         for size in system.udp_pps["weft"]
@@ -113,8 +124,8 @@ def _plain_series(found: Selection) -> list[Series]:
     ]
 
 
-def _local_series(found: Selection) -> list[Series]:
-    local = found.system.local
+def _local_series(system: SystemResult) -> list[Series]:
+    local = system.local
     return [
         Series(_TCP1, local.tcp1_gbps, 1),
         Series(_RR, local.rr_per_s),
@@ -122,8 +133,7 @@ def _local_series(found: Selection) -> list[Series]:
     ]
 
 
-def _encrypted_series(found: Selection) -> list[Series]:
-    result = found.ciphers
+def _encrypted_series(result: CipherResult) -> list[Series]:
     return [
         Series(_TCP1, result.tcp1_gbps, 1),
         Series(_RR, result.rr_per_s),
@@ -133,16 +143,16 @@ def _encrypted_series(found: Selection) -> list[Series]:
     ]
 
 
-def _caveats(found: Selection) -> dict[str, str]:
+def _caveats(result: CipherResult) -> dict[str, str]:
     """Return for each rival what must follow its name wherever its figures stand."""
     return {
         name: " without offloads" if rival.offloads.unused() else ""
-        for name, rival in found.ciphers.rivals.items()
+        for name, rival in result.rivals.items()
     }
 
 
-def _encrypted_labels(found: Selection) -> dict[str, str]:
-    return _CIPHERS | {name: _RIVALS[name] + caveat for name, caveat in _caveats(found).items()}
+def _encrypted_labels(result: CipherResult) -> dict[str, str]:
+    return _CIPHERS | {name: _RIVALS[name] + caveat for name, caveat in _caveats(result).items()}
 
 
 def _paths(picture: str, labels: Mapping[str, str], columns: Sequence[Series]) -> str:
@@ -154,10 +164,10 @@ def _paths(picture: str, labels: Mapping[str, str], columns: Sequence[Series]) -
     return f"![Bar chart of the table below]({picture})\n\n{table}"
 
 
-def _cache(found: Selection) -> str:
+def _cache(system: SystemResult) -> str:
     measured = (
-        Series("From a container to a ClusterIP Service", found.system.service_rr_per_s),
-        Series("From host to host, outside the overlay", found.system.host_rr_per_s),
+        Series("From a container to a ClusterIP Service", system.service_rr_per_s),
+        Series("From host to host, outside the overlay", system.host_rr_per_s),
     )
     rows = (
         [series.title, *(series.text(series.median(name)) for name in ("weft", "uncached"))]
@@ -167,29 +177,22 @@ def _cache(found: Selection) -> str:
     return _table([_RR, "Flow cache", "`--no-flow-cache`"], rows)
 
 
-def _loaded(found: Selection) -> str:
-    """Return the round trips of all paths and rivals, idle and under load."""
-    encrypted = _encrypted_labels(found)
-    del encrypted["plain"]  # the same path as "sleeve"
+def _loaded(labels: Mapping[str, str], measured: LoadedRtt) -> str:
+    """Return the round trips of some paths, idle and under load."""
     rows = []
-    for labels, measured in (
-        (_PLAIN, found.system.under_load),
-        (encrypted, found.ciphers.under_load),
-    ):
-        for variant, label in labels.items():
-            idle, loaded = (
-                [us / 1000 for us in each[variant]]
-                for each in (measured.idle_us, measured.loaded_us)
-            )
-            rows.append(
-                [
-                    label,
-                    f"{median(idle):.2f}",
-                    f"{median(loaded):.2f}",
-                    f"{min(loaded):.2f} to {max(loaded):.2f}",
-                    f"{median(measured.tcp_gbps[variant]):.1f}",
-                ]
-            )
+    for variant, label in labels.items():
+        idle, loaded = (
+            [us / 1000 for us in each[variant]] for each in (measured.idle_us, measured.loaded_us)
+        )
+        rows.append(
+            [
+                label,
+                f"{median(idle):.2f}",
+                f"{median(loaded):.2f}",
+                f"{min(loaded):.2f} to {max(loaded):.2f}",
+                f"{median(measured.tcp_gbps[variant]):.1f}",
+            ]
+        )
     head = ["Path", "Idle, ms", f"Next to {LOADED_STREAMS} streams, ms", "Single rounds"]
     return _table([*head, "These streams, Gbit/s"], rows)
 
@@ -211,13 +214,13 @@ def _machine(record: Run) -> str:
     return f"{MACHINE}{record.cpu}, {record.cores} cores, Linux {kernel}, Python {record.python}."
 
 
-def _busy_warning(*records: Run) -> str:
-    if any(each.busy_before_percent > BUSY_PERCENT for each in records):
+def _busy_warning(record: Run) -> str:
+    if record.busy_before_percent > BUSY_PERCENT:
         return " **The machine was busy with other work, so the figures are doubtful.**"
     return ""
 
 
-def part_regions(
+def _figure_tables(
     part: str, figures: Figures, record: Run, caveats: Mapping[str, str]
 ) -> dict[str, str]:
     """Return a part's tables by region. The record of its run follows the last table."""
@@ -232,8 +235,6 @@ def part_regions(
             rows[next(matching, part)].append([label, goal.text(value), spread, f"`{goal.key}`"])
     head = ["Figure", "Measured", "Single rounds", "Key"]
     regions = {region: _table(head, each) for region, each in rows.items()}
-    if part == "wan":
-        regions["wan-lines"] = _wan_lines(figures)
     commit = record.commit.replace("+", " with uncommitted changes")
     regions[part] += (
         f"\n\n`python -m bench {part}` on {record.began:%Y-%m-%d},"
@@ -242,86 +243,100 @@ def part_regions(
     return regions
 
 
-def _settings(found: Selection) -> str:
-    settings = found.system.settings
-    rounds = len(found.system.tcp1_gbps["weft"]), len(found.ciphers.tcp1_gbps["gcm"])
-    software = (
-        f"Rounds: {rounds[0]} unencrypted, {rounds[1]} encrypted."
+def _settings(system: SystemResult) -> str:
+    settings = system.settings
+    return (
+        f"Unencrypted traffic: {len(system.tcp1_gbps['weft'])} rounds."
         f" MTU: {settings['container_mtu']} in the containers,"
         f" {settings['underlay_mtu']} on the underlay."
         f" Redis {settings['redis_version']}."
     )
-    rivals = []
-    for name, rival in found.ciphers.rivals.items():
+
+
+def _rivals(result: CipherResult) -> str:
+    rows = []
+    for name, rival in result.rivals.items():
         lengths = (
             f"{offload} {'off' if offload in rival.offloads.unused() else 'on'} ({length:,.0f})"
             for offload, length in rival.offloads.by_name().items()
         )
-        rivals.append([_RIVALS[name], f"`{rival.version}`", rival.go, ", ".join(lengths)])
+        rows.append([_RIVALS[name], f"`{rival.version}`", rival.go, ", ".join(lengths)])
     head = ["Program", "Go module", "Built with", "Offloads seen (mean bytes per packet)"]
-    return f"{software}\n\n{_table(head, rivals)}"
+    return f"Encrypted traffic: {len(result.tcp1_gbps['gcm'])} rounds.\n\n{_table(head, rows)}"
 
 
-def page_regions(found: Selection) -> dict[str, str]:
-    """Return the text of those regions of the performance page whose part has a result."""
-    regions = {
-        "machine": _machine(found.runs["system"]),
-        "unencrypted": _paths(PLAIN_CHART, _PLAIN, _plain_series(found)),
-        "local": _paths(LOCAL_CHART, _LOCAL, _local_series(found)),
-        "cache": _cache(found),
-        "loaded": _loaded(found),
-        "encrypted": _paths(ENCRYPTED_CHART, _encrypted_labels(found), _encrypted_series(found)),
-        "settings": _settings(found),
-    }
-    for part, record in found.runs.items():
-        regions |= part_regions(part, found.figures[part], record, _caveats(found))
-    return regions
-
-
-def _headlines(
-    title: str, ours: str, theirs: str, measured: Sequence[Series], shown: Sequence[str]
-) -> list[list[str]]:
-    """Return a title row, and rows of two variants: the series ``shown``, and the weakest."""
+def _headlines(ours: str, theirs: str, measured: Sequence[Series]) -> list[list[str]]:
+    """Return the README's rows for two variants: one TCP stream, and the weakest series."""
     ratios = {series.title: series.median(ours) / series.median(theirs) for series in measured}
     weakest = min(ratios, key=ratios.__getitem__)
-    rows = (
+    return [
         [
             series.title,
             *(series.text(series.median(variant)) for variant in (ours, theirs)),
             f"{ratios[series.title]:.2f}" + (", the weakest" if series.title == weakest else ""),
         ]
         for series in measured
-        if series.title in (*shown, weakest)
+        if series.title in (_TCP1, weakest)
+    ]
+
+
+def _measured_on(record: Run) -> str:
+    return (
+        f"Measured on {record.began:%Y-%m-%d} between network namespaces of one machine"
+        f" ({record.cpu}, {record.cores} cores).{_busy_warning(record)}"
     )
-    return [[f"**{title}**", "", "", ""], *rows]
 
 
-def readme_results(found: Selection) -> str:
-    """Return the README's table: next to wireguard-go, then next to kernel VXLAN."""
-    title = f"Encrypted (default), next to {_encrypted_labels(found)['wireguard_go']}"
-    rows = _headlines(title, "gcm", "wireguard_go", _encrypted_series(found), (_TCP1,))
-    loaded_us = found.ciphers.under_load.loaded_us
+def _add_system(content: Content, system: SystemResult, figures: Figures, record: Run) -> None:
+    plain, local = _plain_series(system), _local_series(system)
+    content.page |= {
+        "machine": _machine(record),
+        "unencrypted": _paths(PLAIN_CHART, _PLAIN, plain),
+        "local": _paths(LOCAL_CHART, _LOCAL, local),
+        "cache": _cache(system),
+        "loaded": _loaded(_PLAIN, system.under_load),
+        "settings": _settings(system),
+    }
+    content.charts |= {
+        PLAIN_CHART: chart.bars("Unencrypted paths", _PLAIN, paths.MESHES, plain[:_PANELS]),
+        LOCAL_CHART: chart.bars("On one host", _LOCAL, paths.MESHES, local),
+    }
+    head = ["Unencrypted", "Weftnet", "Kernel VXLAN", "Ratio"]
+    content.readme["unencrypted"] = (
+        f"{_table(head, _headlines('weft', 'vxlan', plain))}\n\n"
+        "Without the NIC's tunnel offload, the ratio of TCP is"
+        f" {figures.values['tcp1_over_vxlan_cut']:.2f}.\n{_measured_on(record)}"
+    )
+
+
+def _add_ciphers(content: Content, result: CipherResult, record: Run) -> None:
+    labels, series = _encrypted_labels(result), _encrypted_series(result)
+    encrypting = {variant: label for variant, label in labels.items() if variant != "plain"}
+    content.page |= {
+        "encrypted": _paths(ENCRYPTED_CHART, labels, series),
+        "encrypted-loaded": _loaded(encrypting, result.under_load),
+        "rivals": _rivals(result),
+    }
+    content.charts[ENCRYPTED_CHART] = chart.bars(
+        "Encrypted paths", labels, ciphers.VARIANTS, series[:_PANELS]
+    )
+    rows = _headlines("gcm", "wireguard_go", series)
+    loaded_us = result.under_load.loaded_us
     ours, theirs = (median(loaded_us[variant]) / 1000 for variant in ("gcm", "wireguard_go"))
     label = f"Round trip beside {LOADED_STREAMS} TCP streams, ms"
     rows.append([label, f"{ours:.1f}", f"{theirs:.1f}", f"{ours / theirs:.2f}"])
-    title = "Unencrypted, next to kernel VXLAN"
-    rows += _headlines(title, "weft", "vxlan", _plain_series(found), (_TCP1,))
-    record = found.runs["system"]
-    return (
-        f"{_table(['Between two containers', 'Weftnet', 'Reference', 'Ratio'], rows)}\n\n"
-        "Without the NIC's tunnel offload, the ratio of unencrypted TCP is"
-        f" {found.figures['system'].values['tcp1_over_vxlan_cut']:.2f}.\n"
-        f"Measured on {record.began:%Y-%m-%d} between network namespaces of one machine with"
-        f" {record.cores} cores.{_busy_warning(record, found.runs['ciphers'])}"
-    )
+    head = ["Encrypted (default)", "Weftnet", labels["wireguard_go"], "Ratio"]
+    content.readme["encrypted"] = f"{_table(head, rows)}\n\n{_measured_on(record)}"
 
 
-def charts(found: Selection) -> dict[str, str]:
-    """Return each chart's SVG by its path relative to the page."""
-    plain, encrypted = _plain_series(found)[:_PANELS], _encrypted_series(found)[:_PANELS]
-    labels = _encrypted_labels(found)
-    return {
-        PLAIN_CHART: chart.bars("Unencrypted paths", _PLAIN, paths.MESHES, plain),
-        LOCAL_CHART: chart.bars("On one host", _LOCAL, paths.MESHES, _local_series(found)),
-        ENCRYPTED_CHART: chart.bars("Encrypted paths", labels, ciphers.VARIANTS, encrypted),
-    }
+def add_part(content: Content, part: str, result: object, figures: Figures, record: Run) -> None:
+    """Add all that is published of one part. No region or chart has the results of two parts."""
+    caveats: dict[str, str] = {}
+    if isinstance(result, SystemResult):
+        _add_system(content, result, figures, record)
+    elif isinstance(result, CipherResult):
+        _add_ciphers(content, result, record)
+        caveats = _caveats(result)
+    elif isinstance(result, WanResult):
+        content.page["wan-lines"] = _wan_lines(figures)
+    content.page |= _figure_tables(part, figures, record, caveats)

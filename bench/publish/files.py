@@ -8,20 +8,24 @@ page names the machine of ``system`` once, and a section names its own only if t
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from bench.figures import Figures
 from bench.parts import PARTS
 from bench.publish import content
-from bench.publish.selection import REQUIRED, PublishError, select
+from weftnet.base.errors import WeftError
 
 PAGE: Final = Path("docs/benchmarks.md")
 README: Final = Path("README.md")
 _RUN_ON_USUAL_MACHINE: Final = re.compile(
     rf"(?m)^`python -m bench \S+` on .*\n(?!{content.MACHINE})"
 )
+
+
+class PublishError(WeftError):
+    """The error of results or pages that cannot be published as they are."""
 
 
 def _read(root: Path, page: Path) -> str:
@@ -68,36 +72,35 @@ def _write(root: Path, files: Mapping[Path, str]) -> None:
             raise PublishError(f"cannot write {path}: {err.strerror}") from err
 
 
-def publish_part(name: str, results: Path, root: Path) -> list[str]:
-    """Write the tables of one part into the page, whatever other results there are.
+def publish(results: Path, root: Path, names: Sequence[str] = ()) -> list[str]:
+    """Write results from the directory ``results`` into the tree ``root``; return what to say.
 
-    Raises:
-        PublishError: the part has no result or cannot stand alone, or as :func:`publish`.
-    """
-    if name in REQUIRED:
-        raise PublishError(f"{' and '.join(REQUIRED)} are published together; name no part")
-    part, figures = PARTS[name], Figures()
-    result, record = part.read(results), part.read_run(results)
-    if result is None or record is None:
-        raise PublishError(f"there is no result of {name}; run `python -m bench {name}` as root")
-    part.add(figures, result)
-    _write(root, {PAGE: _performance_page(root, content.part_regions(name, figures, record, {}))})
-    return [f"published {name} in {PAGE}"]
-
-
-def publish(results: Path, root: Path) -> list[str]:
-    """Write the results in the directory ``results`` into the tree ``root``; return what to say.
+    Without ``names`` all parts are published that have a result, each with the record of its run.
 
     Raises:
         PublishError: results or marks are missing, and no file was changed; or a write failed.
     """
-    found = select(results)
-    files = {PAGE.parent / name: svg for name, svg in content.charts(found).items()}
-    files[PAGE] = _performance_page(root, content.page_regions(found))
-    headlines = {"results": content.readme_results(found)}
-    files[README] = _with_regions(README, _read(root, README), headlines)
+    if unknown := [name for name in names if name not in PARTS]:
+        raise PublishError(f"unknown part {unknown[0]}: give {', '.join(PARTS)} or nothing")
+    new, published, notes = content.Content(), [], []
+    for name in names or PARTS:
+        part, figures = PARTS[name], Figures()
+        result, record = part.read(results), part.read_run(results)
+        if result is not None and record is not None:
+            part.add(figures, result)
+            content.add_part(new, name, result, figures, record)
+            published.append(name)
+        elif names:
+            raise PublishError(
+                f"there is no result of {name}; run `python -m bench {name}` as root"
+            )
+        elif result is not None:
+            notes.append(f"left out {name}: its run was not recorded")
+    if not published:
+        raise PublishError("there are no results; run `python -m bench` as root")
+    files = {PAGE.parent / name: svg for name, svg in new.charts.items()}
+    files[PAGE] = _performance_page(root, new.page)
+    if new.readme:
+        files[README] = _with_regions(README, _read(root, README), new.readme)
     _write(root, files)
-    return [
-        *(f"left out {name}: its run was not recorded" for name in found.unrecorded),
-        f"published {', '.join(found.runs)} in {', '.join(map(str, files))}",
-    ]
+    return [*notes, f"published {', '.join(published)} in {', '.join(map(str, files))}"]

@@ -18,15 +18,16 @@ from bench.environment import ROOT, Run
 from bench.parts import PARTS
 from bench.policy.export import ExportResult
 from bench.policy.size import SizeResult
-from bench.publish.files import PAGE, README, publish, publish_part
-from bench.publish.selection import PublishError
+from bench.publish.files import PAGE, README, PublishError, publish
 from bench.system.families import FamilyResult
 from bench.wan.run import WanResult
-from tests.bench.samples import cipher_result, system_result
+from tests.bench.samples import attach_result, cipher_result, system_result
 
 RUN = Run(datetime(2001, 2, 3, 4, 5, tzinfo=UTC), 1.0, "9.8.7", "abc123", "Z80", "6.1", 2, "3.11")
 CLUSTER = ClusterResult(60.0, 0.5, 85.0, 1.5)
-MARKS = "<!-- results -->\nold rows\n<!-- /results -->\n"
+MARKS = "".join(
+    f"<!-- {name} -->\nold rows\n<!-- /{name} -->\n" for name in ("encrypted", "unencrypted")
+)
 SVG = "{http://www.w3.org/2000/svg}"
 
 
@@ -40,8 +41,8 @@ class Tree:
     def keep(self, part: str, result: object, run: Run = RUN) -> None:
         PARTS[part].keep(self.results, result, run)
 
-    def publish(self) -> list[str]:
-        return publish(self.results, self.root)
+    def publish(self, *names: str) -> list[str]:
+        return publish(self.results, self.root, names)
 
     def files(self) -> dict[Path, str]:
         found = (path for path in self.root.rglob("*") if path.is_file())
@@ -50,10 +51,10 @@ class Tree:
     def region(self, name: str) -> str:
         return self.files()[PAGE].split(f"<!-- {name} -->")[1].split(f"<!-- /{name} -->")[0]
 
-    def refuses(self, message: str) -> None:
+    def refuses(self, message: str, *names: str) -> None:
         before = self.files()
         with pytest.raises(PublishError, match=message):
-            self.publish()
+            self.publish(*names)
         assert self.files() == before
 
 
@@ -72,19 +73,19 @@ def tree(tmp_path: Path) -> Tree:
 def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
     tree.publish()
     text = tree.files()[README]
-    assert text.startswith("before\n<!-- results -->\n")
-    assert text.endswith("\n<!-- /results -->\nafter\n")
+    assert text.startswith("before\n<!-- encrypted -->\n")
+    assert text.endswith("\n<!-- /unencrypted -->\nafter\n")
     assert "old rows" not in text
-    assert [line for line in text.splitlines() if line.startswith("| ")][1:] == [
-        "| **Encrypted (default), next to wireguard-go** |  |  |  |",
+    assert [line for line in text.splitlines() if line.startswith("| ")] == [
+        "| Encrypted (default) | Weftnet | wireguard-go | Ratio |",
         "| TCP, 1 stream, Gbit/s | 8.0 | 4.0 | 2.00 |",
         "| Requests/s | 800 | 500 | 1.60, the weakest |",
         "| Round trip beside 16 TCP streams, ms | 1.5 | 30.0 | 0.05 |",
-        "| **Unencrypted, next to kernel VXLAN** |  |  |  |",
+        "| Unencrypted | Weftnet | Kernel VXLAN | Ratio |",
         "| TCP, 1 stream, Gbit/s | 8.0 | 20.0 | 0.40 |",
         "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30, the weakest |",
     ]
-    assert "Without the NIC's tunnel offload, the ratio of unencrypted TCP is " in text
+    assert "Without the NIC's tunnel offload, the ratio of TCP is " in text
 
 
 def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
@@ -98,7 +99,8 @@ def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
 
 def test_latency_under_load_is_published_for_every_path_and_rival(tree: Tree) -> None:
     tree.publish()
-    rows = tree.region("loaded").strip().splitlines()[2:]
+    regions = (tree.region(name).strip() for name in ("loaded", "encrypted-loaded"))
+    rows = [row for region in regions for row in region.splitlines()[2:]]
     assert len(rows) == 11
     assert "| Weftnet, fast path | 0.20 | 0.30 | 0.25 to 0.90 | 16.0 |" in rows
     assert "| wireguard-go | 0.80 | 30.00 | 30.00 to 30.00 | 4.0 |" in rows
@@ -205,18 +207,15 @@ def test_a_part_without_a_result_keeps_what_was_published(tree: Tree) -> None:
 
 
 def test_one_part_is_published_without_the_others(tree: Tree) -> None:
-    PARTS["system"].forget(tree.results)
-    with pytest.raises(PublishError, match="no result of wan; run `python -m bench wan`"):
-        publish_part("wan", tree.results, tree.root)
-    with pytest.raises(PublishError, match="published together"):
-        publish_part("ciphers", tree.results, tree.root)
+    tree.refuses("no result of wan; run `python -m bench wan`", "ciphers", "wan")
+    tree.refuses("unknown part lan", "lan")
     shares = ("uplink", "reassembly", "stream", "lossy")
     keys = (*(f"wan_{each}_arrived" for each in shares), "wan_mtu_kept", "idle_pair_bytes_per_s")
     rounds = {key: {"weft": [0.995], "vxlan": [1.0], "wireguard_go": [0.4]} for key in keys}
     rounds["route_change_ms"] = {"weft": [1500.0], "vxlan": [20.0], "wireguard_go": [21.0]}
     tree.keep("wan", WanResult(rounds))
     before = tree.region("encrypted"), tree.files()[README]
-    publish_part("wan", tree.results, tree.root)
+    tree.publish("wan")
     assert "twice a second | 99.5 % | 100.0 % | 40.0 % |" in tree.region("wan-lines")
     assert "| 1,500 | 20 | 21 |" in tree.region("wan-lines")
     assert "| 0.995 | 0.995 to 0.995 | `wan_bursts_arrived` |" in tree.region("wan")
@@ -267,19 +266,41 @@ def test_the_record_of_this_machine_has_no_path_or_host_name() -> None:
 @pytest.mark.parametrize("part", ["system", "ciphers"])
 def test_a_missing_or_damaged_result_is_refused(tree: Tree, part: str) -> None:
     (tree.results / f"{part}.json").write_text("{", encoding="utf-8")
-    tree.refuses(f"no result of {part}; run `python -m bench system ciphers`")
+    tree.refuses(f"no result of {part}; run `python -m bench {part}`", part)
     PARTS[part].forget(tree.results)
-    tree.refuses(f"no result of {part};")
+    tree.refuses(f"no result of {part};", part)
 
 
-def test_data_paths_of_two_commits_are_refused(tree: Tree) -> None:
-    tree.keep("ciphers", cipher_result(), replace(RUN, commit="def456"))
-    tree.refuses("ciphers: its run differs from that of system in commit")
+def test_no_results_at_all_are_refused(tree: Tree) -> None:
+    for part in PARTS.values():
+        part.forget(tree.results)
+    tree.refuses("there are no results")
+
+
+def test_ciphers_from_another_machine_leave_the_unencrypted_results_alone(tree: Tree) -> None:
+    tree.publish()
+    kept = ("machine", "unencrypted", "loaded", "settings", "system")
+    before = [tree.region(name) for name in kept]
+    tree.keep("ciphers", cipher_result(), replace(RUN, commit="def456", cpu="6502"))
+    tree.publish("ciphers")
+    assert [tree.region(name) for name in kept] == before
+    assert "(commit def456).\nMachine: 6502" in tree.region("ciphers")
+    encrypted, unencrypted = tree.files()[README].split("<!-- unencrypted -->")
+    assert "(6502, 2 cores)" in encrypted
+    assert "(Z80, 2 cores)" in unencrypted
+
+
+def test_the_cost_of_containers_and_the_bursts_have_their_tables(tree: Tree) -> None:
+    tree.keep("attach", attach_result())
+    tree.publish("attach")
+    assert "| 2.00 | 1.25 to 3.50 | `attach_cpu_250_over_2` |" in tree.region("attach-cpu")
+    assert "| 0.996 |  | `burst_add_share` |" in tree.region("bursts")
+    assert "`attach_median_ms`" in tree.region("attach")
 
 
 @pytest.mark.parametrize(
-    "text", ["", "<!-- results -->\n", "<!-- /results -->\n<!-- results -->\n", MARKS * 2]
+    "text", ["", "<!-- encrypted -->\n", "<!-- /encrypted -->\n<!-- encrypted -->\n", MARKS * 2]
 )
 def test_wrong_marks_are_refused(tree: Tree, text: str) -> None:
     (tree.root / README).write_text(text, encoding="utf-8")
-    tree.refuses("README.md needs one line <!-- results -->")
+    tree.refuses("README.md needs one line <!-- encrypted -->")
