@@ -30,6 +30,7 @@ from bench.figures.containers import add_attach, add_dns, add_docker, add_ipam, 
 from bench.figures.datapath import (
     add_ciphers,
     add_families,
+    add_instructions,
     add_keys,
     add_networks,
     add_system,
@@ -48,6 +49,8 @@ from bench.figures.nodes import add_commands, add_host_restart, add_mesh, add_no
 from bench.figures.stages import BenchmarkFile, add_stages
 from bench.host_restart.run import HostRestartResult
 from bench.host_restart.run import run as run_host_restart
+from bench.instructions.run import InstructionResult
+from bench.instructions.run import run as run_instructions
 from bench.ipam.run import IpamResult
 from bench.ipam.run import run as run_ipam
 from bench.kubernetes.run import KubernetesResult
@@ -193,6 +196,13 @@ PARTS: Final = {
             CipherResult,
             lambda: run_ciphers(BUILD),
             add_ciphers,
+        ),
+        Part(
+            "instructions",
+            "the router's instructions for one encrypted super-frame, next to release 0.5.0",
+            InstructionResult,
+            run_instructions,
+            add_instructions,
         ),
         Part(
             "keys",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 
 from bench.figures import Figures
+from bench.instructions.run import InstructionResult, outside_cipher
 from bench.system import limit
 from bench.system.ciphers import CipherResult
 from bench.system.families import FamilyResult
@@ -148,6 +149,14 @@ def add_ciphers(figures: Figures, result: CipherResult) -> None:
         for variant, values in measured.items():
             # a separate key each, since these are only comparable with one another
             figures.put(f"cipher_{variant}_{name}", statistics.median(values), values)
+
+
+def add_instructions(figures: Figures, result: InstructionResult) -> None:
+    """Add the instructions for one super-frame outside the cipher."""
+    ours = outside_cipher(result.ours)
+    figures.put("super_frame_instructions", ours)
+    if result.reference:
+        figures.put("super_frame_instructions_over_050", ours / outside_cipher(result.reference))
 
 
 def add_keys(figures: Figures, result: KeysResult) -> None:

@@ -175,6 +175,15 @@ GOALS = (
     Goal("gcm_rr_over_nebula", "requests/s, AES-256-GCM ÷ Nebula", reach=1.05),
     Goal("gcm_redis_over_wireguard_go", "Redis, requests/s, AES-256-GCM ÷ wireguard-go"),
     Goal("gcm_redis_over_nebula", "Redis, requests/s, AES-256-GCM ÷ Nebula"),
+    Goal(
+        "super_frame_instructions",
+        "instructions for one super-frame outside the cipher, sender and receiver",
+        at_least=False,
+        digits=0,
+    ),
+    Goal(
+        "super_frame_instructions_over_050", "the same ÷ release 0.5.0", reach=0.5, at_least=False
+    ),
     Goal("keys_tcp1_over_password", "TCP, 1 stream, with host keys ÷ with a password", reach=0.95),
     Goal(
         "revoke_ms",

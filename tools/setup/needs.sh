@@ -103,7 +103,7 @@ add_needs() {
         need_docker
         need_newer_programs
         need_bundle # the part host-restart boots hosts with the package
-        required+=("${servers[@]}" debootstrap:debootstrap)
+        required+=("${servers[@]}" debootstrap:debootstrap valgrind:valgrind)
         unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
         optional+=('user-mode-linux?')
         ;;
@@ -142,6 +142,7 @@ add_needs() {
         ;;
     test-daily)
         add_needs test
+        optional+=(valgrind:valgrind)
         ((EUID != 0)) || prefixes[build/nomad]="nomad=1.11.3"
         ;;
     test-vm)

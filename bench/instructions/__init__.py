@@ -1,0 +1,1 @@
+"""The instructions that the router spends on one super-frame."""
