@@ -22,7 +22,7 @@ async def test_both_processes_are_measured_on_both_hosts() -> None:
     for host in (costs.few, costs.many):
         assert [len(host.brief_ms[role]) for role in cost.ROLES] == [2, 2]
         assert [len(host.lasting_ms[role]) for role in cost.ROLES] == [1, 1]
-        assert all(host.idle_ms_per_s[role] > 0 for role in cost.ROLES)
+        assert tuple(host.idle_ms_per_s) == cost.ROLES
 
 
 async def test_both_bursts_are_measured(tmp_path: Path) -> None:

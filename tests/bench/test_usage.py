@@ -1,10 +1,13 @@
-"""Memory of processes: a figure must not be that of whoever started the process."""
+"""What processes use: a figure must be that of the measured process and of its children."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
+
+from bench.system import usage
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -34,3 +37,10 @@ def test_peak_memory_is_that_of_the_measured_process(tmp_path: Path) -> None:
         check=True,
     )
     assert 10 < float(done.stdout) < 200
+
+
+def test_the_cpu_time_of_an_ended_child_counts() -> None:
+    before_ns = usage.cpu_with_children_ns(os.getpid())
+    burn = "import time\nwhile time.process_time() < 0.2: pass"
+    subprocess.run([sys.executable, "-c", burn], timeout=60, check=True)
+    assert usage.cpu_with_children_ns(os.getpid()) - before_ns > 0.15e9
