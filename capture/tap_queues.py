@@ -21,7 +21,7 @@ from weftnet.capture.tap import TapDevice, open_device, prepare_queue
 from weftnet.linux import link_requests as req
 from weftnet.linux import tc
 from weftnet.linux.devices import TAP_QUEUES
-from weftnet.linux.links import find_link
+from weftnet.linux.links import find_link, find_link_of
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
 from weftnet.native import ffi, lib
@@ -31,7 +31,7 @@ _FLAGS: Final = pytun.IFF_VNET_HDR | pytun.IFF_MULTI_QUEUE
 _IFF_TUN_EXCL: Final = 0x8000
 _TUNSETSTEERINGEBPF: Final = 0x800454E0
 #: What ``net.core.default_qdisc`` usually is. On a TAP they never hold a frame back.
-_DEFAULT_QDISCS: Final = (tc.NOQUEUE, "pfifo_fast", "fq_codel", "fq")
+_DEFAULT_QDISCS: Final = (*tc.NO_QUEUE, "pfifo_fast", "fq_codel", "fq")
 
 
 class TapQueues:
@@ -97,10 +97,10 @@ class TapQueues:
 
     def _check_port(self, host: RouteSocket, hook: tc.Hook) -> None:
         """Refuse if the frames would skip what the operator has put on the port."""
-        qdiscs = tc.all_qdiscs(host)
-        if (root := qdiscs.roots.get(hook.index, tc.NOQUEUE)) not in _DEFAULT_QDISCS:
-            raise CaptureError("add queues to", self._port, f"it has the qdisc {root}")
-        if hook.index in qdiscs.ingress and hook.other(host) is not None:
+        port = find_link_of(host, hook.index)
+        if port is not None and port.qdisc not in _DEFAULT_QDISCS:
+            raise CaptureError("add queues to", self._port, f"it has the qdisc {port.qdisc}")
+        if hook.other(host) is not None:
             raise CaptureError("add queues to", self._port, "it has a tc filter of another program")
 
     def _open(self, host: RouteSocket, count: int) -> None:

@@ -1,9 +1,9 @@
 """Repair of the bridge and its port while the router runs.
 
-The kernel reports on a netlink socket each change of a link, and each IPv6 router advertisement
-that it accepted. Then a worker thread checks and repairs the whole layout. A changed sysctl is not
-reported, so the check also runs twice a minute. A port that was deleted is created again and handed
-to the pipelines.
+The kernel reports on a netlink socket each change of a link other than a container's port, and each
+IPv6 router advertisement that it accepted. Then a worker thread checks and repairs the whole
+layout. A changed sysctl is not reported, so the check also runs twice a minute. A port that was
+deleted is created again and handed to the pipelines.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import errno
 import logging
 import os
 import socket
-import sys
 from collections.abc import Callable
 from typing import Final
 
@@ -37,7 +36,7 @@ from weftnet.capture.renamed import restore_name
 from weftnet.capture.tap import open_tap
 from weftnet.linux import socket_filter
 from weftnet.linux.devices import PACKET_END, PORT, index_of
-from weftnet.linux.event_socket import EventSocket
+from weftnet.linux.event_socket import TYPE_AT, WITHOUT_PORTS, EventSocket
 from weftnet.router.pipeline.stages import PortRef
 
 log = logging.getLogger(__name__)
@@ -47,12 +46,12 @@ _GROUPS: Final = 0x1 | 0x400 | 0x20000
 _NEWROUTE: Final = 24
 _DELROUTE: Final = 25
 _PROTO_RA: Final = 9
-#: Offsets in a netlink message: the low byte of its type, and the protocol that made a route.
-_TYPE: Final = 4 if sys.byteorder == "little" else 5
+#: Offset in a netlink message of the protocol that made a route.
 _PROTOCOL: Final = 21
-#: Passes all link messages, but only routes from router advertisements: others may be very many.
+#: Passes only routes from router advertisements, since others may be very many.
 _FILTER: Final = (
-    socket_filter.load_byte(_TYPE),
+    *WITHOUT_PORTS,
+    socket_filter.load_byte(TYPE_AT),
     socket_filter.skip(_DELROUTE, equal=4),
     socket_filter.skip(_NEWROUTE, other=2),
     socket_filter.load_byte(_PROTOCOL),

@@ -17,7 +17,6 @@ Ref: native/bpf/fast.bpf.c; docs/protocol/sleeve.md#fast-datapath.
 from __future__ import annotations
 
 import logging
-import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Set
 from functools import partial
@@ -39,7 +38,7 @@ from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import Connection, OverlayFailed, OverlayMessage, Peer, ToControl
 from weftnet.contract.overlays import FAST, FAST_OFFER, FAST_RETRY_S, FAST_SILENCE, VXLAN_PORT_STEP
 from weftnet.linux import tc
-from weftnet.linux.event_socket import EventSocket, watch_route_events
+from weftnet.linux.event_socket import EventSocket, route_events, watch_route_events
 from weftnet.linux.routes import ADDRESS_GROUP, ROUTING_GROUPS
 from weftnet.linux.xfrm import Direction
 from weftnet.native.datapath import Datapath, Event
@@ -406,7 +405,7 @@ class FastPath:
     async def _watch_host(self) -> None:
         groups = tc.GROUP | ADDRESS_GROUP
         # routes may change all the time, so their events wait for the next check
-        with EventSocket(socket.NETLINK_ROUTE, groups | ROUTING_GROUPS) as routing:
+        with route_events(groups | ROUTING_GROUPS) as routing:
             self._paths.clear()
             await watch_route_events(groups, partial(self._check_host, routing), SLOW_HEARTBEAT_S)
 

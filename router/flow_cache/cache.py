@@ -12,6 +12,7 @@ Ref: native/bpf/flows.bpf.c; docs/design/flow-cache.md.
 from __future__ import annotations
 
 import logging
+import math
 import socket
 from contextlib import suppress
 from functools import partial
@@ -27,24 +28,19 @@ from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import FlowCacheReport
-from weftnet.linux import tc
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.netlink import split
 from weftnet.linux.packet_filter.established import EstablishedFlows, family_of, is_accounting
 from weftnet.linux.packet_filter.per_packet.watch import PerPacketRules
-from weftnet.linux.rtnetlink import DELLINK, NEWLINK
 from weftnet.linux.xfrm import Direction
 from weftnet.native.fast import FastMaps
 from weftnet.native.flows import FlowMaps
 from weftnet.router.fast_path.fast_path import FastPath, NoFastPath
+from weftnet.router.flow_cache.changes import GROUPS, Changes
 from weftnet.router.flow_cache.devices import Devices, remove_leftovers
 from weftnet.router.flow_cache.flows import Flows
 
 log = logging.getLogger(__name__)
 
-#: The netlink groups of links, of routes and rules of both families, and of qdiscs and filters.
-_GROUPS: Final = 0x1 | 0x40 | 0x80 | 0x400 | 0x40000 | tc.GROUP
-_EVENT_LEN: Final = 8192
 #: Pause after a check of the devices, which bounds the work for a storm of changes.
 _PAUSE_S: Final = 0.25
 #: Intervals of checks without an event: for new ports, for tcx programs, and for refused devices.
@@ -184,8 +180,8 @@ class _Active:
         self._fast = fast
         self._conntrack = EstablishedFlows()
         self.flows = Flows(maps, self._conntrack)
-        #: What has to be read again.
-        self._links = self._filters = self._routes = True
+        self._changes = Changes(everything=True)
+        self._polled_at = -math.inf
         self._changed = Trigger()
         self._has_ipv6_neighbour = False
 
@@ -197,12 +193,12 @@ class _Active:
         admitted = Trigger()
         self._fast.subscribe(self._neighbours_changed)
         self.maps.run(on=True)
-        with EventSocket(socket.NETLINK_ROUTE, _GROUPS) as events:
+        with EventSocket(socket.NETLINK_ROUTE, GROUPS) as events:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.rules.run)
                 tasks.start_soon(self.ipv6_rules.run)
                 tasks.start_soon(self._watch, events)
-                tasks.start_soon(self._reconcile)
+                tasks.start_soon(self._reconcile, events)
                 tasks.start_soon(self._admit, admitted)
                 tasks.start_soon(self._expire, admitted)
 
@@ -238,7 +234,7 @@ class _Active:
         self._neighbours_changed()
 
     def _neighbours_changed(self) -> None:
-        self._routes = True
+        self._changes.routes = True
         self._changed.set()
 
     def _list_neighbours(self) -> dict[int, Direction]:
@@ -259,37 +255,35 @@ class _Active:
     async def _watch(self, events: EventSocket) -> None:
         while True:
             await anyio.wait_readable(events.fileno())
-            found, lost = events.take(_EVENT_LEN)
-            kinds = {kind for datagram in found for kind, *_ in split(datagram)}
-            lost = lost or not kinds
-            self._links |= lost or not kinds.isdisjoint((NEWLINK, DELLINK))
-            self._filters |= lost or not kinds.isdisjoint(tc.EVENTS)
-            self._routes |= lost or bool(kinds - {NEWLINK, DELLINK, *tc.EVENTS})
-            self._changed.set()
+            if self._changes.take(events):
+                self._changed.set()
             await anyio.sleep(_PAUSE_S / 2)
 
-    async def _reconcile(self) -> None:
+    async def _reconcile(self, events: EventSocket) -> None:
         while True:
-            neighbours = self._list_neighbours() if self._routes else None
-            update = partial(self.devices.update, links=self._links, filters=self._filters)
-            self._links = self._filters = self._routes = False
+            self._changes.take(events)
+            changes, self._changes = self._changes, Changes()
+            neighbours = self._list_neighbours() if changes.routes or changes.everything else None
+            if polls := anyio.current_time() >= self._poll_at():
+                self._polled_at = anyio.current_time()
             try:
-                await run_in_thread(update, neighbours)
+                await run_in_thread(partial(self.devices.update, changes, neighbours, polls=polls))
             except PlatformError as err:
                 log.warning("flow cache: devices not read", extra=kv(err=str(err)))
-                self._links = self._filters = self._routes = True
+                self._changes.everything = True
                 await anyio.sleep(_REFUSED_S)
                 continue
-            await self._changed.wait(self._poll_s())
-            if self._links:
+            wait_s = self._poll_at() - anyio.current_time()
+            await self._changed.wait(
+                min(wait_s, _NEW_PORTS_S) if self.devices.has_new_ports else wait_s
+            )
+            if self._changes.links or self._changes.everything:
                 await anyio.sleep(_PAUSE_S)
 
-    def _poll_s(self) -> float | None:
-        if self.devices.has_new_ports:
-            return _NEW_PORTS_S
+    def _poll_at(self) -> float:
         if self.flows:
-            return _ACTIVE_S
-        return _REFUSED_S if self.devices.has_refusals else None
+            return self._polled_at + _ACTIVE_S
+        return self._polled_at + _REFUSED_S if self.devices.has_refusals else math.inf
 
     async def _admit(self, admitted: Trigger) -> None:
         while True:
@@ -305,6 +299,7 @@ class _Active:
             self._watch_rules()
             if was_empty and self.flows:
                 admitted.set()
+                self._polled_at = -math.inf
                 self._changed.set()
             await anyio.sleep(len(reports) * _ADMISSION_PAUSE_S)
 

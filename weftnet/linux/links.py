@@ -26,7 +26,7 @@ from weftnet.linux.rtnetlink import RouteSocket
 
 _HEAD: Final = struct.Struct("=4xH10xBxxxiI")
 _ATTRIBUTES_AT: Final = 32
-_ADDRESS, _IFNAME, _MTU, _LINK, _MASTER = 1, 3, 4, 5, 10
+_ADDRESS, _IFNAME, _MTU, _LINK, _QDISC, _MASTER = 1, 3, 4, 5, 6, 10
 _PROTINFO, _LINKINFO, _IFALIAS, _LINK_NETNSID = 12, 18, 20, 37
 _KIND, _DATA, _SLAVE_KIND, _SLAVE_DATA = 1, 2, 4, 5
 _XDP, _XDP_ATTACHED = 43, 2
@@ -41,7 +41,7 @@ class Link(msgspec.Struct, frozen=True):
 
     ``peer_index`` is the index of the veth peer in the peer's namespace; ``peer_nsid`` is the ID of
     that namespace, None for this one. ``bridge`` is the index of the bridge. ``hairpin`` and
-    ``forwards`` describe the link as a port of its bridge.
+    ``forwards`` describe the link as a port of its bridge. ``qdisc`` is the kind of its root qdisc.
     """
 
     index: int
@@ -58,6 +58,7 @@ class Link(msgspec.Struct, frozen=True):
     forwards: bool
     has_xdp: bool = False
     altnames: tuple[str, ...] = ()
+    qdisc: str = ""
 
 
 class Device(Link, frozen=True, kw_only=True):
@@ -113,6 +114,7 @@ def read_link(message: bytes) -> Link:
         forwards=number_of(settings.get(PortOption.STATE)) == _FORWARDING,
         has_xdp=number_of(read_attributes(found.get(_XDP, b"")).get(_XDP_ATTACHED)) != 0,
         altnames=tuple(text_of(value) for kind, value in properties if kind == _ALT_IFNAME),
+        qdisc=text_of(found.get(_QDISC, b"")),
     )
 
 

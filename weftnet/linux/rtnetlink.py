@@ -38,6 +38,7 @@ GETRULE: Final = 34
 GETQDISC: Final = 38
 GETTFILTER: Final = 46
 GETNSID: Final = 90
+GETSTATS: Final = 94
 NEWLINKPROP: Final = 108
 DELLINKPROP: Final = 109
 #: The request for conntrack entries, in the protocol NETFILTER.

@@ -48,6 +48,11 @@ def load_half(offset: int) -> Instruction:
     return (_LOAD_HALF, 0, 0, offset)
 
 
+def load_word(offset: int) -> Instruction:
+    """Return the instruction that loads four bytes, in network order, at ``offset``."""
+    return (_LOAD_WORD, 0, 0, offset)
+
+
 def skip(value: int, *, equal: int = 0, other: int = 0) -> Instruction:
     """Return the instruction that compares the loaded value with ``value`` and then jumps.
 

@@ -22,7 +22,10 @@ from weftnet.linux.rtnetlink import Request, RouteSocket
 #: The netlink group with changes of qdiscs and filters.
 GROUP: Final = 0x8
 CLSACT: Final = "clsact"
-NOQUEUE: Final = "noqueue"
+#: The kinds of qdiscs that have an ingress side.
+INGRESS_KINDS: Final = (CLSACT, "ingress")
+#: The root qdiscs that queue nothing; a device that was never up has the second.
+NO_QUEUE: Final = ("noqueue", "noop")
 _PRIORITY: Final = 0x7766
 _LAST_PRIORITY: Final = _PRIORITY + 1
 _NAME: Final = "weft"
@@ -33,7 +36,6 @@ EVENTS: Final = frozenset(range(_NEWQDISC, _DELTFILTER + 1))
 _HEAD: Final = struct.Struct("=4xiIII")
 #: Handle and parent of a clsact or ingress qdisc; an interface has one of the two at most.
 _QDISC, _QDISC_PARENT = 0xFFFF_0000, 0xFFFF_FFF1
-_ROOT: Final = 0xFFFF_FFFF
 _KIND, _OPTIONS, _CHAIN = 1, 2, 11
 _BPF_FD, _BPF_NAME, _BPF_FLAGS = 6, 7, 8
 _DIRECT_ACTION: Final = 1
@@ -55,11 +57,12 @@ class Filter(msgspec.Struct, frozen=True):
     handle: int
 
 
-class Qdiscs(msgspec.Struct, frozen=True):
-    """The kinds of the root qdiscs, and of those for ingress, by the index of their interface."""
+class QdiscChange(msgspec.Struct, frozen=True):
+    """A qdisc of one of the ``INGRESS_KINDS`` that an interface has got, or lost."""
 
-    roots: dict[int, str]
-    ingress: dict[int, str]
+    index: int
+    kind: str
+    exists: bool
 
 
 class Hook(msgspec.Struct, frozen=True):
@@ -90,15 +93,18 @@ class Hook(msgspec.Struct, frozen=True):
         ours = (_PRIORITY, _LAST_PRIORITY)
         return next((each for each in self.filters(netlink) if each.priority not in ours), None)
 
-    def attach(self, netlink: RouteSocket, program: int) -> bool:
+    def attach(self, netlink: RouteSocket, program: int, *, has_clsact: bool = False) -> bool:
         """Attach a program in place of an earlier one; return whether the qdisc was created.
+
+        A caller that knows the interface's qdisc saves a list of all qdiscs by ``has_clsact``.
 
         Raises:
             NetlinkError: with EEXIST if an ingress qdisc keeps the egress side from existing.
         """
         made = not netlink.one(add_clsact(self.index, self.name), errno.EEXIST).errno
         # an ingress qdisc would take the filter, and run it for the wrong direction
-        if not made and self.side is Side.EGRESS and qdiscs(netlink).get(self.index) != CLSACT:
+        may_be_ingress = self.side is Side.EGRESS and not (made or has_clsact)
+        if may_be_ingress and qdiscs(netlink).get(self.index) != CLSACT:
             reason = "it has an ingress qdisc; replace it with clsact"
             raise NetlinkError("attach a filter to", self.name, reason, errno.EEXIST)
         options = (
@@ -141,18 +147,23 @@ def _clsact(kind: int, index: int, name: str, flags: int = 0) -> Request:
 
 def qdiscs(netlink: RouteSocket) -> dict[int, str]:
     """Return "clsact" or "ingress" for each interface that has such a qdisc, by its index."""
-    return all_qdiscs(netlink).ingress
-
-
-def all_qdiscs(netlink: RouteSocket) -> Qdiscs:
-    """Return the qdiscs that are directly on interfaces."""
-    found = Qdiscs({}, {})
     request = Request(rt.GETQDISC, _HEAD.pack(0, 0, 0, 0), "qdiscs", rt.DUMP)
-    for message in netlink.listed(request, bytes):
-        index, _, parent, _ = _HEAD.unpack_from(message, HEADER.size)
-        if parent in (_ROOT, _QDISC_PARENT):
-            (found.roots if parent == _ROOT else found.ingress)[index] = _kind(message)
-    return found
+    found = (read_qdisc_change(_NEWQDISC, each) for each in netlink.listed(request, bytes))
+    return {each.index: each.kind for each in found if each is not None}
+
+
+def interface_of(message: bytes) -> int | None:
+    """Return the interface of one of the ``EVENTS``; None for a block that several may share."""
+    index: int = _HEAD.unpack_from(message, HEADER.size)[0]
+    return index if index > 0 else None
+
+
+def read_qdisc_change(kind: int, message: bytes) -> QdiscChange | None:
+    """Decode one of the ``EVENTS``; return None unless it is about a clsact or ingress qdisc."""
+    index, _, parent, _ = _HEAD.unpack_from(message, HEADER.size)
+    if kind not in (_NEWQDISC, _DELQDISC) or parent != _QDISC_PARENT:
+        return None
+    return QdiscChange(index, _kind(message), kind == _NEWQDISC)
 
 
 def _read_filter(message: bytes) -> Filter:
