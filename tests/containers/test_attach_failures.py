@@ -72,7 +72,7 @@ def test_a_fault_in_any_setting(monkeypatch: pytest.MonkeyPatch) -> None:
                 assert links_here() == {"lo", "weave"}, step
             else:
                 break
-        assert step == 11
+        assert step == 12
 
 
 @in_new_netns

@@ -51,6 +51,7 @@ from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import Response, RouteSocket
 from weftnet.linux.settings.interfaces import (
     announce_changes,
+    disable_ipv6,
     enable_ipv6,
     guard_container_end,
     guard_host_end,
@@ -349,6 +350,7 @@ class Attacher:
 
     def _finish_host_end(self, host: Link, desired: DesiredInterface) -> None:
         guard_host_end(host.name)
+        disable_ipv6(host.name)
         if not host.up and not desired.may_get_qdisc and self._has_flow_cache():
             # a kernel that refuses costs only speed, and the router reports it
             self.host.batch([tc.add_clsact(host.index, host.name)])

@@ -24,7 +24,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.host.addresses.kernel import list_gateways
 from weftnet.ipam.idents import EXPOSE_IDENT, exposed_bridge
 from weftnet.linux.interface_names import GATEWAY_BRIDGE
-from weftnet.linux.links import all_links
+from weftnet.linux.links import find_link_of
 from weftnet.linux.routes import KernelRoute, list_routes
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.state.store import StateStore, state_path
@@ -92,18 +92,23 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
     """
     skipped = set(ignored)
     with RouteSocket() as host:
-        names = {link.index: link.name for link in all_links(host)}
-        found = [
-            HostRoute(
-                route.destination,
-                names.get(route.interfaces[0], "") if route.interfaces else "",
-                route.source,
-                route.protocol == _PROTOCOL_KERNEL,
-            )
+        routes = [
+            route
             for family in Family
             for route in list_routes(host, family, table=0)
             if _counts(route)
         ]
+        indexes = {route.interfaces[0] for route in routes if route.interfaces}
+        names = {at: link.name for at in indexes if (link := find_link_of(host, at)) is not None}
+    found = (
+        HostRoute(
+            route.destination,
+            names.get(route.interfaces[0], "") if route.interfaces else "",
+            route.source,
+            route.protocol == _PROTOCOL_KERNEL,
+        )
+        for route in routes
+    )
     return [route for route in found if route.device not in skipped]
 
 

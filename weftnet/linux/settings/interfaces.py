@@ -34,6 +34,17 @@ def guard_host_end(ifname: str) -> None:
     _set(NET / "ipv6/conf" / ifname / "accept_ra", "0")
 
 
+def disable_ipv6(ifname: str) -> None:
+    """Keep a bridge port from getting a link-local address and routes, which it never uses.
+
+    They would lengthen each list of the host's addresses and routes, and wake all who watch these.
+
+    Raises:
+        NetlinkError: the setting cannot be written.
+    """
+    _set(NET / "ipv6/conf" / ifname / "disable_ipv6", "1")
+
+
 def guard_container_end(ifname: str, *, quiet: bool = False) -> None:
     """Write the settings of the container's end.
 
