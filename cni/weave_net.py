@@ -183,7 +183,7 @@ class WeaveNet:
         return await self._result(config, record)
 
     def _records_of(self, container: str) -> list[Attachment]:
-        return [one for one in self._registry.records if one.container == container]
+        return self._registry.by_container.find(container)
 
     async def _warn_of_overlaps(self, call: Call, record: Attachment) -> None:
         """Warn of overlapping subnets in the log and to the runtime.

@@ -30,7 +30,7 @@ from weftnet.host.files import HostFiles
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain
-from weftnet.nameserver.local import Attached
+from weftnet.nameserver.local import Attached, Idents
 from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
@@ -55,8 +55,8 @@ class Containers:
         self.running: set[str] = set()
         self.named: dict[str, tuple[str, ...]] = {}
 
-    def attached(self) -> dict[str, Attached]:
-        return self.there
+    def attached(self, idents: Idents) -> dict[str, Attached]:
+        return {key: one for key, one in self.there.items() if idents is None or key in idents}
 
     def names_of(self, ident: str) -> Iterable[str]:
         return self.named.get(ident, ())
@@ -103,7 +103,12 @@ async def served(
     resolvers.write_text("nameserver 127.0.0.2\n")
     with StateStore.open(f"{directory}/") as state:
         names = NameService(
-            wanted, mesh, NameStore(state), containers, Scopes(None, IPV4_ONLY, list), HostFiles()
+            wanted,
+            mesh,
+            NameStore(state),
+            containers,
+            Scopes(None, IPV4_ONLY, lambda _: []),
+            HostFiles(),
         )
 
         async def observe(_: int) -> Any:
@@ -179,21 +184,21 @@ async def _name_containers(directory: Path) -> None:
     async with served(directory) as api:
         api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"lo"}))
         api.containers.named["c"] = ("web",)
-        api.names.reconcile_soon()
+        api.names.containers_changed(None)
         await until(lambda: api.rows() == ["web 0.0.0.1 c", "web 0.0.0.2 c"], "names")
         body = "fqdn=shop&fqdn=web"
         assert (await api.client.put("/name/c", content=body)).status_code == 204
         assert len(api.rows()) == 4
         api.containers.there["c"] = Attached(frozenset({1, 2}), frozenset({"gone"}))
-        api.names.reconcile_soon()
+        api.names.containers_changed(None)
         await until(lambda: api.rows() == [], "names")
         api.containers.there["c"] = Attached(frozenset({1}), frozenset({"lo"}))  # it is back
-        api.names.reconcile_soon()
+        api.names.containers_changed(None)
         await until(lambda: api.rows() == ["shop 0.0.0.1 c", "web 0.0.0.1 c"], "names")
         api.containers.there["quiet"] = Attached(frozenset({3}), frozenset({"lo"}))
         assert (await api.client.put("/name/quiet")).status_code == 204
         api.containers.named["quiet"] = ("quiet",)
-        api.names.reconcile_soon()
+        api.names.containers_changed(None)
         await anyio.sleep(0.3)
         assert len(api.rows()) == 2
     async with served(directory) as again:  # the container has ended meanwhile

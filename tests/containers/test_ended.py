@@ -20,6 +20,7 @@ from weftnet.containers import watch
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.sources import ENDED_S
 from weftnet.linux import link_requests as req
+from weftnet.linux.devices import index_of
 
 
 async def check(node: Node) -> None:
@@ -28,7 +29,6 @@ async def check(node: Node) -> None:
 
 async def is_left_with(node: Node, *containers: str) -> None:
     def is_so() -> bool:
-        node.containers.links_changed()  # as when the kernel reports link changes
         return {record.container for record in node.attachments.registry.records} == set(containers)
 
     await until(is_so)
@@ -206,6 +206,8 @@ async def test_recovery_keeps_a_port_that_a_dump_skips(
 async def test_simultaneous_ends_share_one_list_of_links(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Without notifications, a missing port may have been renamed."""
+    monkeypatch.setattr(watch.PortWatch, "_follow_presence", lambda *_: None)
     clock = FakeClock()
     async with running(tmp_path, clock=clock.now) as node:
         for number in range(6):
@@ -252,3 +254,42 @@ async def test_check_alive_ends_also_while_the_node_is_down(tmp_path: Path) -> N
     await until(lambda: len(links_here()) == 2)
     async with running(tmp_path) as node:
         assert node.owned() == {}
+
+
+@on_a_host
+async def test_an_end_is_found_without_a_look_at_other_ports(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
+    async with running(tmp_path) as node:
+        with new_netns() as alive:
+            await node.attach("alive", alive)
+            await node.containers.ports.check_all()
+            await check(node)
+            with new_netns() as ending:
+                record = await node.attach("ending", ending)
+                spies = {
+                    one: Mock(wraps=getattr(sources, one)) for one in ("has_link", "marked_keys")
+                }
+                for name, spy in spies.items():
+                    monkeypatch.setattr(sources, name, spy)
+            await is_left_with(node, "alive")
+            assert spies["has_link"].call_args_list == [call(record)]
+            spies["marked_keys"].assert_not_called()
+
+
+@on_a_host
+async def test_an_end_is_found_although_its_notification_is_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sources, "ENDED_S", 0.0)
+    monkeypatch.setattr(watch, "_BUFFER_LEN", 1)
+    async with running(tmp_path) as node:
+        with new_netns() as one:
+            port = (await node.attach("c1", one)).host_ifname
+            host = node.attacher.host
+            # without an await, so that the socket's buffer is full before the deletion
+            for mtu in range(1000, 1020):
+                host.one(req.set_mtu(index_of(port), port, mtu))
+            host.one(req.delete_link(index_of(port), port))
+            await is_left_with(node)

@@ -135,8 +135,10 @@ async def test_notifications_name_the_port_and_its_state(tmp_path: Path) -> None
             second = await node.attach("c2", other)
             with PortEvents() as events:
                 ip("link", "set", first.host_ifname, "mtu", "1000")
-                update = await events.wait()
-            assert update is not None
+                received = await events.wait()
+            assert received is not None
+            assert not any(each.is_deleted for each in received)
+            update = {each.link.name: each.link for each in received}
             assert update[first.host_ifname].mtu == 1000
             assert second.host_ifname not in update
             assert "weave" not in update

@@ -66,7 +66,7 @@ def test_attached_containers() -> None:
         record("elsewhere", bridge="other"),
         record("unfinished", mac=""),
     ]
-    found = Containers(Scopes(None, IPV4_ONLY, lambda: records), "weave", ()).attached()
+    found = Containers(Scopes(None, IPV4_ONLY, lambda _: records), "weave", ()).attached(None)
     addresses = {int(IPv4Interface(f"10.32.0.{last}/12").ip) for last in (7, 8)}
     addresses.add(int(IPv6Interface("fd00::1")))
     assert found == {"web": Attached(frozenset(addresses), frozenset({"vethwe", "veth7"}))}
@@ -84,7 +84,8 @@ def test_names_that_containers_have_by_themselves(tmp_path: Path) -> None:
         record(unknown),
     ]
     socket = tmp_path / "docker.sock"
-    containers = Containers(Scopes(None, IPV4_ONLY, lambda: records), "weave", [socket])
+    scopes = Scopes(None, IPV4_ONLY, lambda ids: [one for one in records if one.container in ids])
+    containers = Containers(scopes, "weave", [socket])
     with docker_at(socket, {IDENT: {"Id": IDENT, "Name": "/api", "State": {"Pid": 1}}}):
         assert containers.names_of("web") == ("web",)
         assert containers.names_of("vethwepl1234") == ()

@@ -49,7 +49,7 @@ def directory():
     made = Directory(tables(LISTED), Domain())
     made.tables[0].add("printer.weave.local.", "weave:extern", int(ip_address("192.0.2.7")))
     made.set_isolated(["prod", "test"])
-    made.set_endpoints(int(ONE), ENDPOINTS)
+    made.change_endpoints(int(ONE), (), ENDPOINTS)
     return made
 
 
@@ -142,7 +142,7 @@ def test_a_change_of_endpoints_ends_cached_responses():
     assert ours.cached(query("db")) is None
     assert found(ours, "db")
     assert ours.cached(query("db"))
-    known.set_endpoints(int(ONE), ())
+    known.change_endpoints(int(ONE), ENDPOINTS, ())
     assert ours.cached(query("db")) is None
     assert not found(ours, "db")
     assert not known.container_at(int(ip_address("10.42.2.2")))

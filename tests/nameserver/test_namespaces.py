@@ -42,7 +42,7 @@ def containers():
 @asynccontextmanager
 async def running():
     async with anyio.create_task_group() as tasks:
-        scopes = Scopes(None, IPV4_ONLY, list)
+        scopes = Scopes(None, IPV4_ONLY, lambda _: [])
         yield namespaces.NamespaceServers(
             HostFiles(), scopes, lambda _: scoped(), Clients(1024), None, tasks
         )

@@ -23,6 +23,7 @@ from weftnet.containers.attachments import Attachments, Detaching
 from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.service import Liveness, Verdict
 from weftnet.containers.records import Attachment, Key, has_link
+from weftnet.containers.watch import PortWatch
 from weftnet.ipam.mapping import numbers_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
@@ -42,13 +43,15 @@ class AttachmentReleases:
         liveness: Liveness,
         checked: Container[str],
         persistent: Container[Key],
+        ports: PortWatch,
     ) -> None:
         self._registry, self._host = attachments.registry, attachments.host
         self._allocations = attachments.allocations
         self._checked = checked
         self._persistent = persistent
-        ports = sources.ports(self._registry, self._host, persistent)
-        self.watches = liveness.subscribe(ports, self._release)
+        source = sources.ports(self._registry, self._host, persistent, ports.is_deleted)
+        self.watches = liveness.subscribe(source, self._release)
+        ports.presence_changed.connect(self.watches.request_check)
         self._registry.changed.connect(self._on_record)
 
     async def release_further(self, container: str, records: Iterable[Attachment]) -> None:
@@ -82,7 +85,7 @@ class AttachmentReleases:
                 return False
             addresses = " ".join(map(str, record.addresses))
             try:
-                await self.release_further(container, self._registry.records)
+                await self.release_further(container, self._registry.by_container[container])
                 if key in self._persistent:
                     return True
                 if await host.run(self._allocations.other_ipams.release, [record]):

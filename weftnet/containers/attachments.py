@@ -273,7 +273,7 @@ class Attachments:
     def _holder_of(self, key: Key, address: Interface) -> str:
         """Return the ident that has an address or is about to get it, except that of ``key``."""
         others = [
-            *((one.key, one.ident, one.addresses) for one in self.registry.records),
+            *((one.key, one.ident, one.addresses) for one in self.registry.by_ip.find(address.ip)),
             *((other, one.ident, one.obtained) for other, one in self._running.items()),
         ]
         for other, ident, addresses in others:
@@ -283,7 +283,9 @@ class Attachments:
 
     def _other_macs(self, key: Key) -> set[str]:
         """Return the MAC addresses of all attachments but ``key``, also of those under way."""
-        taken = {one.mac for one in self.registry.records if one.key != key}
+        taken, own = set(self.registry.by_mac), self.registry.get(*key)
+        if own is not None and self.registry.by_mac[own.mac] == [own]:
+            taken.remove(own.mac)
         return taken | {one.mac for other, one in self._running.items() if other != key}
 
     def _adopted_as(self, container: str, ifname: str) -> str:

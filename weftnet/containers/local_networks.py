@@ -110,7 +110,8 @@ class NetworkReferences:
     def members(self, name: str) -> list[Attachment]:
         """List the attachments on a network, also those of stopped containers."""
         by_subnet = self._by_subnet()
-        return [one for each in self.service.named(name) for one in self._members(each, by_subnet)]
+        found = (one for each in self.service.named(name) for one in self._members(each, by_subnet))
+        return list({one.key: one for one in found}.values())
 
     def next_hops(self, record: Attachment) -> dict[Interface, Address | None]:
         """Return the gateway for each address on an isolated network; None if it is internal."""
@@ -278,11 +279,13 @@ class NetworkReferences:
                 await self.service.acquire(request, ATTACH)
 
     def _by_subnet(self) -> dict[IPv4Network, list[Attachment]]:
+        """Group the attachments by the ring's form of their subnets, once for each family."""
         found: dict[IPv4Network, list[Attachment]] = {}
-        for record in self._registry.records:
-            if record.bridge == self.bridge:
-                for subnet in self.subnets_of(record.addresses):
-                    found.setdefault(subnet, []).append(record)
+        for subnet, records in self._registry.by_subnet.items():
+            number = self.mapping.plan.number(subnet)
+            ours = [one for one in records if one.bridge == self.bridge]
+            if number is not None and ours:
+                found.setdefault(number, []).extend(ours)
         return found
 
     def subnets_of(self, addresses: Collection[Interface]) -> set[IPv4Network]:

@@ -17,9 +17,11 @@ from typing import Final
 import anyio
 import anyio.lowlevel
 
+from weftnet.base.ip import Address, Network
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.signals import Signal
 from weftnet.containers.host_access import HostAccess
+from weftnet.containers.record_index import RecordIndex
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.host.firewall.ports import Port, Ports
 
@@ -47,7 +49,17 @@ class AttachmentRegistry:
         self._store = store
         self._host = host
         self._records: dict[Key, Attachment] = {}
-        self._idents: set[str] = set()
+        self.by_container = RecordIndex[str](lambda one: [one.container])
+        self.by_ident = RecordIndex[str](lambda one: [one.ident])
+        self.by_bridge = RecordIndex[str](lambda one: [one.bridge])
+        self.by_mac = RecordIndex[str](lambda one: [one.mac])
+        self.by_ip = RecordIndex[Address](lambda one: (each.ip for each in one.addresses))
+        self.by_subnet = RecordIndex[Network](lambda one: (each.network for each in one.addresses))
+        self._by_port = RecordIndex[str](lambda one: [one.host_ifname])
+        self._ports: dict[str, Port] = {}
+        #: The records as the indexes have them.
+        self._indexed: dict[Key, Attachment] = {}
+        self._followers: list[tuple[RecordIndex[bool], Callable[[list[Attachment]], None]]] = []
         #: The record with this key is new, replaced or deleted.
         self.changed = Signal[[Key]]()
         self._opened = anyio.Event()
@@ -62,7 +74,7 @@ class AttachmentRegistry:
         """Load the recovered attachments, and start to grant locks."""
         self._records = {record.key: record for record in records}
         self._opened.set()
-        self._notify(*self._records)
+        self._notify(*self._records, is_first=True)
 
     @property
     def records(self) -> list[Attachment]:
@@ -73,9 +85,19 @@ class AttachmentRegistry:
         """Return the record of one attachment, or None."""
         return self._records.get((container, ifname))
 
+    def of_containers(self, containers: Iterable[str] | None) -> list[Attachment]:
+        """List the attachments of some containers; None stands for all."""
+        if containers is None:
+            return self.records
+        return [one for each in containers for one in self.by_container.find(each)]
+
+    def at_port(self, name: str) -> Attachment | None:
+        """Return the oldest record with this host end, or None."""
+        return next(iter(self._by_port.find(name)), None)
+
     def has_ident(self, ident: str) -> bool:
         """Return whether an attachment has its addresses under this ident."""
-        return ident in self._idents
+        return ident in self.by_ident
 
     def macs(self, bridge: str) -> list[bytes]:
         """Return the MAC addresses of all containers on a bridge."""
@@ -85,9 +107,9 @@ class AttachmentRegistry:
             if record.mac and record.bridge == bridge
         ]
 
-    def ports(self) -> dict[str, Port]:
-        """Return the MAC and IP addresses of all containers, by the names of their host ends."""
-        return ports_of(self._records.values())
+    def ports(self) -> Ports:
+        """Return the addresses of all containers by their host ends; the mapping stays current."""
+        return self._ports
 
     async def stored(self) -> list[Attachment]:
         """Read the records on disk, staged ones included.
@@ -102,6 +124,20 @@ class AttachmentRegistry:
         self._watchers.append(watcher)
         if self._opened.is_set():
             watcher(self.ports())
+
+    def follow(
+        self, selects: Callable[[Attachment], bool], follower: Callable[[list[Attachment]], None]
+    ) -> None:
+        """Call ``follower`` with the selected records once the registry is open.
+
+        It is called again after each change of these records, but not for other records.
+        """
+        index = RecordIndex[bool](lambda one: [True] if selects(one) else [])
+        for key, record in self._indexed.items():
+            index.replace(key, None, record)
+        self._followers.append((index, follower))
+        if self._opened.is_set():
+            follower(index.find(True))
 
     @contextlib.asynccontextmanager
     async def lock(self, container: str) -> AsyncIterator[LockedContainer]:
@@ -159,13 +195,34 @@ class AttachmentRegistry:
             self._writing = None
             batch.ended.set()
 
-    def _notify(self, *keys: Key) -> None:
-        self._idents = {record.ident for record in self._records.values()}
+    def _notify(self, *keys: Key, is_first: bool = False) -> None:
+        changes = [(key, self._indexed.pop(key, None), self._records.get(key)) for key in keys]
+        for change in changes:
+            self._index(*change)
+        due = [
+            (index, follower)
+            for index, follower in self._followers
+            if sum(index.replace(*each) for each in changes) or is_first
+        ]
         for key in keys:
             self.changed.emit(key)
-        ports = self.ports()
+        for index, follower in due:
+            follower(index.find(True))
         for watcher in self._watchers:
-            watcher(ports)
+            watcher(self._ports)
+
+    def _index(self, key: Key, before: Attachment | None, record: Attachment | None) -> None:
+        if record is not None:
+            self._indexed[key] = record
+        by_name = (self.by_container, self.by_ident, self.by_bridge, self.by_mac, self._by_port)
+        for index in (*by_name, self.by_ip, self.by_subnet):
+            index.replace(key, before, record)
+        # while an attachment is renamed, two records have its port
+        for name in {one.host_ifname for one in (before, record) if one is not None}:
+            if having := self._by_port.find(name):
+                self._ports |= ports_of(having)
+            else:
+                del self._ports[name]
 
 
 class LockedContainer:
@@ -188,7 +245,7 @@ class LockedContainer:
     @property
     def is_attached(self) -> bool:
         """True if the container has any attachment."""
-        return any(record.container == self.container for record in self._registry.records)
+        return self.container in self._registry.by_container
 
     def get(self, ifname: str) -> Attachment | None:
         """Return the record of one of the container's interfaces, or None."""

@@ -120,10 +120,11 @@ class ContainerService:
         if ipam is not None:
             stored, sockets = IpamStore(state).containers(), sockets_of(host.files)
             checked = CheckAlive(ipam, stored, liveness, sockets, registry.has_ident).idents
-        self.releases = AttachmentReleases(attachments, liveness, checked, entries)
+        self.ports = PortWatch(registry, host)
+        self.ports.presence_changed.connect(self.persistent.ports_changed)
+        self.releases = AttachmentReleases(attachments, liveness, checked, entries, self.ports)
         macs = partial(registry.macs, own_bridge)
         self._announcer = MacAnnouncer(own_bridge, macs, router_answers)
-        self.ports = PortWatch(registry, host)
         adopted = (each.host_ifname for each in found.alive if each.key in found.adopted)
         network_of = (lambda _: None) if networks is None else networks.network_of
         self.mtus = MtuKeeper(registry, host, state, own_bridge, adopted, network_of)
@@ -139,17 +140,18 @@ class ContainerService:
     def _follow_published(self, host: HostService) -> None:
         """Publish the ports of the stored records, and later those of the registry."""
         registry, references = self.attachments.registry, self.networks
+        others = self.attachments.allocations.other_ipams
         ports: list[Published] = []
 
         def publish() -> None:
             host.set_published(ports if references is None else references.with_return_paths(ports))
 
         def read(records: list[Attachment]) -> None:
-            ports[:] = self.attachments.allocations.other_ipams.published_ports(records)
+            ports[:] = others.published_ports(records)
             publish()
 
         read(self.stored)
-        registry.watch(lambda _: read(registry.records))
+        registry.follow(lambda record: any(others.published_ports([record])), read)
         if references is not None:
             references.service.changed.connect(publish)
 
@@ -165,7 +167,6 @@ class ContainerService:
             await recovery.reconcile()
         except WeftError:
             retries.request()
-        self.releases.watches.request_check()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(retries.run)
             tasks.start_soon(self.ports.run)
@@ -204,16 +205,11 @@ class ContainerService:
         return replace(view, attached=attached, repairs=repairs.count, warnings=warnings)
 
     def links_changed(self) -> None:
-        """Check ports and ended containers after links or addresses have changed.
-
-        Ports are checked only if a bridge is new.
-        """
-        names = {record.bridge for record in self.attachments.registry.records}
-        found = {name: index_of(name) for name in names}
+        """Check the bridges after links or addresses have changed, and all ports if one is new."""
+        found = {name: index_of(name) for name in self.attachments.registry.by_bridge}
         if any(index not in (0, self._bridges.get(name)) for name, index in found.items()):
             self.ports.request_check()
         self._bridges = found
-        self.releases.watches.request_check()
         self.persistent.links_changed()
 
 
@@ -221,15 +217,27 @@ def connect_host(host: HostService, attachments: Attachments, ipam: IpamService 
     """Keep the host service up to date, and IPAM's list of IPv6 addresses outside the range."""
     registry, others = attachments.registry, attachments.allocations.other_ipams
 
+    has_prefix = ipam is not None and ipam.plan.prefix is not None
+    mapped = ipam.plan.mapped(ipam.universe) if ipam is not None and has_prefix else ()
+    #: The attachments with an IPv6 address outside the range; custom subnets decide on the rest.
+    candidates: list[Attachment] = []
+
     def list_fixed_ipv6(*_: object) -> None:
         if ipam is not None:
             exposed = ((EXPOSE_IDENT, each.address) for each in host.exposed)
             further = (*exposed, *others.ipv6_addresses())
-            ipam.set_fixed_ipv6(attachments.allocations.fixed_ipv6(registry.records, further))
+            ipam.set_fixed_ipv6(attachments.allocations.fixed_ipv6(candidates, further))
+
+    def is_candidate(record: Attachment) -> bool:
+        return any(each.version == 6 and each.ip not in mapped for each in record.addresses)
+
+    def keep(records: list[Attachment]) -> None:
+        candidates[:] = records
 
     host.addresses.read_use = partial(gateway_use, attachments, host.addresses.own)
     host.links_changed.connect(list_fixed_ipv6)
     registry.watch(host.set_ports)
+    registry.follow(is_candidate, keep)
     registry.watch(list_fixed_ipv6)
 
 

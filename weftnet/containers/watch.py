@@ -5,6 +5,8 @@ are checked once a minute, because some settings change without a notification, 
 can get lost. They are also checked after a bridge was recreated, since it has lost its ports.
 The port of a container whose address is a duplicate is set down instead, and stays down.
 
+This is the one observer of the ports: others subscribe to learn of those that go or return.
+
 Source of truth: docs/reference/host.md#bridge-settings,
 docs/protocol/attachments.md#records-and-recovery.
 """
@@ -16,7 +18,7 @@ import logging
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 import anyio
@@ -25,19 +27,21 @@ import msgspec
 from weftnet.base.errors import NetlinkError
 from weftnet.base.log import kv
 from weftnet.base.reconciler import keep_running
+from weftnet.base.signals import Signal
 from weftnet.base.text import list_some
 from weftnet.containers.host_access import HostAccess
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import guard_port, is_as_desired, repair_host_end
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.linux import link_requests as req
 from weftnet.linux.devices import index_of
 from weftnet.linux.event_socket import EventSocket
-from weftnet.linux.interface_names import HOST_PREFIX
+from weftnet.linux.interface_names import HOST_PREFIX, Alias
+from weftnet.linux.link_events import is_deletion
 from weftnet.linux.links import Link, read_link
 from weftnet.linux.netlink import split
-from weftnet.linux.rtnetlink import NEWLINK, RouteSocket
+from weftnet.linux.rtnetlink import DELLINK, NEWLINK, RouteSocket
 
 log = logging.getLogger(__name__)
 
@@ -120,8 +124,15 @@ def _is_port(link: Link) -> bool:
     return link.name.startswith(HOST_PREFIX)
 
 
+class PortEvent(msgspec.Struct, frozen=True):
+    """The new state of a port, or its last one."""
+
+    link: Link
+    is_deleted: bool
+
+
 class PortEvents(EventSocket):
-    """A socket for notifications about containers' ports.
+    """A socket for notifications about containers' ports, also about renamed ones.
 
     Raises:
         NetlinkError: the socket cannot be opened.
@@ -133,8 +144,8 @@ class PortEvents(EventSocket):
         except OSError as err:
             raise _watch_error(err) from err
 
-    async def wait(self) -> dict[str, Link] | None:
-        """Wait for changes; return the current state of the changed ports, by name.
+    async def wait(self) -> list[PortEvent] | None:
+        """Wait for changes, and return them in their order.
 
         None means that notifications were lost, so that any port may have changed.
         """
@@ -144,13 +155,13 @@ class PortEvents(EventSocket):
             raise _watch_error(err) from err
         if lost:
             return None
-        links = (
-            read_link(message)
+        events = (
+            PortEvent(read_link(message), is_deletion(message))
             for datagram in datagrams
             for kind, _, _, message in split(datagram)
-            if kind == NEWLINK
+            if kind in (NEWLINK, DELLINK)
         )
-        return {link.name: link for link in links if _is_port(link)}
+        return [each for each in events if _is_port(each.link) or each.link.alias]
 
 
 def _watch_error(err: OSError) -> NetlinkError:
@@ -174,6 +185,19 @@ class PortWatch:
         #: The ports that are down because of a duplicate address; a check of all ports sets it.
         self.duplicates: set[str] = set()
         self._has_checked = False
+        #: The ports of these attachments have gone or returned; None stands for any attachment.
+        self.presence_changed = Signal[[Collection[Key] | None]]()
+        #: The attachments whose port has gone, and whether it was deleted rather than renamed.
+        self._missing: dict[Key, bool] = {}
+        registry.changed.connect(self._forget_detached)
+
+    def is_deleted(self, key: Key) -> bool:
+        """Return whether the kernel has reported the deletion of an attachment's port."""
+        return self._missing.get(key, False)
+
+    def _forget_detached(self, key: Key) -> None:
+        if self._registry.get(*key) is None:
+            self._missing.pop(key, None)
 
     def request_check(self) -> None:
         """Request a check of all ports, for example because a bridge may have been recreated."""
@@ -186,23 +210,45 @@ class PortWatch:
 
     async def _watch(self) -> None:
         self._all_due = True  # ports may have changed while nobody was watching
+        self._missing.clear()
         with PortEvents() as events:
             checked_s = time.monotonic()
             while True:
-                changed_links: Mapping[str, Link] | None = {}
+                received: list[PortEvent] | None = []
                 now = time.monotonic()
                 timeout_s = min((checked_s + CHECK_INTERVAL_S, *self._due.values())) - now
                 if not self._all_due:
                     with anyio.move_on_after(max(0.0, timeout_s)) as self._waiting:
-                        changed_links = await events.wait()
+                        received = await events.wait()
+                if received is None:
+                    self._missing.clear()
+                self._follow_presence(received or ())
                 now = time.monotonic()
-                if self._all_due or changed_links is None or now >= checked_s + CHECK_INTERVAL_S:
+                if self._all_due or received is None or now >= checked_s + CHECK_INTERVAL_S:
                     self._all_due = False
                     checked_s = now
                     await self.check_all()
                 else:
-                    await self._check_changed(changed_links, now)
+                    last = {each.link.name: each for each in received}
+                    links = {name: each.link for name, each in last.items() if not each.is_deleted}
+                    await self._check_changed(links, now)
                 await anyio.sleep(_DEBOUNCE_S)
+
+    def _follow_presence(self, events: Iterable[PortEvent]) -> None:
+        changed: set[Key] = set()
+        for event in events:
+            record = self._registry.at_port(event.link.name)
+            if record is None and (alias := Alias.parse(event.link.alias)) is not None:
+                record = self._registry.get(alias.container, alias.ifname)
+            if record is None:
+                continue
+            if event.is_deleted or event.link.name != record.host_ifname:
+                self._missing[record.key] = event.is_deleted
+                changed.add(record.key)
+            elif self._missing.pop(record.key, None) is not None:
+                changed.add(record.key)
+        if changed:
+            self.presence_changed.emit(changed)
 
     async def check_all(self) -> list[str]:
         """Check all ports and repair them; return the changes as phrases.
@@ -214,6 +260,9 @@ class PortWatch:
         ports = {port.name: port for port in await self._host.run(list_ports)}
         records = {record.host_ifname: record for record in self._registry.records}
         attached = ports.keys() & records.keys()
+        for name in records.keys() - attached:
+            self._missing.setdefault(records[name].key, False)
+        self.presence_changed.emit(None)
         await self._disconnect_duplicates([(ports[name], records[name]) for name in attached])
         changed = await self._host.run(_guard, attached)
         return changed + await self._repair(_drifted(ports, records))
@@ -239,7 +288,8 @@ class PortWatch:
         for port in due:
             del self._due[port]
         if changed_links or due:
-            records = {record.host_ifname: record for record in self._registry.records}
+            found = filter(None, map(self._registry.at_port, (*changed_links, *due)))
+            records = {record.host_ifname: record for record in found}
             again = [records[port] for port in due if port in records and port not in changed_links]
             await self._repair([*_drifted(changed_links, records), *again])
 

@@ -353,7 +353,7 @@ class MeshControl(Control):
 
         options, plan, containers = self.options, self.plan, self.containers
         registry, filters = containers.attachments.registry, self.host.settings.filters_packets
-        scopes = Scopes(networks, plan, lambda: registry.records, runtime_dns)
+        scopes = Scopes(networks, plan, registry.of_containers, runtime_dns)
         names = make_names(
             options, plan, self.mesh, self._store, containers, scopes, filters=filters
         )

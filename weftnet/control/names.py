@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
@@ -17,10 +18,10 @@ from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.liveness.core import State
 from weftnet.containers.liveness.service import Liveness, Verdict, Watches
 from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, Key
 from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
-from weftnet.contract.networks import PODMAN_DOMAIN, Endpoint
+from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.firewall.ruleset import dns_table_name
@@ -29,7 +30,7 @@ from weftnet.linux.packet_filter.redirect import RewriteTables
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT
-from weftnet.nameserver.local import Attached, LocalNames, ShortNames
+from weftnet.nameserver.local import Attached, Idents, LocalNames, ShortNames
 from weftnet.nameserver.scopes import RuntimeDns, Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
@@ -50,14 +51,13 @@ class Containers:
     def __init__(self, scopes: Scopes, bridge: str, sockets: Iterable[Path]) -> None:
         self._scopes = scopes
         self._records = scopes.records
-        self._announced: list[Endpoint] | None = None
         self._bridge = bridge
         self._sockets = tuple(sockets)
 
-    def attached(self) -> dict[str, Attached]:
-        """Return the attached containers by their ids."""
+    def attached(self, idents: Idents) -> dict[str, Attached]:
+        """Return those of these containers that are attached, by their ids."""
         found: dict[str, Attached] = {}
-        for record in self._records():
+        for record in self._records(idents):
             if record.bridge == self._bridge and record.mac:
                 known = found.get(record.container, Attached(frozenset(), frozenset()))
                 addresses = {
@@ -68,12 +68,14 @@ class Containers:
                 )
         return found
 
-    def announce(self, names: ShortNames, ended: Collection[str]) -> dict[tuple[str, int], str]:
-        """Announce the endpoints; return the isolated networks, by container and address."""
+    def announce(
+        self, idents: Idents, names: ShortNames, ended: Collection[str]
+    ) -> dict[tuple[str, int], str]:
+        """Announce their endpoints; return the isolated networks, by container and address."""
         if (networks := self._scopes.networks) is None:
             return {}
         endpoints, isolated = [], {}
-        for record in self._records():
+        for record in self._records(idents):
             if record.bridge != self._bridge or not record.mac or record.container in ended:
                 continue
             for endpoint in self._scopes.endpoints(record):
@@ -89,14 +91,12 @@ class Containers:
                     replace(endpoint, names=each, addresses=tuple(addresses))
                     for each, addresses in by_names.items()
                 ]
-        if endpoints != self._announced:
-            self._announced = endpoints
-            networks.set_endpoints(endpoints)
+        networks.set_endpoints(endpoints, idents)
         return isolated
 
     def names_of(self, ident: str) -> tuple[str, ...]:
         """Return the names of an attached container: those of CNI, its pod, or its runtime."""
-        records = [record for record in self._records() if record.container == ident]
+        records = list(self._records([ident]))
         if all(map(is_endpoint, records)):
             return ()  # the Docker driver names it
         if given := tuple(name for record in records for name in CniRecord.of(record).names):
@@ -147,17 +147,14 @@ def make_names(
         ConfigError: an option is wrong, or the stored names cannot be read.
     """
     settings = parse_names(options, options.bridge, options.docker_bridge)
-    registry, files = containers.attachments.registry, containers.attachments.host.files
+    files = containers.attachments.host.files
     host = Containers(scopes, options.bridge, sockets_of(files))
     RewriteTables(dns_table_name(options.bridge)).delete()  # of a killed run, or a saved ruleset
     if options.no_dns:
-
-        def announce(*_: object) -> None:
-            host.announce({}, ())
-
-        registry.watch(announce)
+        announce = partial(host.announce, names={}, ended=())
+        _follow_containers(containers, announce)
         if scopes.networks is not None:
-            scopes.networks.changed.connect(announce)
+            scopes.networks.changed.connect(partial(announce, None))
         return None
     settings = replace(settings, filters=filters)
     if (allocator := containers.attachments.allocations.allocator) is not None:
@@ -166,10 +163,20 @@ def make_names(
     mesh.signals.topology_changed.connect(lambda _: names.topology_changed())
     mesh.signals.peer_timed_out.connect(names.peer_timed_out)
     mesh.signals.directory_changed.connect(names.directory_changed)
-    registry.watch(lambda _: names.reconcile_soon())
+    _follow_containers(containers, names.containers_changed)
     containers.persistent.on_rename.append(names.rename_container)
     watch_unmanaged(names.local, containers.liveness, sockets_of(files))
     return names
+
+
+def _follow_containers(containers: ContainerService, changed: Callable[[Idents], object]) -> None:
+    """Call ``changed`` for the containers whose records change, or whose ports go or return."""
+
+    def of_keys(keys: Collection[Key] | None) -> None:
+        changed(None if keys is None else {container for container, _ in keys})
+
+    containers.attachments.registry.changed.connect(lambda key: of_keys([key]))
+    containers.ports.presence_changed.connect(of_keys)
 
 
 def watch_unmanaged(names: LocalNames, liveness: Liveness, sockets: list[Path]) -> Watches[str]:
@@ -179,8 +186,8 @@ def watch_unmanaged(names: LocalNames, liveness: Liveness, sockets: list[Path]) 
         await names.forget(verdict.key)
         return verdict.key not in watches
 
-    def set_owners(idents: list[str]) -> None:
-        watches.set_keys([*filter(RUNTIME_ID.fullmatch, idents)])
+    def set_owners(changed: Idents, unmanaged: list[str]) -> None:
+        watches.set_keys([*filter(RUNTIME_ID.fullmatch, unmanaged)], among=changed)
 
     watches: Watches[str] = liveness.subscribe(runtimes(sockets), forget)
     names.unmanaged_changed.connect(set_owners)

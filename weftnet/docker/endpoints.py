@@ -117,7 +117,7 @@ class Endpoints:
 
     def find(self, port: str) -> Attachment | None:
         """Return the attachment with this host end."""
-        return next((each for each in self._registry.records if each.host_ifname == port), None)
+        return self._registry.at_port(port)
 
     def has_problem(self, port: str) -> bool:
         """Return whether the node's work in the container behind this host end has failed."""
@@ -230,7 +230,8 @@ class Endpoints:
         """Refuse fixed addresses of custom subnets that are in use, which the ring cannot know."""
         self._networks.service.custom.check_unused(addresses)
         for address in (each for each in addresses if self._plan.number(each) is None):
-            for other in (each for each in self._registry.records if address in each.addresses):
+            having = self._registry.by_ip.find(address.ip)
+            for other in (each for each in having if address in each.addresses):
                 raise ClaimConflictError(f"address {address} is in use by container {other.label}")
 
     async def _claim(self, ident: str, address: IPv4Interface, network: Network) -> None:
@@ -382,8 +383,9 @@ class Endpoints:
 
     def has_next_hop(self, container: str) -> bool:
         """Return whether the node sets a default route in a container."""
-        ports = {each.host_ifname for each in self._registry.records if each.container == container}
-        return any(each.port in ports and each.setup.has_hop for each in self._table)
+        records = self._registry.by_container.find(container)
+        endpoints = filter(None, (self._table.get(each.host_ifname) for each in records))
+        return any(each.setup.has_hop for each in endpoints)
 
     async def describe(self, container: Description) -> list[str]:
         """Apply Docker's description; return the driver's networks that have an interface there."""

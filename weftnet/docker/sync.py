@@ -126,9 +126,7 @@ class EngineSync:
         elif notice.action in ("rename", "connect", "disconnect"):
             is_network = notice.type == "network"  # of another driver, which has names too
             container = notice.attributes.get("container", "") if is_network else notice.actor
-            if any(
-                is_endpoint(one) for one in self._registry.records if one.container == container
-            ):
+            if any(map(is_endpoint, self._registry.by_container.find(container))):
                 self._tasks.start_soon(_logged, self._identify, container)
 
     async def run(self) -> None:
@@ -233,7 +231,7 @@ class EngineSync:
                 await self._apply_description(container, found)
 
     async def _apply_description(self, container: str, found: Description) -> None:
-        former = {one.label for one in self._registry.records if one.container == container}
+        former = {one.label for one in self._registry.by_container.find(container)}
         ours = await self._endpoints.describe(found)
         if not ours or self._names is None:
             return

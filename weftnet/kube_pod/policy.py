@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_address
 from pathlib import Path
 from typing import Final
 
@@ -21,7 +21,7 @@ from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import Code
 from weftnet.cni.request import Request
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.records import Attachment
+from weftnet.containers.records import Attachment, Key
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.doctor.kubernetes import policy_controller
 from weftnet.host.service import HostService
@@ -118,7 +118,7 @@ class PolicyPart:
             tasks.start_soon(keep_running, "report stale policies as Events", stale)
             tasks.start_soon(self._follow_nodes)
             await tasks.start(self.service.run)
-            self._attachments.registry.watch(lambda _: self._update_pods())
+            self._follow_pods()
             tasks.start_soon(
                 keep_running, "fetch the denials of other nodes", self.cluster_denials.run
             )
@@ -155,11 +155,7 @@ class PolicyPart:
             CniError: the rules are not enforced on this node; the runtime retries.
         """
         container = request.variables.get("CNI_CONTAINERID", "")
-        new = [
-            _attached(each)
-            for each in self._attachments.registry.records
-            if each.container == container
-        ]
+        new = list(map(_attached, self._attachments.registry.by_container.find(container)))
         if not any(each.pod for each in new):
             return
         try:
@@ -187,16 +183,26 @@ class PolicyPart:
 
     def _open_netns(self, address: str) -> Netns | None:
         """Open the network namespace of the container with an address. Blocks."""
-        for record in self._attachments.registry.records:
-            if record.netns and any(str(each.ip) == address for each in record.addresses):
+        for record in self._attachments.registry.by_ip.find(ip_address(address)):
+            if record.netns:
                 netns = self._attachments.host.files.netns(record.netns)
                 if netns.ident == record.netns_id:
                     return netns
                 netns.close()
         return None
 
-    def _update_pods(self) -> None:
-        self.service.set_attached(map(_attached, self._attachments.registry.records))
+    def _follow_pods(self) -> None:
+        registry = self._attachments.registry
+        attached = {record.key: _attached(record) for record in registry.records}
+
+        def decode(key: Key) -> None:
+            if (record := registry.get(*key)) is None:
+                del attached[key]
+            else:
+                attached[key] = _attached(record)
+
+        registry.changed.connect(decode)
+        registry.watch(lambda _: self.service.set_attached(attached.values()))
 
     def _own_host(self) -> Host:
         own = self._kube.node_cache.own

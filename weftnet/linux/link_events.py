@@ -63,11 +63,15 @@ def changes(datagrams: Iterable[bytes]) -> Iterator[LinkChange]:
                 yield read_change(message)
 
 
+def is_deletion(message: bytes) -> bool:
+    """Return whether a link has left this namespace; a bridge reports a lost port alike."""
+    kind, family = _TYPE_AND_FAMILY.unpack_from(message)
+    return bool(kind == DELLINK and family != socket.AF_BRIDGE)
+
+
 def read_change(message: bytes) -> LinkChange:
     """Decode the netlink message of one link, either a notification or an entry of a list."""
-    kind, family = _TYPE_AND_FAMILY.unpack_from(message)
-    link = read_link(message)
-    gone, master = kind == DELLINK, link.bridge
-    if gone and family == socket.AF_BRIDGE:  # the link exists, but has left its bridge
-        gone, master = False, 0
+    kind, _ = _TYPE_AND_FAMILY.unpack_from(message)
+    link, gone = read_link(message), is_deletion(message)
+    master = 0 if kind == DELLINK and not gone else link.bridge
     return LinkChange(link.index, link.name, master, link.peer_index, gone)

@@ -6,6 +6,7 @@ Source of truth: docs/protocol/dns.md#scopes.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple, TypeVar
@@ -93,7 +94,8 @@ class Directory:
         #: Counts the changes of endpoints and networks.
         self.generation = 0
         self._isolated: frozenset[str] = frozenset()
-        self._of_origin: dict[int, frozenset[Endpoint]] = {}
+        #: A peer may announce one endpoint in several records.
+        self._records = Counter[Located]()
         self._named: dict[tuple[str, str], set[Located]] = {}
         self._at: dict[int, set[Located]] = {}
         self._of_container: dict[tuple[int, str], set[Located]] = {}
@@ -103,13 +105,18 @@ class Directory:
         self._isolated = frozenset(networks)
         self.generation += 1
 
-    def set_endpoints(self, origin: int, endpoints: Iterable[Endpoint]) -> None:
-        """Replace the endpoints of a peer."""
-        before = self._of_origin.pop(origin, frozenset())
-        if now := frozenset(endpoints):
-            self._of_origin[origin] = now
-        for each in before ^ now:
-            located = Located(origin, each)
+    def change_endpoints(
+        self, origin: int, gone: Iterable[Endpoint], new: Iterable[Endpoint]
+    ) -> None:
+        """Add endpoints of a peer, and remove some that were added before."""
+        steps = Counter(Located(origin, each) for each in new)
+        steps.subtract(Located(origin, each) for each in gone)
+        for located, step in steps.items():
+            before, each = self._records.pop(located, 0), located.endpoint
+            if before + step:
+                self._records[located] = before + step
+            if bool(before) == bool(before + step):
+                continue
             _toggle(self._named, {(each.network, name) for name in each.names}, located)
             _toggle(self._at, {*map(int, each.addresses)}, located)
             _toggle(self._of_container, {(origin, each.container)}, located)

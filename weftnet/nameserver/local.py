@@ -1,6 +1,7 @@
 """The names of this host: kept in the state file, and in the table while their owner exists.
 
-The names of a container end with its interfaces, however the container has ended.
+The names of a container end with its interfaces, however the container has ended. A change
+is applied for the owners that it concerns: ``idents``, where None stands for all.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.linux.devices import index_of
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain, is_hostname
-from weftnet.nameserver.registry import NameRegistry, Row
+from weftnet.nameserver.registry import EXPOSE, NameRegistry, Row
 from weftnet.nameserver.store import NameStore
 
 log = logging.getLogger(__name__)
@@ -47,19 +48,23 @@ class EndpointNames(msgspec.Struct, frozen=True):
 
 #: Names without the domain, the own name first, by container and address.
 ShortNames = Mapping[tuple[str, int], Sequence[str]]
+#: Some owners of names; None stands for all.
+Idents = Collection[str] | None
 
 
 class Host(Protocol):
     """The containers of the host, as far as their names depend on them."""
 
-    def attached(self) -> dict[str, Attached]:
-        """Return the attached containers by their ids."""
+    def attached(self, idents: Idents) -> dict[str, Attached]:
+        """Return those of these containers that are attached, by their ids."""
 
     def names_of(self, ident: str) -> Iterable[str]:
         """Return the names that an attached container has by itself. May block."""
 
-    def announce(self, names: ShortNames, ended: Collection[str]) -> Mapping[tuple[str, int], str]:
-        """Announce the endpoints; return the isolated networks, by container and address."""
+    def announce(
+        self, idents: Idents, names: ShortNames, ended: Collection[str]
+    ) -> Mapping[tuple[str, int], str]:
+        """Announce their endpoints; return the isolated networks, by container and address."""
 
     def runs(self, ident: str) -> bool | None:
         """Return whether a container of another program is running; None: unknown. May block."""
@@ -75,8 +80,8 @@ class LocalNames:
     def __init__(
         self, channels: Sequence[NameChannel], domain: Domain, store: NameStore, host: Host
     ) -> None:
-        #: The owners of names that other programs have attached, after each change.
-        self.unmanaged_changed = Signal[[list[str]]]()
+        #: The owners that have changed, and those among them that other programs have attached.
+        self.unmanaged_changed = Signal[[Idents, list[str]]]()
         #: An owner registers a name, maybe one that it has already.
         self.registered = Signal[[str]]()
         #: Repeats a write that has failed; the service runs it.
@@ -90,45 +95,46 @@ class LocalNames:
         self._exposed: Collection[int] = ()
         self._undecided: set[str] = set()
 
-    async def sync(self, exposed: Collection[int], tasks: TaskGroup) -> None:
-        """Update the names from the attached containers and the host's exposed addresses."""
+    async def sync(self, idents: Idents, exposed: Collection[int], tasks: TaskGroup) -> None:
+        """Update the names from these containers, and from the host's exposed addresses."""
         self._exposed = exposed
-        attached = {ident: one.addresses for ident, one in self._host.attached().items()}
-        for ident in self._registry.sync(attached):
+        idents = None if idents is None else {*idents, EXPOSE}
+        attached = {ident: one.addresses for ident, one in self._host.attached(idents).items()}
+        for ident in self._registry.sync(attached, idents):
             if ident not in self._undecided:
                 self._undecided.add(ident)
                 tasks.start_soon(keep_running, "name a container", partial(self._decide, ident))
-        self._apply()
+        self._apply(idents)
         await self._try_to_save()
 
     async def forget(self, ident: str) -> None:
         """Remove the names of an ended container, unless this node has attached it meanwhile."""
-        if ident not in self._host.attached():
+        if self._attached(ident) is None:
             self._registry.forget(ident)
-            self._apply()
+            self._apply([ident])
             await self._try_to_save()
 
     async def runs(self, ident: str) -> bool | None:
         """Return whether a container runs; None if that is unknown."""
-        if ident in self._host.attached():
+        if self._attached(ident) is not None:
             return True
         return await run_in_thread(self._host.runs, ident)
 
     async def name_container(self, ident: str, names: Iterable[str]) -> None:
         """Give an attached container these names, of which the first is its own."""
-        if (attached := self._host.attached().get(ident)) is not None:
+        if (attached := self._attached(ident)) is not None:
             full = [found for name in names if (found := self._domain.of_container(name))]
             self._registry.name(ident, full, attached.addresses)
             if full:
                 self._registry.set_primary(ident, full[0])
-            self._apply()
+            self._apply([ident])
             await self._try_to_save()
 
     async def name_endpoints(
         self, ident: str, endpoints: Sequence[EndpointNames], former: Iterable[str] = ()
     ) -> None:
         """Name the interfaces of an attached container; it loses the ``former`` names."""
-        if (attached := self._host.attached().get(ident)) is None:
+        if (attached := self._attached(ident)) is None:
             return
         rows, listed = set(), []
         for each in endpoints:
@@ -144,7 +150,7 @@ class LocalNames:
         )
         if listed:
             self._registry.set_primary(ident, listed[0])
-        self._apply()
+        self._apply([ident])
         await self._try_to_save()
 
     def remarks(self, ident: str, names: Iterable[str]) -> Iterator[str]:
@@ -175,8 +181,9 @@ class LocalNames:
                 await self._save()
             except ConfigError:
                 self._registry.remove(ident, full, address)
+                self._apply([ident])
                 raise
-        self._apply()
+        self._apply([ident])
         return True
 
     async def remove(self, ident: str | None, name: str | None, address: int | None) -> None:
@@ -188,11 +195,13 @@ class LocalNames:
         """
         full = None if name is None else self._domain.of_user(name)
         if name is None or full is not None:
-            self._registry.remove(ident, full, address)
-            self._apply()
+            self._apply(self._registry.remove(ident, full, address))
             await self._save()
 
     # --- inside ----------------------------------------------------------------------------------
+
+    def _attached(self, ident: str) -> Attached | None:
+        return self._host.attached([ident]).get(ident)
 
     def _containers_named(self, full: str) -> set[str]:
         return {name.container for each in self._channels for name in each.table.lookup(full)}
@@ -220,19 +229,19 @@ class LocalNames:
                     self.saver.request()
                 raise
 
-    def _apply(self) -> None:
-        """Bring this host's part of the tables up to date."""
-        self.unmanaged_changed.emit(self._registry.others())
-        attached = self._host.attached().items()
+    def _apply(self, idents: Idents) -> None:
+        """Bring these owners' part of the tables up to date."""
+        self.unmanaged_changed.emit(idents, self._registry.others(idents))
+        attached = self._host.attached(idents).items()
         ended = {ident for ident, one in attached if not any(map(index_of, one.links))}
         active = [
             (name.lower() != self._registry.primary(ident), name, ident, address)
-            for name, ident, address in self._registry.active(ended, self._exposed)
+            for name, ident, address in self._registry.active(ended, self._exposed, idents)
         ]
         short: dict[tuple[str, int], list[str]] = {}
         for _, name, ident, address in sorted(active):
             short.setdefault((ident, address), []).append(self._domain.short(name).lower())
-        isolated = self._host.announce(short, ended)
+        isolated = self._host.announce(idents, short, ended)
         listed = {
             (full, ident, address): is_alias
             for is_alias, name, ident, address in sorted(active, reverse=True)
@@ -240,7 +249,8 @@ class LocalNames:
         }
         for channel in self._channels:
             numbers = channel.table.numbers
-            self._announce(channel, {key: one for key, one in listed.items() if key[2] in numbers})
+            of_family = {key: one for key, one in listed.items() if key[2] in numbers}
+            self._announce(channel, idents, of_family)
 
     def _listed(self, name: str, network: str) -> str | None:
         """Return a name as the table has it, on the isolated ``network`` or on none.
@@ -254,10 +264,12 @@ class LocalNames:
             return name
         return self._domain.of_container(f"{short}.{network}")
 
-    def _announce(self, channel: NameChannel, active: Mapping[tuple[str, str, int], bool]) -> None:
+    def _announce(
+        self, channel: NameChannel, idents: Idents, active: Mapping[tuple[str, str, int], bool]
+    ) -> None:
         """Update a table; ``active`` says of each name whether it is an alias."""
         primary = {(full.lower(), *rest) for (full, *rest), alias in active.items() if not alias}
-        own = {(name.hostname.lower(), *name[2:]): name for name in channel.table.own()}
+        own = {(name.hostname.lower(), *name[2:]): name for name in channel.table.own(idents)}
         wanted = {(full.lower(), ident, address): full for full, ident, address in active}
         channel.remove([name for key, name in own.items() if key not in wanted])
         for key in wanted.keys() - own.keys():
@@ -268,7 +280,7 @@ class LocalNames:
         channel.rank(
             {
                 name: (name.hostname.lower(), *name[2:]) not in primary
-                for name in channel.table.own()
+                for name in channel.table.own(idents)
                 if self._registry.primary(name.container)
             }
         )

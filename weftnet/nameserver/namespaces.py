@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
 from ipaddress import ip_address
 from typing import Final
@@ -112,6 +112,8 @@ class NamespaceServers:
         self._tasks = tasks
         self._by_path: dict[str, _Namespace] = {}
         self._path_of: dict[str, str] = {}
+        #: The host ends of podman's containers that have been served.
+        self._of_podman: dict[str, set[str]] = {}
         self._locks = KeyedLocks()
         #: The number of namespaces that are being served.
         self._count = 0
@@ -152,17 +154,19 @@ class NamespaceServers:
             if not space.records:
                 self._by_path.pop(path).cancel.cancel()
 
-    def sync_podman(self) -> None:
-        """Serve podman's attachments; let go of namespaces that only the node keeps alive."""
-        given = {path for path, space in self._by_path.items() if space.given}
+    def sync_podman(self, containers: Collection[str] | None) -> None:
+        """Serve podman's attachments; let go of namespaces that only the node keeps alive.
+
+        Only these containers are checked; None stands for all.
+        """
         wanted = {
             each.host_ifname: each
-            for each in self._scopes.records()
+            for each in self._scopes.records(containers)
             if self._scopes.dns_of(each).is_podmans
-            and (each.netns in given or self._exists(each.netns))
+            and (self._is_given(each.netns) or self._exists(each.netns))
         }
-        for port, path in list(self._path_of.items()):
-            if self._by_path[path].runtime is Runtime.PODMAN and port not in wanted:
+        for container in list(self._of_podman if containers is None else containers):
+            for port in self._of_podman.pop(container, set()) - wanted.keys():
                 self.leave(port)
         for record in wanted.values():
             self._add(record.netns, record, Runtime.PODMAN)
@@ -195,6 +199,8 @@ class NamespaceServers:
 
     def _add(self, path: str, record: Attachment, runtime: Runtime) -> _Namespace:
         port = record.host_ifname
+        if runtime is Runtime.PODMAN:
+            self._of_podman.setdefault(record.container, set()).add(port)
         if self._path_of.get(port) != path:
             self.leave(port)
         if (space := self._by_path.get(path)) is None:
@@ -299,6 +305,9 @@ class NamespaceServers:
         while (netns := self._open(path)) is None:
             await space.changed.wait(_POLL_S if anyio.current_time() < polls_until else None)
         return netns
+
+    def _is_given(self, path: str) -> bool:
+        return path in self._by_path and self._by_path[path].given is not None
 
     def _exists(self, path: str) -> bool:
         with contextlib.suppress(WeftError), self._files.netns(path):

@@ -96,20 +96,20 @@ class NameRegistry:
         self._owned.setdefault(ident, OwnedNames()).rows.add(row)
         self._changed.add(ident)
 
-    def remove(self, ident: str | None, hostname: str | None, address: int | None) -> None:
-        """Remove the names that match everything that is given; letter case does not count."""
-        wanted = None if hostname is None else hostname.lower()
-        for owner, owned in self._owned.items():
+    def remove(self, ident: str | None, hostname: str | None, address: int | None) -> list[str]:
+        """Remove the names that match all that is given, in any case; return their owners."""
+        wanted, owners = None if hostname is None else hostname.lower(), []
+        for owner, owned in self._select(None if ident is None else [ident]):
             gone = {
                 row
                 for row in owned.rows
-                if ident in (None, owner)
-                and wanted in (None, row.hostname.lower())
-                and address in (None, row.address)
+                if wanted in (None, row.hostname.lower()) and address in (None, row.address)
             }
             if gone:
                 owned.rows -= gone
-                self._changed.add(owner)
+                owners.append(owner)
+        self._changed.update(owners)
+        return owners
 
     def forget(self, ident: str) -> None:
         """Remove an owner."""
@@ -118,13 +118,16 @@ class NameRegistry:
 
     # --- the host --------------------------------------------------------------------------------
 
-    def sync(self, addresses: Mapping[str, frozenset[int]]) -> list[str]:
+    def sync(
+        self, addresses: Mapping[str, frozenset[int]], idents: Collection[str] | None = None
+    ) -> list[str]:
         """Update from the attached containers and their addresses; return those not yet named.
 
         A container that is not attached any more loses its names. One that gets another address has
-        its names there, too, and none at an address that it has lost.
+        its names there, too, and none at an address that it has lost. With ``idents``, only these
+        owners are updated, and ``addresses`` has the attached ones among them.
         """
-        for ident, owned in list(self._owned.items()):
+        for ident, owned in self._select(idents):
             if ident not in addresses:
                 if owned.is_attached:
                     self.forget(ident)
@@ -138,26 +141,35 @@ class NameRegistry:
                 names = {row.hostname for row in owned.rows if row.address in before}
                 owned.rows = {row for row in owned.rows if row.address not in before - now}
                 self.name(ident, () if owned.by_endpoint else names, now - before)
-        self._addresses = dict(addresses)
+        for ident in list(self._addresses) if idents is None else idents:
+            self._addresses.pop(ident, None)
+        self._addresses.update(addresses)
         return [ident for ident in addresses if ident not in self._owned]
 
-    def others(self) -> list[str]:
-        """Return the containers that another program has attached."""
+    def others(self, idents: Iterable[str] | None = None) -> list[str]:
+        """Return the containers that another program has attached, among ``idents`` or all."""
         return [
             ident
-            for ident, owned in self._owned.items()
+            for ident, owned in self._select(idents)
             if owned.rows and not owned.is_attached and ident not in (EXPOSE, EXTERN)
         ]
 
-    def active(self, ended: Collection[str], exposed: Collection[int]) -> set[tuple[str, str, int]]:
-        """Return name, owner and address of every active name.
+    def active(
+        self, ended: Collection[str], exposed: Collection[int], idents: Iterable[str] | None = None
+    ) -> set[tuple[str, str, int]]:
+        """Return name, owner and address of every active name, of the owners ``idents`` or all.
 
         ``ended`` are attached containers that have ended, ``exposed`` the host's own addresses.
         """
         return {
             (row.hostname, ident, row.address)
-            for ident, owned in self._owned.items()
+            for ident, owned in self._select(idents)
             if ident not in ended
             for row in owned.rows
             if ident != EXPOSE or row.address in exposed
         }
+
+    def _select(self, idents: Iterable[str] | None) -> list[tuple[str, OwnedNames]]:
+        if idents is None:
+            return list(self._owned.items())
+        return [(ident, self._owned[ident]) for ident in idents if ident in self._owned]

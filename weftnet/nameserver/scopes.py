@@ -5,7 +5,7 @@ Source of truth: docs/protocol/dns.md#scopes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from ipaddress import IPv4Interface, ip_address
 
 import msgspec
@@ -36,13 +36,16 @@ class RuntimeDns(msgspec.Struct, frozen=True):
 
 
 class Scopes:
-    """The networks of the attachments that ``records`` returns; none without ``networks``."""
+    """The networks of the attachments; none without ``networks``.
+
+    ``records`` returns the attachments of some containers, and for None those of all.
+    """
 
     def __init__(
         self,
         networks: NetworkService | None,
         plan: AddressPlan,
-        records: Callable[[], Iterable[Attachment]],
+        records: Callable[[Collection[str] | None], Iterable[Attachment]],
         dns_of: Callable[[Attachment], RuntimeDns] = lambda _: RuntimeDns(),
     ) -> None:
         self.dns_of = dns_of
@@ -111,7 +114,7 @@ class Scopes:
         return self.networks is not None and bool(self.networks.enforced())
 
     def _records_of(self, container: str) -> list[Attachment]:
-        return [each for each in self.records() if each.container == container]
+        return list(self.records([container]))
 
     def _of_endpoints(self, endpoints: Iterable[Endpoint]) -> Scope:
         subnets: dict[str, list[Network]] = {}

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from functools import lru_cache, partial
 from ipaddress import IPv4Interface, IPv4Network
+from itertools import chain
 from typing import Any, Final
 
 import anyio
@@ -51,7 +52,7 @@ from weftnet.nameserver.directory import Directory, Scope
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.listeners import Listeners
-from weftnet.nameserver.local import EndpointNames, Host, LocalNames
+from weftnet.nameserver.local import EndpointNames, Host, Idents, LocalNames
 from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.responder import Responder, ScopedResponder
@@ -60,6 +61,7 @@ from weftnet.nameserver.server import ANYWHERE, Address
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 from weftnet.nameserver.table import all_entries
+from weftnet.networks.endpoints import EndpointChange
 from weftnet.options.node import NameOptions
 
 #: Time for which changes are collected before they are gossiped.
@@ -162,7 +164,9 @@ class NameService:
             networks=settings.networks,
         )
         self._of_scope: dict[Scope, Responder] = {}
-        self._bridged: dict[Attachment, list[Interface]] = {}
+        self._bridged: dict[str, dict[Attachment, list[Interface]]] = {}
+        #: The containers that the next round has to read; None for all.
+        self._stale: set[str] | None = None
         self._reconciling = anyio.Lock()
         #: The host's addresses in isolated networks.
         self._on_networks: list[str] = []
@@ -222,7 +226,15 @@ class NameService:
         await self.local.name_container(ident, new)
 
     def reconcile_soon(self) -> None:
-        """Reconcile with the host's containers and addresses soon, because some have changed."""
+        """Reconcile with the host's addresses soon, because some have changed."""
+        self._reconciler.request()
+
+    def containers_changed(self, idents: Idents) -> None:
+        """Read the attachments of these containers again soon; None stands for all."""
+        if idents is None:
+            self._stale = None
+        elif self._stale is not None:
+            self._stale.update(idents)
         self._reconciler.request()
 
     def topology_changed(self) -> None:
@@ -327,9 +339,9 @@ class NameService:
             return
         known: set[tuple[object, ...]] = set()
 
-        def endpoints_changed(peer: PeerName) -> None:
+        def endpoints_changed(change: EndpointChange) -> None:
             before = self._directory.generation
-            self._directory.set_endpoints(int(peer), networks.endpoints().get(peer, ()))
+            self._directory.change_endpoints(int(change.host), change.gone, change.new)
             if self._directory.generation != before:
                 self._forget_clients()
 
@@ -337,18 +349,19 @@ class NameService:
             nonlocal known
             listed = networks.networks()
             now = {(each.name, each.subnet, each.isolated, each.internal) for each in listed}
-            if now != known:
-                known = {*now}
+            now_enforced = {(each.name, each.subnet) for each in networks.enforced()}
+            if {*now, *now_enforced} != known:
+                known = {*now, *now_enforced}
                 self._directory.set_isolated(each.name for each in listed if each.isolated)
                 self._forget_clients()
                 self.namespaces.networks_changed()
-                self.reconcile_soon()
+                self.containers_changed(None)
 
         networks.endpoints_changed.connect(endpoints_changed)
         networks.changed.connect(networks_changed)
         networks_changed()
-        for peer in networks.endpoints():
-            endpoints_changed(peer)
+        for peer, endpoints in networks.endpoints().items():
+            endpoints_changed(EndpointChange(peer, [], list(endpoints)))
 
     def _forget_clients(self) -> None:
         self._responder_for.cache_clear()
@@ -380,26 +393,39 @@ class NameService:
 
     async def _reconcile(self) -> None:
         async with self._reconciling:
-            await self._read_host(self._tasks)
-            self.namespaces.sync_podman()
-            await self._find_bridged()
+            idents, self._stale = self._stale, set()
+            try:
+                await self._read_host(idents, self._tasks)
+                self.namespaces.sync_podman(idents)
+                await self._find_bridged(idents)
+            except BaseException:
+                self._stale = None
+                raise
 
-    async def _find_bridged(self) -> None:
+    async def _find_bridged(self, idents: Idents) -> None:
         """Find the addresses from which containers of ``weft attach`` query Docker's bridge."""
-        read = self.namespaces.bridged_addresses
-        found = {
-            each: self._bridged[each] if each in self._bridged else await run_in_thread(read, each)
-            for each in self._scopes.records()
-            if not each.memo
-            and not is_of_docker_driver(each)
-            and any(map(self._scopes.isolated, each.addresses))
-        }
-        if found != self._bridged:
-            self._bridged = found
-            self._scopes.bridged = {one.ip: each.container for each in found for one in found[each]}
-            self._forget_clients()
+        found: dict[str, dict[Attachment, list[Interface]]] = {}
+        for each in self._scopes.records(idents):
+            is_isolated = any(map(self._scopes.isolated, each.addresses))
+            if is_isolated and not each.memo and not is_of_docker_driver(each):
+                if (known := self._bridged.get(each.container, {}).get(each)) is None:
+                    known = await run_in_thread(self.namespaces.bridged_addresses, each)
+                found.setdefault(each.container, {})[each] = known
+        for ident in {*found, *(self._bridged if idents is None else idents)}:
+            if found.get(ident) != self._bridged.get(ident):
+                self._set_bridged(ident, found.get(ident, {}))
 
-    async def _read_host(self, tasks: TaskGroup) -> None:
+    def _set_bridged(self, ident: str, found: dict[Attachment, list[Interface]]) -> None:
+        bridged = self._scopes.bridged
+        for each in chain.from_iterable(self._bridged.pop(ident, {}).values()):
+            if bridged.get(each.ip) == ident:
+                del bridged[each.ip]
+        if found:
+            self._bridged[ident] = found
+        bridged.update((each.ip, ident) for each in chain.from_iterable(found.values()))
+        self._forget_clients()
+
+    async def _read_host(self, idents: Idents, tasks: TaskGroup) -> None:
         """Read the host's containers and addresses, and remove routers that have left."""
         for channel in self._channels:
             channel.topology_changed()
@@ -407,7 +433,7 @@ class NameService:
         bridges = self._settings.bridges
         found = await run_in_thread(partial(addresses_of, bridges))
         exposed = found.get(bridges[0], [])
-        await self.local.sync({int(address) for address in exposed}, tasks)
+        await self.local.sync(idents, {int(address) for address in exposed}, tasks)
         has_prefix = self._settings.plan.prefix is not None
         self._on_bridges = [
             [

@@ -78,8 +78,8 @@ class NameTable:
         self._at: dict[int, tuple[Name, ...]] = {}
         #: The number of live entries below each name that has any.
         self._below: Counter[str] = Counter()
-        #: The spelling of this router's own names, by name in lower case, container and address.
-        self._spelling: dict[tuple[str, str, int], Name] = {}
+        #: The spelling of this router's own names, by container, name in lower case and address.
+        self._spelling: dict[str, dict[tuple[str, int], Name]] = {}
         #: Whether an entry of this router is an alias, where :meth:`rank` has said so.
         self._is_alias: dict[Name, bool] = {}
 
@@ -126,9 +126,11 @@ class NameTable:
         """Return the entries of some routers, in any order."""
         return [entry for entry in self._states.items() if entry[0].origin in origins]
 
-    def own(self) -> set[Name]:
-        """Return the live entries of this router."""
-        return {name for name in self._spelling.values() if name not in self._dead}
+    def own(self, containers: Iterable[str] | None = None) -> set[Name]:
+        """Return the live entries of this router: those of some containers, by default of all."""
+        owners = self._spelling if containers is None else containers
+        found = (name for each in owners for name in self._spelling.get(each, {}).values())
+        return {name for name in found if name not in self._dead}
 
     def origins(self) -> dict[int, int]:
         """Return the number of entries of each router that has any."""
@@ -148,7 +150,7 @@ class NameTable:
         """
         name = Name(hostname, self.ourself, container, address)
         # another spelling would be another entry, and Weave Net's table grows with such pairs
-        name = self._spelling.get(_folded(name), name)
+        name = self._spelling.get(container, {}).get(_folded(name), name)
         known = self._states.get(name)
         if known is not None and not known.tombstone:
             return None
@@ -240,7 +242,7 @@ class NameTable:
         if known is None:
             self._of_origin[name.origin] += 1
             if name.origin == self.ourself:
-                self._spelling.setdefault(_folded(name), name)
+                self._spelling.setdefault(name.container, {}).setdefault(_folded(name), name)
         lived = known is not None and not known.tombstone
         if state.tombstone:
             self._dead.add(name)
@@ -259,8 +261,11 @@ class NameTable:
                 self._unlist(name)
             self._dead.discard(name)
             self._of_origin[name.origin] -= 1
-            if name.origin == self.ourself and self._spelling.get(_folded(name)) == name:
-                del self._spelling[_folded(name)]
+            spelt = self._spelling.get(name.container, {})
+            if spelt.get(_folded(name)) == name:
+                del spelt[_folded(name)]
+                if not spelt:
+                    del self._spelling[name.container]
         self._of_origin = +self._of_origin
 
     def _list(self, name: Name) -> None:
@@ -298,8 +303,8 @@ def _take_out(lists: dict[_Key, tuple[Name, ...]], key: _Key, name: Name) -> Non
         del lists[key]
 
 
-def _folded(name: Name) -> tuple[str, str, int]:
-    return name.hostname.lower(), name.container, name.addr
+def _folded(name: Name) -> tuple[str, int]:
+    return name.hostname.lower(), name.addr
 
 
 def _stored(name: Name) -> tuple[str, int, str, int, str]:

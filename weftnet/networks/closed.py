@@ -12,6 +12,7 @@ from ipaddress import IPv4Address, IPv4Network
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.ipam.mapping import number_of
+from weftnet.networks.endpoints import EndpointChange
 from weftnet.networks.service import NetworkService
 
 
@@ -26,7 +27,7 @@ class ClosedAddresses:
         self._subnets: dict[str, list[IPv4Network]] = {}
         self._by_host: dict[PeerName, frozenset[IPv4Address]] = {}
         service.changed.connect(self._find_networks)
-        service.endpoints_changed.connect(lambda host: self._find_addresses([host]))
+        service.endpoints_changed.connect(self._follow)
         self._find_networks()
 
     def _find_networks(self) -> None:
@@ -36,6 +37,10 @@ class ClosedAddresses:
                 self._subnets.setdefault(one.name, []).append(one.subnet)
         if self._subnets != before:
             self._find_addresses(self._service.endpoints())
+
+    def _follow(self, change: EndpointChange) -> None:
+        if any(each.network in self._subnets for each in (*change.gone, *change.new)):
+            self._find_addresses([change.host])
 
     def _find_addresses(self, hosts: Iterable[PeerName]) -> None:
         has_changed = False

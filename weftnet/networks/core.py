@@ -32,6 +32,7 @@ from weftnet.ipam.store import Allocation, Entry
 from weftnet.mesh.interface import Mesh
 from weftnet.networks.admission import admit
 from weftnet.networks.catalogue import Catalogue
+from weftnet.networks.endpoints import Endpoints
 from weftnet.networks.replication import Replication
 from weftnet.networks.subnets import Space, choose, owned_by, subnet_of
 from weftnet.networks.table import Table
@@ -216,10 +217,11 @@ class NetworkCore:
     ) -> None:
         self.name = mesh.options.name
         self.changed = Signal[[]]()
-        self.endpoints_changed = Signal[[PeerName]]()
+        self._endpoints = Endpoints(self.name)
+        self.endpoints_changed = self._endpoints.changed
         self.catalogue = Catalogue(space)
         self.networks: dict[Settings, NamedNetwork] = {}
-        self.endpoints: dict[PeerName, tuple[Endpoint, ...]] = {}
+        self.endpoints = self._endpoints.of_hosts
         #: The users of this host's networks.
         self.own: dict[Settings, frozenset[str]] = {}
         #: The nicknames of the peers that know no networks, also while these are down.
@@ -238,7 +240,6 @@ class NetworkCore:
         self._is_leaving = False
         self._needs_ranking = self._needs_usages = True
         self._stale_subnets: set[Cidr] = set()
-        self._stale_endpoints: set[PeerName] = set()
         self.table = Table(self.name, clock, self._record_changed)
         self.table.load(stored.records)
         self.replication = Replication(mesh, self.table, wake)
@@ -364,20 +365,11 @@ class NetworkCore:
         if self.catalogue.lost_to:
             self._wake()
 
-    def set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
-        """Announce the endpoints of this host."""
-        own = tuple(endpoints)
-        if own == self.endpoints.get(self.name):
-            return
-        by_key: dict[str, Endpoint] = {}
-        for each in own:
-            key = printable(f"{each.container[:12]} {each.network}")
-            if key in by_key:
-                key = printable(f"{each.container} {each.network} {each.addresses[:1]}")
-            by_key[key] = each
-        self.table.announce(Kind.ENDPOINT, by_key)
-        self.endpoints[self.name] = own
-        self.endpoints_changed.emit(self.name)
+    def set_endpoints(
+        self, endpoints: Iterable[Endpoint], containers: Collection[str] | None = None
+    ) -> None:
+        """Announce the endpoints of some containers of this host, by default of all."""
+        self._endpoints.announce(self.table, endpoints, containers)
 
     # --- hosts that go ---------------------------------------------------------------------------
 
@@ -494,19 +486,16 @@ class NetworkCore:
             }
             if self.networks != known:
                 self.changed.emit()
-        while self._stale_endpoints:
-            peer = self._stale_endpoints.pop()
-            values = (record.value for record in self.table.of(peer))
-            self.endpoints[peer] = tuple(each for each in values if isinstance(each, Endpoint))
-            if not self.endpoints[peer]:
-                del self.endpoints[peer]
-            self.endpoints_changed.emit(peer)
+        self._endpoints.publish()
 
     def _announce(self, kind: Kind, values: Mapping[str, Value]) -> None:
         self.table.announce(kind, {} if self._is_leaving else values)
 
     def _record_changed(self, before: Record | None, record: Record) -> None:
-        if record.origin != self.name:
+        if record.origin != self.name and record.kind == Kind.ENDPOINT:
+            endpoint = record.value if isinstance(record.value, Endpoint) else None
+            self._endpoints.put(record.origin, record.key, endpoint)
+        elif record.origin != self.name:
             self._update(record.origin, before.value if before else None, record.value)
         self._wake()
 
@@ -515,9 +504,7 @@ class NetworkCore:
             return
         for each, exists in ((before, False), (value, True)):
             standing = None if self._needs_ranking else self.catalogue.standing(each)
-            if isinstance(each, Endpoint):
-                self._stale_endpoints.add(host)
-            elif (subnet := self.catalogue.update(host, each, exists=exists)) is not None:
+            if (subnet := self.catalogue.update(host, each, exists=exists)) is not None:
                 self._stale_subnets.add(subnet)
                 if isinstance(each, Claim) and not self._needs_ranking:
                     # the text of a conflict names the hosts

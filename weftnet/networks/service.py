@@ -6,7 +6,7 @@ import logging
 import math
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -92,7 +92,7 @@ class NetworkService:
                 log.warning("stored network is ignored, and not isolated", extra=fields)
         #: The result of :meth:`networks` has changed.
         self.changed = core.changed
-        #: The endpoints of the peer with this name have changed.
+        #: Endpoints of one host have changed.
         self.endpoints_changed = core.endpoints_changed
         self.custom = CustomNetworks(addresses.plan, core, self._mesh, node and node.check_routes)
         self.changed.connect(self.custom.update)
@@ -227,9 +227,11 @@ class NetworkService:
 
     # --- endpoints -------------------------------------------------------------------------------
 
-    def set_endpoints(self, endpoints: Iterable[Endpoint]) -> None:
-        """Announce the endpoints of this host."""
-        self._core.set_endpoints(endpoints)
+    def set_endpoints(
+        self, endpoints: Iterable[Endpoint], containers: Collection[str] | None = None
+    ) -> None:
+        """Announce the endpoints of some containers of this host, by default of all."""
+        self._core.set_endpoints(endpoints, containers)
 
     def endpoints(self) -> Mapping[PeerName, tuple[Endpoint, ...]]:
         """Return the endpoints of all hosts, by peer name."""

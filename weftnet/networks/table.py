@@ -14,7 +14,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 from typing import Final
 
 from weftnet.base.log import kv
@@ -80,10 +80,16 @@ class Table:
             if record.origin == self._ourself and record.body:
                 self._announced.setdefault(record.kind, {})[record.key] = record.value
 
-    def announce(self, kind: Kind, values: Mapping[str, Value]) -> None:
-        """Replace this node's records of one kind; only those that differ get a new version."""
+    def announce(
+        self, kind: Kind, values: Mapping[str, Value], replaced: Set[str] | None = None
+    ) -> None:
+        """Replace this node's records of one kind: those with the keys ``replaced``, or all.
+
+        Only those that differ get a new version.
+        """
         announced = self._announced.setdefault(kind, {})
-        for key in sorted(announced.keys() - values.keys()):
+        before_keys = announced.keys() if replaced is None else announced.keys() & replaced
+        for key in sorted(before_keys - values.keys()):
             del announced[key]
             self._write(Record(self._ourself, kind, key, 0))
         for key, value in values.items():

@@ -155,3 +155,17 @@ def test_all_watches_share_a_poll_and_the_last_takes_the_timer_along() -> None:
     for key in range(5000):
         core.discard(key)
     assert core.next_deadline() == math.inf
+
+
+def test_an_end_is_confirmed_without_queries_about_the_others() -> None:
+    core = LivenessCore[int](RULES["grace"])
+    for key in range(100):
+        core.add(key, 0)
+    core.request_check([7], 1)
+    for now, is_verdict in ((1, False), (31, True)):
+        assert core.next_deadline() == now
+        (query,) = core.take_queries(now)
+        assert (query.key, core.handle_state(query, State.GONE, now)) == (7, is_verdict)
+    core.discard(7)
+    assert core.next_deadline() == 60
+    assert len(core.take_queries(60)) == 99

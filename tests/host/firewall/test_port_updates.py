@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import random
 import socket
 from dataclasses import replace
-from ipaddress import ip_interface
+from ipaddress import ip_interface, ip_network
 
 import pytest
 
 from tests.host.netns_host import in_netns, sh
+from weftnet.base.address_plan import IPV4_ONLY
+from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall import bridge_table
 from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
@@ -89,3 +93,20 @@ async def test_an_update_hides_no_change_of_another_program():
         await firewall.reconcile()
         assert await installed() == wanted, change
         assert "dormant" not in sh("nft list table bridge weave")
+
+
+def test_the_rules_of_ports_follow_each_change():
+    rng, kept, numbers, isolation = random.Random(1), bridge_table.PortRules(), set(), None
+    network = NamedNetwork("second", ip_network("10.0.2.0/24"))
+    isolated = Isolation.of(IPV4_ONLY, ip_network("10.0.0.0/16"), [network])
+    kinds = set()
+    for _ in range(300):
+        numbers ^= {rng.choice((11, 12, 21, 31))}
+        if rng.random() < 0.1:
+            isolation = None if isolation else isolated
+        ports = with_ports(*numbers).ports
+        ports = {name: Port(one.mac, one.addresses[:1]) for name, one in ports.items()}
+        rules = HostRules(ports=ports, isolation=isolation, port_security=rng.random() < 0.1)
+        assert kept.of(rules) == bridge_table.for_ports(rules)
+        kinds.add(bool(kept.of(rules)))
+    assert kinds == {False, True}

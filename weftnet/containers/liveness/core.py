@@ -50,11 +50,13 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     retry_s: tuple[float, float]
     #: Each container is queried on request until its state is known, and each state is a verdict.
     #: Otherwise all containers are polled together, and only an end or a return is a verdict.
+    #: A request, a grace period and a retry concern only their own container.
     by_events: bool = False
 
 
 class _Watch(msgspec.Struct):
     backoff: Backoff
+    #: The time of a query for this watch alone.
     due_at: float = math.inf
     #: Whether the source or the subscriber is at work on a query.
     is_busy: bool = False
@@ -78,7 +80,10 @@ class LivenessCore(Generic[K]):
     def __init__(self, rule: Rule) -> None:
         self._rule = rule
         self._watches: dict[K, _Watch] = {}
+        #: The watches that may have a time of their own, and the earliest of these times.
+        self._scheduled: dict[K, _Watch] = {}
         self._deadline = math.inf
+        self._poll_at = math.inf
 
     @property
     def keys(self) -> KeysView[K]:
@@ -87,37 +92,49 @@ class LivenessCore(Generic[K]):
 
     def add(self, key: K, now: float) -> None:
         """Watch a container that was just attached, and forget all that was observed of it."""
-        due_at = now if self._rule.by_events else now + self._rule.poll_s
+        due_at = now if self._rule.by_events else math.inf
         if (old := self._watches.get(key)) is not None:
             due_at = now if old.is_busy else min(due_at, old.due_at)
+        self._scheduled.pop(key, None)
         watch = self._watches[key] = _Watch(Backoff(*self._rule.retry_s))
-        self._schedule(watch, due_at)
+        self._schedule(key, watch, due_at)
+        self._poll_later(now)
 
     def discard(self, key: K) -> None:
         """End the watch of a container, if there is one."""
         self._watches.pop(key, None)
+        self._scheduled.pop(key, None)
+        if not self._watches:
+            self._poll_at = math.inf
 
     def request_check(self, keys: Iterable[K], due_at: float) -> None:
         """Have the watched ones of these containers queried at ``due_at``, or earlier."""
-        for watch in filter(None, map(self._watches.get, keys)):
-            watch.backoff.reset()
-            self._schedule(watch, due_at)
+        for key in keys:
+            if (watch := self._watches.get(key)) is not None:
+                watch.backoff.reset()
+                self._schedule(key, watch, due_at)
 
     def next_deadline(self) -> float:
         """Return the time at which to call :meth:`take_queries`; infinity if there is none."""
-        return self._deadline if self._watches else math.inf
+        return min(self._deadline, self._poll_at) if self._watches else math.inf
 
     def take_queries(self, now: float) -> list[Query[K]]:
         """Return the queries that are due. Each has to end in :meth:`handle_state`."""
-        if now < self._deadline:
+        if now < self.next_deadline():
             return []
-        idle = {key: watch for key, watch in self._watches.items() if not watch.is_busy}
-        due = {key: watch for key, watch in idle.items() if watch.due_at <= now}
-        if due and not self._rule.by_events:
-            due = idle
-        for watch in due.values():
+        is_poll = now >= self._poll_at
+        due = {
+            key: watch
+            for key, watch in (self._watches if is_poll else self._scheduled).items()
+            if not watch.is_busy and (is_poll or watch.due_at <= now)
+        }
+        if is_poll or len(due) == len(self._watches):
+            self._poll_at = math.inf
+        for key, watch in due.items():
             watch.is_busy, watch.due_at = True, math.inf
-        self._deadline = min((watch.due_at for watch in idle.values()), default=math.inf)
+            self._scheduled.pop(key, None)
+        idle = (watch for watch in self._scheduled.values() if not watch.is_busy)
+        self._deadline = min((watch.due_at for watch in idle), default=math.inf)
         return [Query(key, watch, now) for key, watch in due.items()]
 
     def is_current(self, query: Query[K]) -> bool:
@@ -131,19 +148,19 @@ class LivenessCore(Generic[K]):
         rule, watch = self._rule, query.watch
         if state is State.UNKNOWN:
             is_awaited = rule.by_events or (watch.ended_at is not None and not watch.is_released)
-            self._finish(watch, now + (watch.backoff.next_delay() if is_awaited else rule.poll_s))
+            self._finish(query, now, now + watch.backoff.next_delay() if is_awaited else math.inf)
             return False
         if state is State.RUNNING:
             watch.ended_at = None
         elif watch.ended_at is None:
             watch.ended_at = now
-        due_at = now + rule.poll_s
+        due_at = math.inf
         ended_at = watch.ended_at
         if ended_at is not None and rule.grace_s and query.began_at < ended_at + rule.grace_s:
-            due_at = min(due_at, ended_at + rule.grace_s)
+            due_at = ended_at + rule.grace_s
         elif rule.by_events or watch.is_released != (ended_at is not None):
             return True
-        self._finish(watch, due_at)
+        self._finish(query, now, due_at)
         return False
 
     def handle_outcome(self, query: Query[K], now: float, *, is_done: bool) -> None:
@@ -151,13 +168,20 @@ class LivenessCore(Generic[K]):
         watch = query.watch
         if is_done:
             watch.is_released = watch.ended_at is not None
-        self._finish(watch, now + (self._rule.poll_s if is_done else watch.backoff.next_delay()))
+        if self.is_current(query):
+            self._finish(query, now, math.inf if is_done else now + watch.backoff.next_delay())
 
-    def _finish(self, watch: _Watch, due_at: float) -> None:
-        watch.is_busy = False
-        self._schedule(watch, due_at)
+    def _finish(self, query: Query[K], now: float, due_at: float) -> None:
+        query.watch.is_busy = False
+        self._schedule(query.key, query.watch, due_at)
+        self._poll_later(now)
 
-    def _schedule(self, watch: _Watch, due_at: float) -> None:
+    def _poll_later(self, now: float) -> None:
+        self._poll_at = min(self._poll_at, now + self._rule.poll_s)
+
+    def _schedule(self, key: K, watch: _Watch, due_at: float) -> None:
         watch.due_at = min(watch.due_at, due_at)
-        if not watch.is_busy:
-            self._deadline = min(self._deadline, watch.due_at)
+        if watch.due_at < math.inf:
+            self._scheduled[key] = watch
+            if not watch.is_busy:
+                self._deadline = min(self._deadline, watch.due_at)

@@ -85,12 +85,14 @@ class Watches(Generic[K]):
         self._source.forget(key)
         self._rearm()
 
-    def set_keys(self, keys: Collection[K]) -> None:
-        """Watch exactly these containers; existing watches continue."""
-        for key in self._core.keys - keys:
+    def set_keys(self, keys: Collection[K], among: Iterable[K] | None = None) -> None:
+        """Watch exactly these containers, of all or ``among`` some; existing watches continue."""
+        watched = self._core.keys if among is None else self._core.keys & among
+        for key in watched - set(keys):
             self.discard(key)
-        for key in keys - self._core.keys:
-            self.add(key)
+        for key in keys:
+            if key not in self:
+                self.add(key)
 
     def request_check(self, keys: Iterable[K] | None = None, delay_s: float = 0.0) -> None:
         """Query the source about these containers, by default all, within ``delay_s``."""

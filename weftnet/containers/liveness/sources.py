@@ -57,9 +57,15 @@ def boot_state(boot: str | None) -> State:
 
 
 def ports(
-    registry: AttachmentRegistry, host: HostAccess, persistent: Container[Key]
+    registry: AttachmentRegistry,
+    host: HostAccess,
+    persistent: Container[Key],
+    is_deleted: Callable[[Key], bool],
 ) -> Source[Key]:
-    """Return the source for attachments, whose ports the kernel deletes with their namespaces."""
+    """Return the source for attachments, whose ports the kernel deletes with their namespaces.
+
+    A missing port is looked for under other names, unless it ``is_deleted``.
+    """
     #: Persistent attachments without a port, for which each query would list all links otherwise.
     stopped: set[Key] = set()
     registry.changed.connect(stopped.discard)
@@ -68,7 +74,7 @@ def ports(
         records = [record for key in keys if (record := registry.get(*key)) is not None]
         present = await host.run(lambda: {one.key for one in records if has_link(one)})
         known = present | stopped
-        if lost := [one for one in records if one.key not in known]:
+        if lost := [one for one in records if one.key not in known and not is_deleted(one.key)]:
             present |= await host.run(marked_keys, host.netlink)
             for one in lost:
                 if one.key in present:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from typing import Final
 
 import anyio
@@ -108,8 +108,18 @@ class PersistentAttachments:
             await self._links.run()
 
     def links_changed(self) -> None:
-        """Check for lost interfaces, and for other addresses of the bridges."""
+        """Check for other addresses of the bridges."""
         self._links.request()
+
+    def ports_changed(self, keys: Collection[Key] | None) -> None:
+        """Check these attachments for lost interfaces; None stands for all."""
+        for key in {*self.entries, *self._stopped} if keys is None else keys:
+            record = self._registry.get(*key) if key in self.entries else None
+            if record is None or has_link(record):
+                self._stopped.discard(key)
+            elif key not in self._stopped or keys is not None:
+                self._stopped.add(key)
+                self._origins.watches.request_check([key])
 
     def warnings(self) -> Iterator[NodeWarning]:
         """Yield a warning for each container that cannot be attached again."""
@@ -250,15 +260,14 @@ class PersistentAttachments:
     # --- the runtime -----------------------------------------------------------------------------
 
     async def _check_links(self) -> None:
-        records = [one for key in self.entries if (one := self._registry.get(*key))]
-        before, self._stopped = self._stopped, {record.key for record in self.stopped()}
-        self._origins.watches.request_check(self._stopped - before)
+        by_bridge = self._registry.by_bridge
         now = {
             bridge: await self._host.run(addresses_on, self._host.netlink, bridge)
-            for bridge in {record.bridge for record in records}
+            for bridge in list(by_bridge if self.entries else ())
         }
+        changed = (bridge for bridge in now if now[bridge] != self._on_bridges.get(bridge))
         self._origins.watches.request_check(
-            one.key for one in records if now[one.bridge] != self._on_bridges.get(one.bridge)
+            one.key for bridge in changed for one in by_bridge.find(bridge)
         )
         self._on_bridges = now
 

@@ -5,9 +5,12 @@ Source of truth: docs/protocol/packet-filter.md#bridged-frames.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
+from weftnet.base.ip import Network
 from weftnet.host.firewall import advertisements, isolation, multicast, port_security
+from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules, empty_table
 from weftnet.linux.packet_filter.nft import Command
@@ -31,13 +34,41 @@ def for_ports(rules: HostRules) -> list[Command]:
     """Return the part of the table that depends on ports; usually there is none."""
     where = {"family": FAMILY, "table": rules.table}
     return [
-        *multicast.isolate(where, _on_open_networks(rules)),
+        *multicast.isolate(where, _on_open_networks(rules.ports, rules.isolation)),
         *(port_security.secure(where, rules) if rules.port_security else ()),
     ]
 
 
-def _on_open_networks(rules: HostRules) -> Ports:
-    if (known := rules.isolation) is None:
-        return rules.ports
-    ports = rules.ports.items()
-    return {name: port for name, port in ports if known.open_addresses(port) or not port.addresses}
+class PortRules:
+    """Returns :func:`for_ports`; in the usual case it reads only the ports that have changed."""
+
+    def __init__(self) -> None:
+        self._ports: Ports = {}
+        self._isolation: Isolation | None = None
+        #: The number of addresses in each subnet, of the ports on open networks.
+        self._subnets = Counter[Network]()
+
+    def of(self, rules: HostRules) -> list[Command]:
+        """Return the part of the table that depends on ports."""
+        if rules.isolation is not self._isolation:
+            self._ports, self._isolation, self._subnets = {}, rules.isolation, Counter()
+        for name in {name for name, _ in self._ports.items() ^ rules.ports.items()}:
+            self._subnets.subtract(self._open_subnets(self._ports, name))
+            self._subnets.update(self._open_subnets(rules.ports, name))
+        self._ports, self._subnets = rules.ports, +self._subnets
+        is_plain = len(self._subnets) == len({each.version for each in self._subnets})
+        return [] if is_plain and not rules.port_security else for_ports(rules)
+
+    def _open_subnets(self, ports: Ports, name: str) -> list[Network]:
+        found = _on_open_networks({name: ports[name]} if name in ports else {}, self._isolation)
+        return [each.network for port in found.values() for each in port.addresses]
+
+
+def _on_open_networks(ports: Ports, known: Isolation | None) -> Ports:
+    if known is None:
+        return ports
+    return {
+        name: port
+        for name, port in ports.items()
+        if known.open_addresses(port) or not port.addresses
+    }

@@ -156,6 +156,7 @@ class Firewall:
         self._tables: dict[str, list[Command]] = {}
         self._elements: Set[network_sets.Element] = set()
         self._contents = network_sets.Contents()
+        self._port_rules = bridge_table.PortRules()
         #: A socket that the owner may lend, which makes changes of elements much faster.
         self.writer: ElementWriter | None = None
         self._own_changes = OwnChanges()
@@ -343,7 +344,7 @@ class Firewall:
         only_ports = replace(old, ports=new.ports) == new
         if not self.missing <= missing_parts.optional_for(new):
             await self._replace_tables()
-        elif only_ports and bridge_table.for_ports(old) == bridge_table.for_ports(new):
+        elif only_ports and self._port_rules.of(old) == self._port_rules.of(new):
             await self._change({})
         elif only_ports or not await self._update_local_sets(old, new):
             tables = desired_tables(new, () if only_ports else self._families, self.missing)

@@ -1,0 +1,49 @@
+"""Indexes of attachments, so that the work for one container does not read the records of all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from typing import TypeVar
+
+from weftnet.containers.records import Attachment, Key
+
+V = TypeVar("V", bound=Hashable)
+
+
+class RecordIndex(Mapping[V, list[Attachment]]):
+    """The records, oldest first, under each of the values that ``values_of`` returns for them.
+
+    The result of ``values_of`` must depend on the record alone. Any thread may call :meth:`find`.
+    """
+
+    def __init__(self, values_of: Callable[[Attachment], Iterable[V]]) -> None:
+        self._values_of = values_of
+        self._records: dict[V, dict[Key, Attachment]] = {}
+
+    def __getitem__(self, value: V) -> list[Attachment]:
+        return list(self._records[value].values())
+
+    def __contains__(self, value: object) -> bool:
+        return value in self._records
+
+    def __iter__(self) -> Iterator[V]:
+        return iter(self._records)
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    def find(self, value: V) -> list[Attachment]:
+        """List the records with a value; there may be none."""
+        return self.get(value, [])
+
+    def replace(self, key: Key, before: Attachment | None, record: Attachment | None) -> bool:
+        """Follow the change of a record; return whether it was in the index, or is now."""
+        old, new = (set() if one is None else {*self._values_of(one)} for one in (before, record))
+        for value in old - new:
+            del self._records[value][key]
+            if not self._records[value]:
+                del self._records[value]
+        if record is not None:
+            for value in new:
+                self._records.setdefault(value, {})[key] = record
+        return bool(old or new)
