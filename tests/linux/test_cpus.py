@@ -72,3 +72,15 @@ def test_the_lowest_limit_counts(
 def test_without_proc_the_affinity_counts(tmp_path: Path) -> None:
     assert usable_cpus(tmp_path) == len(os.sched_getaffinity(0))
     assert 1 <= usable_cpus() <= usable_cpus(tmp_path)
+
+
+def test_the_mounts_are_read_again_only_after_a_move(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(32)))
+    (tmp_path / "mountinfo").write_text(V2.format(root="/", place=tmp_path))
+    (tmp_path / "cgroup").write_text("0::/\n")
+    assert usable_cpus(tmp_path) == 32
+    (tmp_path / "mountinfo").write_text("")
+    (tmp_path / "cpu.max").write_text("200000 100000")
+    assert usable_cpus(tmp_path) == 2
+    (tmp_path / "cgroup").write_text("0::/moved\n")
+    assert usable_cpus(tmp_path) == 32

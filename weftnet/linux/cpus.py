@@ -9,20 +9,22 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Iterator
+from functools import lru_cache
 from pathlib import Path
 
 
 def usable_cpus(process: Path = Path("/proc/self")) -> int:
     """Return the CPUs of the affinity mask, or the lowest quota, rounded up, if that is less."""
-    quotas = (quota for group in _cgroups(process) if (quota := _quota(group)))
+    groups = _cgroups(process, _text(process / "cgroup"))
+    quotas = (quota for group in groups if (quota := _quota(group)))
     return min([len(os.sched_getaffinity(0)), *quotas])
 
 
-def _cgroups(process: Path) -> Iterator[Path]:
-    """Yield the directories of the process's cgroup for the CPU, and of the visible ones above."""
-    groups = {}
-    for line in _text(process / "cgroup").splitlines():
+@lru_cache(maxsize=1)  # the host has several mounts for each container
+def _cgroups(process: Path, membership: str) -> list[Path]:
+    """List the directories of the process's cgroup for the CPU, and of the visible ones above."""
+    groups, found = {}, list[Path]()
+    for line in membership.splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or "cpu" in controllers.split(","):
             groups["cgroup" if controllers else "cgroup2"] = Path(path)
@@ -34,7 +36,8 @@ def _cgroups(process: Path) -> Iterator[Path]:
         root, place = (Path(_unescaped(each)) for each in mount.split(" ")[3:5])
         if groups[kind].is_relative_to(root) and ".." not in groups[kind].parts:
             below = groups[kind].relative_to(root)
-            yield from (place / each for each in (below, *below.parents))
+            found += (place / each for each in (below, *below.parents))
+    return found
 
 
 def _quota(group: Path) -> int:
