@@ -30,7 +30,7 @@ ROUNDS = 5
 #: Longer than the pauses of all tasks that follow a container's start or end.
 _DEFERRED_S = 1.2
 #: The number of rounds in which a task handles a burst of notifications depends on timing.
-_SPREAD = 1.25
+_SPREAD = 1.2
 _COUNTING = """
 import mmap, os, sys, threading
 
@@ -107,6 +107,5 @@ async def test_a_start_and_an_end_cost_the_same_on_a_full_host(
                     await run(host, "ADD", pods.enter_context(closing(Pod(f"c{number}"))))
                 await until(functools.partial(_is_settled, lab, size), timeout_s=90, poll_s=1)
                 work[size] = await least_work(host, counters)
-    print(work)
     for process, few in work[FEW].items():
         assert 0 < work[MANY][process] < few * _SPREAD + MANY, (process, work)
