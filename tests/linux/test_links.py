@@ -57,6 +57,7 @@ def _by_pyroute2(message: Any) -> tuple[object, ...]:
         port is not None and port.get_attr("IFLA_BRPORT_STATE") == 3,
         message.get_nested("IFLA_XDP", "IFLA_XDP_ATTACHED") is not None,
         () if properties is None else tuple(properties.get_attrs("IFLA_ALT_IFNAME")),
+        message.get_attr("IFLA_QDISC"),
     )
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from tests.containers.wires import make_bridge, new_netns
 from tests.native.namespace import in_new_netns
+from tests.waiting import until_sync
 from weftnet.linux import link_requests as req
 from weftnet.linux import netlink, tc
 from weftnet.linux.devices import index_of
@@ -130,7 +131,9 @@ def test_a_port_costs_the_same_with_many_others(monkeypatch: pytest.MonkeyPatch)
             host.add(f"p{number}")
         assert host.follow(), "so many notifications overflow the socket"
         assert len(host.devices.hooked_ports) == 100
-        assert 0 < count_messages(host) <= with_one
+        assert with_one > 0
+        # the kernel notifies of the other ports' carriers up to a second later
+        until_sync(lambda: count_messages(host) <= with_one, "a port takes no more messages")
 
 
 @in_new_netns

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from ipaddress import IPv4Interface
 
+from tests.host.firewall.tables import filled_table
 from tests.native.namespace import in_new_netns
 from tests.policy.kernel import transact
 from tests.policy.wire import Probe, Station, Wire, packet
-from weftnet.host.firewall.bridge_table import replace_table
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 
@@ -30,7 +30,7 @@ def passes(wire: Wire, port: str, source: str, target: str = ALL, tags: str = ""
 def test_only_a_port_without_an_address_sends_dhcp_requests_from_none() -> None:
     with Wire([*PORTS, "server"]) as wire:
         assert passes(wire, "pod", NONE)
-        transact(replace_table(HostRules(port_security=True, ports=PORTS)))
+        transact(filled_table(HostRules(port_security=True, ports=PORTS)))
         assert passes(wire, "pod", OWN)
         assert not passes(wire, "pod", NONE)
         assert passes(wire, "client", NONE)
@@ -42,6 +42,6 @@ def test_vlan_tags_hide_no_source_address() -> None:
     stacks = ["81000000", "81000000 81000000", "88a80000 81000000", "81000000 88a80000"]
     with Wire([*PORTS, "server"]) as wire:
         assert all(passes(wire, "pod", OTHER, tags=each) for each in stacks)
-        transact(replace_table(HostRules(port_security=True, ports=PORTS)))
+        transact(filled_table(HostRules(port_security=True, ports=PORTS)))
         assert passes(wire, "pod", OWN, tags=stacks[0])
         assert not [each for each in stacks if passes(wire, "pod", OTHER, tags=each)]

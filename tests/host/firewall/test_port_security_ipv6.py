@@ -8,10 +8,10 @@ from ipaddress import IPv4Interface, IPv6Address, IPv6Interface
 
 import anyio
 
+from tests.host.firewall.tables import filled_table
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.wire import Wire
-from weftnet.host.firewall.bridge_table import replace_table
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
@@ -130,7 +130,7 @@ def passing(wire: Wire, tags: str = "") -> set[str]:
 
 def apply(rules: HostRules) -> None:
     async def run() -> None:
-        commands = replace_table(rules)
+        commands = filled_table(rules)
         await nft.transact(commands)
         assert nft.holds(await nft.list_table("bridge", "weave"), commands)
 

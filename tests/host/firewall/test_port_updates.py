@@ -6,9 +6,11 @@ import random
 import socket
 from dataclasses import replace
 from ipaddress import ip_interface, ip_network
+from unittest.mock import patch
 
 import pytest
 
+from tests.host.firewall.tables import filled_table
 from tests.host.netns_host import in_netns, sh
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.contract.networks import NamedNetwork
@@ -18,6 +20,7 @@ from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.nft_elements import ElementWriter
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, Verdict
 
 SECURED = HostRules(port_security=True, has_prefix=True)
@@ -33,6 +36,15 @@ def with_ports(*numbers):
         for n in numbers
     }
     return replace(SECURED, ports=ports)
+
+
+def in_ipv4(*numbers):
+    """Return the rules of :func:`with_ports` without IPv6; a port that ends in 0 has no address."""
+    ports = {
+        name: Port(one.mac, () if name.endswith("0") else one.addresses[:1])
+        for name, one in with_ports(*numbers).ports.items()
+    }
+    return HostRules(port_security=True, ports=ports)
 
 
 async def installed():
@@ -71,7 +83,7 @@ async def test_each_update_leaves_what_a_new_table_would_have():
         await firewall.apply(rules := with_ports(*numbers))
         assert not await firewall.reconcile()
         updated = await installed()
-        await nft.transact(bridge_table.replace_table(rules))
+        await nft.transact(filled_table(rules))
         assert updated == await installed()
 
 
@@ -95,6 +107,27 @@ async def test_an_update_hides_no_change_of_another_program():
         assert "dormant" not in sh("nft list table bridge weave")
 
 
+@pytest.mark.slow
+@in_netns
+async def test_secured_ports_come_and_go_without_nft():
+    firewall = Firewall(in_ipv4())
+    await firewall.apply(in_ipv4())
+    with ElementWriter() as firewall.writer, patch.object(nft, "_run", wraps=nft._run) as runs:
+        for numbers in ((11,), (10, 11, 12), (10, 12), (13,), (), (14,)):
+            runs.reset_mock()
+            await firewall.apply(rules := in_ipv4(*numbers))
+            runs.assert_not_called()
+            assert not await firewall.reconcile()
+            runs.assert_called()
+            updated = await installed()
+            await nft.transact(filled_table(rules))
+            assert updated == await installed()
+        for change in ("flush set bridge weave secured", "add element bridge weave secured { p }"):
+            sh(f"nft '{change}'")
+            assert await firewall.reconcile()
+            assert await installed() == updated
+
+
 def test_the_rules_of_ports_follow_each_change():
     rng, kept, numbers, isolation = random.Random(1), bridge_table.PortRules(), set(), None
     network = NamedNetwork("second", ip_network("10.0.2.0/24"))
@@ -105,8 +138,8 @@ def test_the_rules_of_ports_follow_each_change():
         if rng.random() < 0.1:
             isolation = None if isolation else isolated
         ports = with_ports(*numbers).ports
-        ports = {name: Port(one.mac, one.addresses[:1]) for name, one in ports.items()}
-        rules = HostRules(ports=ports, isolation=isolation, port_security=rng.random() < 0.1)
+        ports |= in_ipv4(*numbers - {12}).ports
+        rules = HostRules(ports=ports, isolation=isolation, port_security=rng.random() < 0.5)
         assert kept.of(rules) == bridge_table.for_ports(rules)
         kinds.add(bool(kept.of(rules)))
     assert kinds == {False, True}

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.host.firewall.tables import filled_table
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.host.firewall import (
@@ -206,7 +207,7 @@ def test_port_security_skips_ports_with_unknown_mac() -> None:
         "vethwepl2": port("10.1.0.2/24"),
     }
     assert "secured" not in json.dumps(bridge_table.replace_table(HostRules(ports=ports)))
-    commands = bridge_table.replace_table(HostRules(port_security=True, ports=ports))
+    commands = filled_table(HostRules(port_security=True, ports=ports))
     elements = {
         found["name"]: found["elem"]
         for each in commands

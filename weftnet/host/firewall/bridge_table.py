@@ -6,9 +6,10 @@ Source of truth: docs/protocol/packet-filter.md#bridged-frames.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Final
 
-from weftnet.base.ip import Network
+from weftnet.base.ip import Family, Network
 from weftnet.host.firewall import advertisements, isolation, multicast, port_security
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Ports
@@ -19,7 +20,7 @@ FAMILY: Final = "bridge"
 
 
 def replace_table(rules: HostRules) -> list[Command]:
-    """Return one transaction that replaces the whole table, with empty sets for networks."""
+    """Return one transaction that replaces the whole table; ``network_sets`` fills its sets."""
     where = {"family": FAMILY, "table": rules.table}
     return [
         *empty_table(FAMILY, rules.table),
@@ -47,17 +48,23 @@ class PortRules:
         self._isolation: Isolation | None = None
         #: The number of addresses in each subnet, of the ports on open networks.
         self._subnets = Counter[Network]()
+        self._with_ipv6: set[str] = set()
 
     def of(self, rules: HostRules) -> list[Command]:
         """Return the part of the table that depends on ports."""
         if rules.isolation is not self._isolation:
             self._ports, self._isolation, self._subnets = {}, rules.isolation, Counter()
+            self._with_ipv6.clear()
         for name in {name for name, _ in self._ports.items() ^ rules.ports.items()}:
             self._subnets.subtract(self._open_subnets(self._ports, name))
             self._subnets.update(self._open_subnets(rules.ports, name))
+            self._with_ipv6.discard(name)
+            if name in rules.ports and rules.ports[name].addresses_in(Family.IPV6):
+                self._with_ipv6.add(name)
         self._ports, self._subnets = rules.ports, +self._subnets
-        is_plain = len(self._subnets) == len({each.version for each in self._subnets})
-        return [] if is_plain and not rules.port_security else for_ports(rules)
+        has_subnets = len(self._subnets) > len({each.version for each in self._subnets})
+        secures_ipv6 = rules.port_security and (rules.has_prefix or self._with_ipv6)
+        return for_ports(rules if has_subnets or secures_ipv6 else replace(rules, ports={}))
 
     def _open_subnets(self, ports: Ports, name: str) -> list[Network]:
         found = _on_open_networks({name: ports[name]} if name in ports else {}, self._isolation)

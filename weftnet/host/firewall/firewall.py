@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable, Set
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from ipaddress import ip_interface
 from typing import Final
 
@@ -152,7 +153,7 @@ class Firewall:
         self._installed: HostRules | None = None
         #: Family → fingerprint of the table after the last transaction.
         self._fingerprints: dict[str, str | None] = {}
-        #: Family → the commands for what the table has; and the elements for isolated networks.
+        #: Family → the commands for what the table has; and the elements of its sets.
         self._tables: dict[str, list[Command]] = {}
         self._elements: Set[network_sets.Element] = set()
         self._contents = network_sets.Contents()
@@ -389,7 +390,11 @@ class Firewall:
     def _compute_elements(self) -> None:
         rules = self.rules
         self._elements = self._contents.elements(
-            rules.isolation, rules.anycast, rules.host_addresses, rules.ports
+            rules.isolation,
+            rules.anycast,
+            rules.host_addresses,
+            rules.ports,
+            port_security=rules.port_security,
         )
 
     def _fill_sets(self, family: str) -> list[Command]:
@@ -450,11 +455,12 @@ class Firewall:
         for family, expected in self._fingerprints.items():
             if nft.fingerprint(await self._list(family)) != expected:
                 return False
-        if self.rules.isolation is None:
+        rules = self.rules
+        if rules.isolation is None and not rules.port_security:
             return True
-        where = self.rules.table, self.rules.isolation, self._tables
+        read = partial(network_sets.read, port_security=rules.port_security)
         wanted = {each for each in self._elements if each[0][0] in self._tables}
-        return await run_in_thread(network_sets.read, *where) == wanted
+        return await run_in_thread(read, rules.table, rules.isolation, self._tables) == wanted
 
     async def _list(self, family: str) -> nft.Listing | None:
         listing = await nft.list_table(family, self.rules.table)

@@ -1,7 +1,8 @@
 """The sets for isolated networks: their addresses, and which ports are on which.
 
 They change with every container of the host and every network of the mesh. So their elements are
-written and read by netlink, and are no part of the tables' commands and fingerprints.
+written and read by netlink, and are no part of the tables' commands and fingerprints. The same goes
+for the sets of port security (:mod:`weftnet.host.firewall.port_sets`).
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from ipaddress import IPv4Address, ip_address
 from typing import Any, Final
 
 from weftnet.base.ip import Family, Interface
+from weftnet.host.firewall import port_sets
 from weftnet.host.firewall.expressions import address_type
 from weftnet.host.firewall.network_spans import (
     Isolation,
@@ -55,11 +57,14 @@ _CACHES: Final = {SENT: ["ifname", "ether_addr", "pkt_type"], RECEIVED: ["ifname
 #: The timeout also ends an entry that a frame has added in the very moment of a change.
 _CACHE: Final[Command] = {"flags": ["timeout"], "timeout": 1, "size": 8192}
 _BRIDGE: Final = "bridge"
-_NAME_LEN, _MAC_LEN = 16, 6
+_NAME_LEN, _MAC_LEN, _IPV4_LEN = 16, 6, 4
 
 #: The family of a table, and the name of a set in it.
 _Place = tuple[str, str]
 Element = tuple[_Place, Key]
+_OF_PORT_SECURITY: Final[dict[_Place, Command]] = {
+    (_BRIDGE, name): {"type": kind} for name, kind in port_sets.TYPES.items()
+}
 
 
 def name_in(family: Family, name: str) -> str:
@@ -101,7 +106,7 @@ class Contents:
     """Computes the elements of all sets, and keeps those whose inputs have not changed."""
 
     def __init__(self) -> None:
-        self._inputs: tuple[Isolation, Collection[IPv4Address], Collection[Interface]] | None = None
+        self._inputs: tuple[object, ...] = ()
         self._of_networks: frozenset[Element] = frozenset()
         self._of_ports: Mapping[str, tuple[Port, frozenset[Element]]] = {}
 
@@ -111,19 +116,31 @@ class Contents:
         anycast: Collection[IPv4Address],
         host_addresses: Collection[Interface],
         ports: Ports,
+        *,
+        port_security: bool = False,
     ) -> Set[Element]:
         """Return the elements for these fields of ``HostRules``."""
-        if isolation is None:
+        if isolation is None and not port_security:
             return frozenset()
-        if self._inputs != (isolation, anycast, host_addresses):
-            self._inputs, self._of_ports = (isolation, anycast, host_addresses), {}
-            own = singles(filter(None, (isolation.plan.number(each.ip) for each in host_addresses)))
-            self._of_networks = frozenset(_of_networks(isolation, singles(anycast), own))
+        if self._inputs != (inputs := (isolation, anycast, host_addresses, port_security)):
+            self._inputs, self._of_ports, self._of_networks = inputs, {}, frozenset()
+            if isolation is not None:
+                numbers = (isolation.plan.number(each.ip) for each in host_addresses)
+                own = singles(filter(None, numbers))
+                self._of_networks = frozenset(_of_networks(isolation, singles(anycast), own))
+
+        def of_port(name: str, port: Port) -> Iterator[Element]:
+            ifname = name.encode().ljust(_NAME_LEN, b"\0")
+            if isolation is not None:
+                yield from _of_member(isolation, ifname, port)
+            if port_security:
+                yield from (((_BRIDGE, at), key) for at, key in port_sets.keys_of(ifname, port))
+
         known = self._of_ports
         self._of_ports = {
             name: known[name]
             if name in known and known[name][0] == port
-            else (port, frozenset(_of_port(isolation, name, port)))
+            else (port, frozenset(of_port(name, port)))
             for name, port in ports.items()
         }
         return self._of_networks.union(*(each for _, each in self._of_ports.values()))
@@ -151,11 +168,10 @@ def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[
             yield from ((place, each) for each in _intervals(family, spans[name]))
 
 
-def _of_port(isolation: Isolation, name: str, port: Port) -> Iterator[Element]:
+def _of_member(isolation: Isolation, ifname: bytes, port: Port) -> Iterator[Element]:
     subnets = set(filter(None, map(isolation.subnet_of, port.addresses)))
     if not subnets:
         return
-    ifname = name.encode().ljust(_NAME_LEN, b"\0")
     yield (_BRIDGE, PORTS), ifname
     if not isolation.open_addresses(port):
         yield (_BRIDGE, CLOSED), ifname
@@ -218,13 +234,15 @@ def _expression(key: Key) -> Any:
         return {"concat": [_expression(key.first[:start]), addresses]} if start else addresses
     if len(key) == _MAC_LEN:
         return key.hex(":")
-    name, mac = key[:_NAME_LEN].rstrip(b"\0").decode(), key[_NAME_LEN:][:_MAC_LEN]
-    return {"concat": [name, mac.hex(":")]} if mac else name
+    name, rest = key[:_NAME_LEN].rstrip(b"\0").decode(), key[_NAME_LEN:]
+    if len(rest) == _IPV4_LEN:
+        return {"concat": [name, str(ip_address(rest))]}
+    return {"concat": [name, rest[:_MAC_LEN].hex(":")]} if rest else name
 
 
 def remove_elements(family: str, listing: Listing) -> None:
     """Remove the elements of these sets from the listing of a table."""
-    places = _definitions(Family)
+    places = _definitions(Family) | _OF_PORT_SECURITY
     for each in listing:
         if "set" in each and (family, each["set"]["name"]) in places:
             each["set"].pop("elem", None)
@@ -245,12 +263,20 @@ def changes(
             yield ElementChange(family, table, name, (), (), flushes=True)
 
 
-def read(table: str, isolation: Isolation, families: Container[str]) -> Set[Element] | None:
+def read(
+    table: str,
+    isolation: Isolation | None,
+    families: Container[str],
+    *,
+    port_security: bool = False,
+) -> Set[Element] | None:
     """Read the elements in the tables of some families; return None if that fails. Blocks."""
+    places = {} if isolation is None else _definitions(isolation.families)
+    places |= _OF_PORT_SECURITY if port_security else {}
     with suppress(OSError):
         return {
             ((family, name), _as_defined(key, definition))
-            for (family, name), definition in _definitions(isolation.families).items()
+            for (family, name), definition in places.items()
             if family in families
             for key in read_keys(family, table, name)
         }

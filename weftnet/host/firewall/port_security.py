@@ -17,16 +17,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from weftnet.base.ip import Address, Family
+from weftnet.base.ip import Family
 from weftnet.host.firewall import port_security_ipv6 as ipv6
+from weftnet.host.firewall import port_sets
 from weftnet.host.firewall.expressions import address_type, match, payload
+from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter.nft import Command
 
-SECURED_SET: Final = "secured"
-MACS_SET: Final = "own-macs"
-ADDRESSES_SET: Final = "own-addresses"
-DHCP_SET: Final = "dhcp-clients"
 CHAIN: Final = "port-security"
 #: Priority before all others that see bridged frames, conntrack included.
 _PRIORITY: Final = -250
@@ -41,21 +39,16 @@ _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 def secure(where: Command, rules: HostRules) -> list[Command]:
     """Return commands for sets and chains in the new table ``where`` (family and table).
 
-    A port whose MAC is not known is not restricted.
+    A port whose MAC is not known is not restricted. The sets of ``port_sets`` are left empty.
     """
     known = {name: port for name, port in sorted(rules.ports.items()) if port.mac}
-    macs = [{"concat": [name, port.mac]} for name, port in known.items()]
-    own = {name: [one.ip for one in port.addresses_in(Family.IPV4)] for name, port in known.items()}
-    commands = [
-        *_set(where, SECURED_SET, "ifname", list(known)),
-        *_set(where, MACS_SET, ["ifname", "ether_addr"], macs),
-        *_address_set(where, ADDRESSES_SET, Family.IPV4, own),
-        *_set(where, DHCP_SET, "ifname", [name for name in known if not known[name].addresses]),
+    commands: list[Command] = [
+        {"add": {"set": where | {"name": name, "type": kind}}}
+        for name, kind in port_sets.TYPES.items()
     ]
     chains = {CHAIN: list(_rules())}
     if rules.has_prefix or any(port.addresses_in(Family.IPV6) for port in known.values()):
-        own = {name: ipv6.own_addresses(port) for name, port in known.items()}
-        commands += _address_set(where, ipv6.ADDRESSES_SET, Family.IPV6, own)
+        commands += _ipv6_addresses(where, known)
         chains[CHAIN].append(ipv6.ENTRY)
         chains |= ipv6.chains(known)
     hook = {"type": "filter", "hook": "prerouting", "prio": _PRIORITY, "policy": "accept"}
@@ -72,50 +65,50 @@ def secure(where: Command, rules: HostRules) -> list[Command]:
 
 
 def _rules() -> Iterator[tuple[str, list[Any]]]:
-    yield "frames of other ports", [match(_IIFNAME, f"@{SECURED_SET}", "!="), {"accept": None}]
+    yield (
+        "frames of other ports",
+        [match(_IIFNAME, f"@{port_sets.SECURED}", "!="), {"accept": None}],
+    )
     drop: list[Command] = [{"counter": None}, {"drop": None}]
-    yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), MACS_SET), *drop]
+    yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), port_sets.MACS), *drop]
     # The kernel looks behind one tag only, and a receiver strips any number of tags with VLAN 0.
     inner = {"meta": {"key": "protocol"}}
     yield "stacked VLAN tags", [match(inner, {"set": list(_VLAN_TAGS)}), *drop]
     sender = payload("arp", "saddr ether")
-    yield "ARP of another's MAC", [_not_own(sender, MACS_SET), *drop]
+    yield "ARP of another's MAC", [_not_own(sender, port_sets.MACS), *drop]
     claimed = payload("arp", "saddr ip")
     yield (
         "ARP of another's address",
-        [match(claimed, _UNSPECIFIED, "!="), _not_own(claimed, ADDRESSES_SET), *drop],
+        [match(claimed, _UNSPECIFIED, "!="), _not_own(claimed, port_sets.ADDRESSES), *drop],
     )
     source = payload("ip", "saddr")
     yield (
         "who has no address asks for one",
         [
             match(source, _UNSPECIFIED),
-            match(_IIFNAME, f"@{DHCP_SET}"),
+            match(_IIFNAME, f"@{port_sets.DHCP}"),
             match(payload("ip", "daddr"), _BROADCAST),
             match(payload("udp", "dport"), _DHCP_SERVER),
             {"accept": None},
         ],
     )
-    yield "packets of another's address", [_not_own(source, ADDRESSES_SET), *drop]
+    yield "packets of another's address", [_not_own(source, port_sets.ADDRESSES), *drop]
 
 
 def _not_own(field: Command, name: str) -> Command:
     return match({"concat": [_IIFNAME, field]}, f"@{name}", "!=")
 
 
-def _address_set(
-    where: Command, name: str, family: Family, by_port: dict[str, list[Address]]
-) -> list[Command]:
-    pairs = [
-        {"concat": [port, str(address)]}
-        for port, addresses in by_port.items()
-        for address in dict.fromkeys(addresses)
+def _ipv6_addresses(where: Command, ports: Ports) -> list[Command]:
+    named = where | {"name": ipv6.ADDRESSES_SET}
+    commands: list[Command] = [
+        {"add": {"set": named | {"type": ["ifname", address_type(Family.IPV6)]}}}
     ]
-    return _set(where, name, ["ifname", address_type(family)], pairs)
-
-
-def _set(where: Command, name: str, kind: str | list[str], elements: list[Any]) -> list[Command]:
-    commands: list[Command] = [{"add": {"set": where | {"name": name, "type": kind}}}]
-    if elements:
-        commands.append({"add": {"element": where | {"name": name, "elem": elements}}})
+    pairs = [
+        {"concat": [name, str(address)]}
+        for name, port in ports.items()
+        for address in ipv6.own_addresses(port)
+    ]
+    if pairs:
+        commands.append({"add": {"element": named | {"elem": pairs}}})
     return commands

@@ -50,7 +50,8 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         plan: AddressPlan,
     ) -> NodeRecord:
         """Make the record of a Node with the ranges ``owned``; ``others`` may include ``pods``."""
-        numbers = {plan.number(ip_address(each)) for each in others}
+        pods = set(pods)
+        numbers = {plan.number(ip_address(each)) for each in others if each not in pods}
         found = {plan.number(address := ip_address(each)) or address for each in pods}
         ranges = merged(owned)
         return cls(

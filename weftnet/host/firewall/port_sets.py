@@ -1,0 +1,36 @@
+"""The sets of port security, which have elements for each container. Without I/O.
+
+:mod:`weftnet.host.firewall.network_sets` writes and reads the elements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from weftnet.base.ip import Family
+from weftnet.host.firewall.expressions import address_type
+from weftnet.host.firewall.ports import Port
+
+SECURED: Final = "secured"
+MACS: Final = "own-macs"
+ADDRESSES: Final = "own-addresses"
+DHCP: Final = "dhcp-clients"
+#: The type of each set's keys.
+TYPES: Final[dict[str, str | list[str]]] = {
+    SECURED: "ifname",
+    MACS: ["ifname", "ether_addr"],
+    ADDRESSES: ["ifname", address_type(Family.IPV4)],
+    DHCP: "ifname",
+}
+
+
+def keys_of(ifname: bytes, port: Port) -> Iterator[tuple[str, bytes]]:
+    """Yield set and key of a port's elements, in the kernel's form; none if its MAC is unknown."""
+    if not port.mac:
+        return
+    yield SECURED, ifname
+    yield MACS, ifname + bytes.fromhex(port.mac.replace(":", "")) + bytes(2)
+    yield from ((ADDRESSES, ifname + each.packed) for each in port.addresses_in(Family.IPV4))
+    if not port.addresses:
+        yield DHCP, ifname
