@@ -273,6 +273,10 @@ class _Active:
                 self._changes.everything = True
                 await anyio.sleep(_REFUSED_S)
                 continue
+            if changes.everything and self._changes.take(events):
+                self._changed.set()
+            # a list may skip devices while others are deleted
+            self._changes.everything |= changes.everything and bool(self._changes.links)
             wait_s = self._poll_at() - anyio.current_time()
             await self._changed.wait(
                 min(wait_s, _NEW_PORTS_S) if self.devices.has_new_ports else wait_s

@@ -50,21 +50,18 @@ class Bypass:
         self._links: list[int] = []
         self._had_other_programs = False
 
-    def obstacle(self, netlink: RouteSocket, link: Link | None, ingress: str | None) -> str:
-        """Return what cached packets would skip; "" for nothing.
-
-        ``ingress`` is the kind of the device's clsact or ingress qdisc.
-        """
+    def skipped(self, netlink: RouteSocket, link: Link | None) -> str:
+        """Return what cached packets would skip; "" for nothing."""
         self._had_other_programs = self._has_other_programs()
         if self._is_whole and link is not None and link.qdisc not in tc.NO_QUEUE:
             return f"{self.name} has the qdisc {link.qdisc}"
-        for side in self._sides if ingress else ():
+        for side in self._sides:
             if (other := tc.Hook(self.index, self.name, side).other(netlink)) is not None:
                 return f"{self.name} has a tc filter {other.kind} of another program"
         return f"{self.name} has a tcx link of another program" if self._had_other_programs else ""
 
     def has_tcx_changed(self) -> bool:
-        """Return whether :meth:`obstacle` is outdated by tcx, which sends no notification."""
+        """Return whether :meth:`skipped` is outdated by tcx, which sends no notification."""
         return self._has_other_programs() != self._had_other_programs
 
     def _has_other_programs(self) -> bool:
@@ -88,8 +85,11 @@ class Hooks(Bypass):
         return all(each.is_attached(netlink) for each in self._filters)
 
     def obstacle(self, netlink: RouteSocket, link: Link | None, ingress: str | None) -> str:
-        """Return what cached packets would skip, or what keeps the programs out; "" for nothing."""
-        skipped = super().obstacle(netlink, link, ingress)
+        """Return what cached packets would skip, or what keeps the programs out; "" for nothing.
+
+        ``ingress`` is the kind of the device's clsact or ingress qdisc.
+        """
+        skipped = self.skipped(netlink, link)
         if skipped or self._has_tcx or ingress == tc.CLSACT:
             return skipped
         if ingress is not None:
@@ -281,10 +281,8 @@ class Devices:
             Bypass(each.index, each.name, is_whole=self._between.get(each.name, False))
             for each in links
         ]
-        obstacles = [
-            each.obstacle(netlink, link, self._ingress.get(link.index))
-            for each, link in zip(self._bypassed, links, strict=True)
-        ]
+        pairs = zip(self._bypassed, links, strict=True)
+        obstacles = [each.skipped(netlink, link) for each, link in pairs]
         before, self.obstacle = self.obstacle, next(filter(None, obstacles), "")
         return self.obstacle != before
 
