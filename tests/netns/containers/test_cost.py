@@ -20,6 +20,7 @@ from tests.cni.calls.runtime import STUB, Pod
 from tests.netns.containers.cni_calls import call
 from tests.netns.support import netns
 from tests.waiting import until
+from weftnet.contract.flow_cache import BUSY_BYTES
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
@@ -100,11 +101,14 @@ async def test_a_start_and_an_end_cost_the_same_on_a_full_host(
         await lab.start_weft(mesh=True)
         host = lab.hosts[0]
         await host.wait_established(1)
+        (own,) = await host.expose()
         counters, work = _counters(lab, tmp_path), {}
         with ExitStack() as pods:
             for first, size in ((0, FEW), (FEW, MANY)):
                 for number in range(first, size):
-                    await run(host, "ADD", pods.enter_context(closing(Pod(f"c{number}"))))
+                    await run(host, "ADD", pod := pods.enter_context(closing(Pod(f"c{number}"))))
+                    # the flow cache then takes the port, and no longer polls its counter
+                    pod.run("ping", "-c", "1", "-w", "20", "-s", str(BUSY_BYTES), own)
                 await until(functools.partial(_is_settled, lab, size), timeout_s=90, poll_s=1)
                 work[size] = await least_work(host, counters)
     for process, few in work[FEW].items():
