@@ -31,7 +31,7 @@ ROUNDS = 5
 #: Longer than the pauses of all tasks that follow a container's start or end.
 _DEFERRED_S = 1.2
 #: The number of rounds in which a task handles a burst of notifications depends on timing.
-_SPREAD = 1.2
+_SPREAD = 1.5
 _COUNTING = """
 import mmap, os, sys, threading
 

@@ -104,7 +104,8 @@ async def test_no_pod_starts_without_the_rules(crash: anyio.Path, tmp_path: Path
             cluster.api.collections[NAMESPACES].put({"metadata": {"name": "shop"}})
             cluster.api.collections[PODS].put({"metadata": metadata, "spec": {"nodeName": "h1"}})
             cluster.join(host)
-            cluster.start(host)
+            # with IPv6, a pod's rules need nft; its elements alone are written by netlink
+            cluster.start(host, IPALLOC_RANGE6="fd00:32::/56")
             await cluster.serving(host)
             names = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=1"
             await crash.touch()
