@@ -60,8 +60,12 @@ def _counters(lab: Lab, directory: Path) -> dict[str, Path]:
 
 
 async def _is_settled(lab: Lab, size: int) -> bool:
-    """Return whether all names have reached the other host, and no port waits for the cache."""
+    """Return whether the work that follows the start of the host's containers is over."""
     host, other = lab.hosts
+    # the bridge notifies of a port once more when its forward delay ends, also without STP
+    timers = await host.run("sh", "-c", "cat /sys/class/net/weave/brif/*/forward_delay_timer")
+    if any(map(int, timers.stdout.split())):
+        return False
     cache = (await host.report())["FlowCache"]
     decided = len(cache["DeliveredBytes"]) + len(cache["RefusedPorts"])
     is_waiting = cache["Enabled"] and decided < size
