@@ -22,7 +22,6 @@ from weftnet.base.errors import OptionError
 from weftnet.linux.unix_sockets import listen_unix
 
 OPTION: Final = "--http-addr"
-_BACKLOG: Final = 64
 
 
 class AddressInUseError(OptionError):
@@ -143,7 +142,7 @@ def _listen(
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     try:
         sock.bind((str(address.ip), address.port))
-        sock.listen(_BACKLOG)
+        sock.listen(socket.SOMAXCONN)
     except OSError as err:
         kind = AddressInUseError if err.errno == errno.EADDRINUSE else OptionError
         raise kind(

@@ -9,8 +9,10 @@ Ref: RFC 9112 §6.3 (message body length), §7.1 (chunked transfer coding).
 from __future__ import annotations
 
 import json
+import math
 import re
 import socket
+import struct
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from pathlib import Path
@@ -22,6 +24,7 @@ from weftnet.base.errors import WeftError
 TARGET_LEN_MAX: Final = 60_000
 _READ_LEN: Final = 1 << 16
 _WITHOUT_BODY: Final = (204, 304)
+_TIMEVAL: Final = struct.Struct("ll")
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] ([0-9]{3})\b")
 
 #: Takes each chunk of a successful response as it arrives.
@@ -155,9 +158,13 @@ def _connect(server: Path | str, timeout_s: float | None) -> socket.socket:
             host, _, port = server.rpartition(":")
             return socket.create_connection((host.strip("[]"), int(port)), timeout_s)
         with socket.socket(socket.AF_UNIX) as sock:
-            sock.settimeout(timeout_s)
+            # only a blocking connect() waits while the backlog is full; 0 means no limit
+            limit = _TIMEVAL.pack(math.ceil(timeout_s or 0), 0)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
             sock.connect(str(server))
             return sock.dup()
+    except BlockingIOError as err:
+        raise RequestTimeoutError("timed out") from err
     except OSError as err:
         error = ServerDownError(str(err))
         error.denied = isinstance(err, PermissionError)

@@ -132,7 +132,8 @@ def _register_names(http_addr: str, container: str, names: Iterable[str]) -> Non
     """Register DNS names for an attached container, unless DNS is off, and report surprises."""
     form = [("remarks", "true"), *(("fqdn", name) for name in names)]
     try:
-        for line in client.call(http_addr, "PUT", f"/name/{container}", form).splitlines():
+        remarks = client.call(http_addr, "PUT", f"/name/{container}", form, timeout_s=None)
+        for line in remarks.splitlines():
             notify(line)
     except client.ApiError as err:
         if err.exit_code != client.EXIT_NOT_FOUND:

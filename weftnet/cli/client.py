@@ -7,9 +7,12 @@ open it. The first response counts, even if it is an error.
 from __future__ import annotations
 
 import json
+import math
 import os
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import urlencode
@@ -36,6 +39,7 @@ EXIT_NOT_FOUND: Final = 4
 TIMEOUT_S: Final = 10.0
 #: Timeout of a request that changes the node, which may have to resolve many host names.
 _CALL_TIMEOUT_S: Final = 60.0
+_RETRY_S: Final = 0.5
 
 #: The fields of a query string or a form.
 Fields = Sequence[tuple[str, str]]
@@ -233,14 +237,18 @@ def _request(
     for address in addresses:
         server = address.path if isinstance(address, UnixAddr) else str(address)
         try:
-            response = request(
-                server,
-                method,
-                target,
-                headers=headers,
-                content=content,
-                timeout_s=timeout_s,
-                on_chunk=on_chunk,
+            response = _when_admitted(
+                partial(
+                    request,
+                    server,
+                    method,
+                    target,
+                    headers=headers,
+                    content=content,
+                    timeout_s=timeout_s,
+                    on_chunk=on_chunk,
+                ),
+                timeout_s if on_chunk is None else 0,
             )
         except ServerDownError as err:
             denied += [address] if err.denied else []
@@ -263,6 +271,16 @@ def _request(
         text = f"permission denied for {denied[0]}; run as root"
         raise NodeUnreachableError(text, EXIT_NOT_LAUNCHED, denied=True)
     raise _not_running(addresses)
+
+
+def _when_admitted(send: Callable[[], Response], wait_s: float | None) -> Response:
+    """Send a request; repeat it for a time while this user has too many connections to the node."""
+    deadline = time.monotonic() + (math.inf if wait_s is None else wait_s)
+    while (response := send()).status == HTTPStatus.TOO_MANY_REQUESTS:
+        if time.monotonic() + _RETRY_S > deadline:
+            break
+        time.sleep(_RETRY_S)
+    return response
 
 
 def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:

@@ -37,7 +37,8 @@ def reporting_waits(http_addr: str, ident: str) -> Iterator[None]:
 def _poll(http_addr: str, ident: str, done: threading.Event) -> None:
     printed: set[str] = set()
     polls = 0
-    while not done.wait(_POLL_S):
+    # ever less often, since a node may be busy with hundreds of such commands
+    while not done.wait(_POLL_S * max(polls - _QUIET_POLLS, 1)):
         polls += 1
         try:
             found = client.get(http_addr, "/ipinfo/waiting", client.JSON).json()

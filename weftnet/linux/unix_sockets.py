@@ -85,7 +85,7 @@ def listen_unix(
         if group is not None:
             os.chown(path, -1, group)
         path.chmod(mode)  # before listen(): until then nobody can connect
-        sock.listen(64)
+        sock.listen(socket.SOMAXCONN)  # all containers of a host may start at the same time
         return UnixListener(sock, path)
     except OSError as err:
         sock.close()

@@ -271,7 +271,9 @@ def detach(
         if not is_chosen:
             chosen = _addresses_in_environment(text, container, known)
         named = [("addr", each) for each in chosen]
-        removed = client.call_json(http_addr, "DELETE", f"/attach/{container}", query=named + query)
+        removed = client.call_json(
+            http_addr, "DELETE", f"/attach/{container}", query=named + query, timeout_s=None
+        )
         _print(removed, as_json=as_json)
         if not is_chosen:
             _print_remaining(http_addr, text, container, name, removed)
