@@ -243,7 +243,7 @@ class PodmanNetworks:
                     await self._acquire(parse_network(listing.ours[name], self.references.mapping))
                 except (CniError, ConfigError) as err:  # its next container reports this, too
                     log.warning("network not recorded", extra=kv(name=name, err=err))
-                await run_in_thread(self._stored.put, name, directory)
+                await self._stored.commit({name: directory})
                 self._seen[name] = directory
                 self._expected.discard(name)
                 self._missed.discard(name)
@@ -254,7 +254,7 @@ class PodmanNetworks:
         self._expected.discard(name)
         self._missed.discard(name)
         if name in self._seen:
-            await run_in_thread(self._stored.delete, name)
+            await self._stored.commit({name: None})
             del self._seen[name]
 
     async def _refuse_removal(self, name: str) -> None:

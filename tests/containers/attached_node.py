@@ -200,6 +200,15 @@ class Fault:
     def arm(self, at: int) -> None:
         self.at, self.calls = at, 0
 
+    def after(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap an async function, which has its effect and fails all the same."""
+
+        async def call(*args: Any) -> None:
+            await function(*args)
+            self.around(lambda: None)()
+
+        return call
+
     def around(self, function: Callable[..., Any], *, late: bool = False) -> Callable[..., Any]:
         """``late``: it has its effect and fails all the same."""
 

@@ -1,10 +1,9 @@
-"""The order of concurrent attaches, and those that are not begun."""
+"""The order of concurrent attaches, and the flushes that they need."""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
+from ipaddress import ip_interface
 from pathlib import Path
 
 import anyio
@@ -12,11 +11,13 @@ import pytest
 
 from tests.containers.attached_node import on_a_host, running
 from tests.containers.wires import new_netns
-from weftnet.base.errors import RequestCancelledError, WriteError
-from weftnet.containers import records
+from tests.state.flushes import Flushes, until
+from weftnet.base.errors import WriteError
 from weftnet.containers.attach_queue import SLOTS, AttachQueue
-from weftnet.containers.records import Attachment, AttachmentStore, Key
-from weftnet.state import store as state
+from weftnet.containers.attaching import AttachRequest
+from weftnet.containers.records import Attachment
+from weftnet.linux.netns import Netns
+from weftnet.state import disk
 
 
 async def fill(queue: AttachQueue) -> None:
@@ -27,20 +28,19 @@ async def fill(queue: AttachQueue) -> None:
 @pytest.mark.anyio
 async def test_an_older_attach_resumes_before_younger_ones_begin() -> None:
     queue, order = AttachQueue(), list[str]()
-    young, gone, old = map(queue.ticket, (3, 2, 1))
     given_up = anyio.CancelScope()
 
     async def begin_young() -> None:
-        async with young.slot():
+        async with queue.slot(3):
             order.append("young")
 
     async def begin_gone() -> None:
         with given_up:
-            async with gone.slot():
+            async with queue.slot(2):
                 order.append("gone")
 
     async def resume_old() -> None:
-        async with old.slot(is_last=True):
+        async with queue.slot(1):
             order.append("old")
 
     await fill(queue)
@@ -52,74 +52,71 @@ async def test_an_older_attach_resumes_before_younger_ones_begin() -> None:
         await anyio.wait_all_tasks_blocked()
         queue.release()
     assert order == ["old", "young"]
-    assert not await queue.acquire(0), "no slot is lost"
-
-
-@pytest.mark.parametrize(
-    ("waited_s", "duration_s", "begins"), [(900, 10, True), (900, 90, False), (100, 900, True)]
-)
-@pytest.mark.anyio
-async def test_an_attach_that_cannot_finish_in_time_is_not_begun(
-    waited_s: float, duration_s: float, begins: bool
-) -> None:
-    now, begun = anyio.current_time(), list[bool]()
-    queue = AttachQueue(lambda: now)
-    queue.last_duration_s = duration_s
-
-    async def attach() -> None:
-        with anyio.CancelScope(deadline=now + 1000):
-            try:
-                async with queue.ticket().slot():
-                    begun.append(True)
-            except RequestCancelledError:
-                begun.append(False)
-
-    await fill(queue)
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(attach)
-        await anyio.wait_all_tasks_blocked()
-        now += waited_s
-        queue.release()
-    assert begun == [begins]
+    with anyio.fail_after(30):
+        await queue.acquire(0)  # no slot is lost
 
 
 @on_a_host
-async def test_attaches_that_wait_for_a_slot_cost_nothing(tmp_path: Path) -> None:
+async def test_attaches_get_their_slots_in_order_and_one_that_leaves_leaks_nothing(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path) as node:
-        queue = node.attachments._queue
+        queue = node.attachments.host.queue
         await fill(queue)
+        given_up = anyio.CancelScope()
+
+        async def attach(name: str, netns: Netns) -> None:
+            with given_up if name == "c2" else nullcontext():
+                await node.attach(name, netns)
+
         with ExitStack() as held:
             spaces = {f"c{number}": held.enter_context(new_netns()) for number in range(6)}
             async with anyio.create_task_group() as tasks:
                 for name, netns in spaces.items():
-                    tasks.start_soon(node.attach, name, netns)
-                    await anyio.wait_all_tasks_blocked()
-                assert node.store.load() == []
+                    tasks.start_soon(attach, name, netns)
+                await until(lambda: len(queue._waiting) == len(spaces))
+                given_up.cancel()
                 queue.release()
+            del spaces["c2"]
             assert [each.container for each in node.attachments.registry.records] == list(spaces)
+            assert {each.container for each in node.store.load()} == {*node.owned()} == {*spaces}
+
+
+@on_a_host
+async def test_an_attach_needs_two_flushes_and_a_detach_two(tmp_path: Path) -> None:
+    async with running(tmp_path) as node:
+        with new_netns() as first, new_netns() as second:
+            await node.attach("first", first)
+            flushes = Flushes(node.state)
+            await node.attach("second", second)
+            assert flushes.count == 2
+            await node.detach("second")
+            assert flushes.count == 4
 
 
 @on_a_host
 async def test_attaches_that_wait_for_the_disk_share_its_flushes_and_hold_no_slot(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    count, sizes, disk = 3 * SLOTS, list[int](), threading.Event()
-    write = AttachmentStore.write
-
-    def write_slowly(store: AttachmentStore, changes: Mapping[Key, Attachment | None]) -> None:
-        sizes.append(len(changes))
-        assert disk.wait(30)
-        write(store, changes)
-
+    count = 5 * SLOTS
     async with running(tmp_path) as node:
-        monkeypatch.setattr(AttachmentStore, "write", write_slowly)
+        flushes = Flushes(node.state)
         with ExitStack() as held:
             async with anyio.create_task_group() as tasks:
-                for number in range(count):
-                    tasks.start_soon(node.attach, f"c{number}", held.enter_context(new_netns()))
-                await anyio.wait_all_tasks_blocked()
-                disk.set()
-            assert sizes[:2] == [1, count - 1]
+                with flushes.held():
+                    for number in range(count):  # their addresses are of another IPAM
+                        request = AttachRequest(
+                            f"c{number}",
+                            held.enter_context(new_netns()),
+                            fixed=(ip_interface(f"192.168.7.{number + 1}/24"),),
+                        )
+                        tasks.start_soon(node.attachments.attach, request)
+                    await fill(queue := node.attachments.host.queue)
+                    await until(lambda: flushes.count == 1)
+                    await anyio.wait_all_tasks_blocked()
+                await until(lambda: len(queue._waiting) == count)
+                assert flushes.count <= 2
+                queue.release()
             assert len(node.store.load()) == count
 
 
@@ -127,18 +124,60 @@ async def test_attaches_that_wait_for_the_disk_share_its_flushes_and_hold_no_slo
 async def test_an_attach_behind_a_stalled_write_gets_the_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    disk, encode = threading.Event(), records._encode
     async with running(tmp_path) as node:
-        monkeypatch.setattr(state, "STALL_S", 0.2)
-        monkeypatch.setattr(records, "_encode", lambda one: disk.wait(30) and encode(one))
-        with new_netns() as first, new_netns() as second:
+        monkeypatch.setattr(disk, "STALL_S", 0.2)
+        flushes = Flushes(node.state)
+        with new_netns() as netns:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(node.attach, "first", first)
-                await anyio.wait_all_tasks_blocked()
-                with pytest.raises(WriteError, match="the disk has not responded"):
-                    await node.attach("second", second)
-                disk.set()
-            assert [each.container for each in node.store.load()] == ["first"]
+                with flushes.held():
+                    tasks.start_soon(node.state.commits.commit, lambda _: None)
+                    await until(lambda: flushes.count == 1)
+                    with pytest.raises(WriteError, match="the disk has not responded"):
+                        await node.attach("second", netns)
+            assert (node.store.load(), node.owned()) == ([], {})
+
+
+@on_a_host
+async def test_the_releases_after_a_boot_share_their_flushes(tmp_path: Path) -> None:
+    count = 60
+    async with running(tmp_path) as node:
+        allocator = node.attachments.allocations.allocator
+        assert allocator is not None
+        for name in map("c{}".format, range(count)):
+            addresses = (await allocator.allocate(name),)
+            record = Attachment(name, "eth0", name, "weave", name, addresses=addresses)
+            await node.store.write(record.key, record)
+    async with running(tmp_path) as node:
+        assert (node.store.load(), node.owned()) == ([], {})
+        allocator = node.attachments.allocations.allocator
+        assert allocator is not None
+        assert allocator.commits < count / 4
+
+
+@pytest.mark.slow
+@on_a_host
+async def test_the_pages_that_an_attach_writes_do_not_grow_with_the_containers(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path) as node:
+
+        async def pages() -> int:
+            node.state.rows("PRAGMA wal_checkpoint(TRUNCATE)")
+            with new_netns() as netns:
+                await node.attach("probe", netns)
+                await node.detach("probe")
+            return int(node.state.rows("PRAGMA wal_checkpoint")[0][1])
+
+        await pages()
+        with_none = await pages()
+        allocator = node.attachments.allocations.allocator
+        assert allocator is not None
+        async with anyio.create_task_group() as tasks:
+            for name in map("c{}".format, range(2500)):
+                record = Attachment(name, "eth0", name, "weave", name, memo="m" * 400)
+                tasks.start_soon(node.store.write, record.key, record)
+                tasks.start_soon(allocator.allocate, name, allocator.universe)
+        assert await pages() <= with_none + 6  # a page that is split, or joined, has neighbours
 
 
 @on_a_host

@@ -311,6 +311,8 @@ async def test_detach_never_waits_for_consensus(tmp_path: Path) -> None:
         with new_netns() as one, new_netns() as other:
             await node.attach("plain", other, "192.168.7.1/24")  # outside the range
             reported: list[BaseException] = []
+            allocator = node.attachments.allocations.allocator
+            assert allocator is not None
 
             async def wait() -> None:
                 with pytest.raises(RequestCancelledError, match="detached meanwhile") as caught:
@@ -320,7 +322,7 @@ async def test_detach_never_waits_for_consensus(tmp_path: Path) -> None:
             with anyio.fail_after(60):
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(wait)
-                    await until(lambda: any(one.container == "c1" for one in node.store.load()))
+                    await until(lambda: bool(allocator.waiting()))
                     assert await node.detach("c1", everything=True) == []
                 assert reported
                 await node.detach("plain", "192.168.7.1/24")
@@ -412,9 +414,8 @@ async def test_a_fault_anywhere_leaves_nothing(
 ) -> None:
     fault = Fault()
     async with running(tmp_path) as node:
-        monkeypatch.setattr(
-            AttachmentStore, "write", fault.around(AttachmentStore.write, late=True)
-        )
+        for name in ("finish", "write"):
+            monkeypatch.setattr(AttachmentStore, name, fault.after(getattr(AttachmentStore, name)))
         monkeypatch.setattr(Attacher, "attach", fault.around(Attacher.attach))
         with new_netns() as one:
             for step in range(1, 10):

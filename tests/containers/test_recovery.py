@@ -89,7 +89,7 @@ async def test_a_start_needs_no_write(tmp_path: Path) -> None:
             await node.attach("kept", kept)
             with new_netns() as ended:
                 await node.attach("ended", ended)
-            node.store.write({(await node.attach("unrecorded", unrecorded)).key: None})
+            await node.store.write((await node.attach("unrecorded", unrecorded)).key, None)
             node.state.set_setting("boot", "an earlier one")
             await until(lambda: len(links_here()) == 4)
         async with running(tmp_path, writable=False) as node:
@@ -310,12 +310,13 @@ def crash(monkeypatch: pytest.MonkeyPatch) -> Crash:
 
     monkeypatch.setattr(Attaching, "_undo", nothing)
     blocking: tuple[tuple[type, str], ...] = (
-        (AttachmentStore, "write"),
         (Attacher, "attach"),
         (Attacher, "detach"),
         (Attacher, "remove_addresses"),
     )
     waiting: tuple[tuple[type, str], ...] = (
+        (AttachmentStore, "write"),
+        (AttachmentStore, "finish"),
         (Attaching, "_allocate"),
         (Attaching, "_claim"),
         (Allocations, "release"),

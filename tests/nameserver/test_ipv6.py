@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from ipaddress import IPv4Address, ip_address, ip_network
 
+import anyio
 import dns.flags
 import dns.message
 import dns.rcode
@@ -211,7 +212,7 @@ def test_stored_names_keep_the_form_that_releases_without_ipv6_read(tmp_path):
     rows = {Row(WEB.hostname, WEB.addr), Row(WEB.hostname, int(IPv4Address("10.32.0.1")))}
     held = {"web": OwnedNames(rows, is_attached=True, primary=WEB.hostname)}
     with StateStore.open(f"{tmp_path}/") as state:
-        NameStore(state).save(held)
+        anyio.run(NameStore(state).save, held)
         assert NameStore(state).load() == held
         ((text,),) = state.rows("SELECT value FROM setting WHERE key = 'names:web'")
     # they skip each line whose second word is not an IPv4 address

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import anyio
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -85,13 +86,13 @@ def test_a_file_keeps_names_and_skips_what_it_cannot_read(tmp_path: Path) -> Non
             "c": OwnedNames({Row(WEB, 1), Row(SHOP, 2)}, is_attached=True),
             EXTERN: OwnedNames(),
         }
-        store.save(held)
+        anyio.run(store.save, held)
         assert store.load() == held
-        store.save({"c": None})
+        anyio.run(store.save, {"c": None})
         with state.change() as connection:
             connection.execute(SET_SETTING, ("names:x", "other\njunk\nweb.weave.local. 10.0.0.300"))
         assert store.load() == {EXTERN: OwnedNames(), "x": OwnedNames()}
-        store.save({})
+        anyio.run(store.save, {})
 
 
 def test_what_was_not_stored_is_stored_later() -> None:

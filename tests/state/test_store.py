@@ -15,8 +15,7 @@ import pytest
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
-from weftnet.state import database
-from weftnet.state import store as state
+from weftnet.state import database, disk
 from weftnet.state.database import APPLICATION_ID, SCHEMA_VERSION, supports_strict
 from weftnet.state.file import make_private
 from weftnet.state.store import StateStore, StateWriteError
@@ -62,7 +61,7 @@ def test_two_processes_never_share_a_file(tmp_path: Path) -> None:
 def test_callers_get_an_error_while_the_disk_is_stalled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(state, "STALL_S", 0.2)
+    monkeypatch.setattr(disk, "STALL_S", 0.2)
     caplog.set_level("WARNING")
     answers, begun = threading.Event(), threading.Event()
 
@@ -91,7 +90,7 @@ def test_callers_get_an_error_while_the_disk_is_stalled(
 def test_a_start_that_waits_for_the_disk_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(state, "STALL_S", 0.05)
+    monkeypatch.setattr(disk, "STALL_S", 0.05)
 
     def slow(path: Path) -> None:
         deadline = time.monotonic() + 30

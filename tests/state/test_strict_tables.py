@@ -6,6 +6,7 @@ import ipaddress
 import sqlite3
 from pathlib import Path
 
+import anyio
 import pytest
 
 from weftnet.base.errors import ConfigError
@@ -30,7 +31,7 @@ def _write(store: StateStore, number: int) -> None:
     IpamStore(store).commit(Change(allocations=(holding,)))
     address = ipaddress.ip_interface("10.32.0.1/12")
     one = Attachment(f"c{number}", "ethwe", f"c{number}", "weave", "vethwe1", addresses=(address,))
-    AttachmentStore(store).write({one.key: one})
+    anyio.run(AttachmentStore(store).write, one.key, one)
 
 
 def _content(store: StateStore) -> tuple[object, ...]:

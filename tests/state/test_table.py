@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from ipaddress import IPv4Address
 from pathlib import Path
 
+import anyio
 import msgspec
 import pytest
 
@@ -29,17 +30,17 @@ def state(tmp_path: Path) -> Iterator[StateStore]:
 def test_values_are_settings_with_the_prefix(state: StateStore) -> None:
     state.set_setting("routes:other", "x")
     table = json_table(state, "route:", Route)
-    table.put("a:*", ROUTE)
+    anyio.run(table.commit, {"a:*": ROUTE})
     assert state.setting("route:a:*") == '{"hop":"10.32.0.1"}'
     assert table.load() == {"a:*": ROUTE}
-    table.delete("a:*")
+    anyio.run(table.commit, {"a:*": None})
     assert state.rows("SELECT key FROM setting") == [("routes:other",)]
 
 
 @pytest.mark.parametrize("text", ["", "{}", '{"hop":"10.32"}'])
 def test_a_damaged_value_is_reported_and_stays_stored(state: StateStore, text: str) -> None:
     table = json_table(state, "route:", Route)
-    table.put("good", ROUTE)
+    anyio.run(table.commit, {"good": ROUTE})
     state.set_setting("route:bad", text)
     damaged: list[str] = []
     assert table.load() == table.load(lambda key, _: damaged.append(key)) == {"good": ROUTE}
@@ -49,7 +50,7 @@ def test_a_damaged_value_is_reported_and_stays_stored(state: StateStore, text: s
 
 def test_changes_share_the_callers_transaction(state: StateStore) -> None:
     table = Table(state, "count:", str, int)
-    table.put("a", 1)
+    anyio.run(table.commit, {"a": 1})
 
     def write_and_fail() -> None:
         with state.change() as connection:

@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from weftnet.base.errors import (
     ClaimConflictError,
     ConfigError,
+    NotStoredError,
     RequestCancelledError,
     WeftError,
 )
 from weftnet.base.ip import Interface
 from weftnet.containers.allocations import NO_IPAM, Allocations
-from weftnet.containers.attach_queue import Ticket
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import DesiredInterface, VethPair, logged
@@ -144,33 +144,39 @@ class Attaching:
         """Fail the attach if it does not have its addresses yet."""
         self._waiting.cancel()
 
-    async def run(self, ticket: Ticket) -> Attachment:
+    async def run(self) -> Attachment:
         """Attach the container and return the record, which is then in the registry.
 
         Raises as :meth:`weftnet.containers.attachments.Attachments.attach`.
         """
         async with self._admission:
-            return await self._run(ticket)
+            return await self._run()
 
-    async def _run(self, ticket: Ticket) -> Attachment:
-        begun: Attachment | None = None
-        try:
-            async with ticket.slot():
-                if self._before is not None and await self._host.run(self._is_here, self._before):
+    async def _run(self) -> Attachment:
+        arrived_at = self._request.arrived_at or time.monotonic()
+        if self._before is not None:
+            async with self._host.queue.slot(arrived_at):
+                if await self._host.run(self._is_here, self._before):
                     self._known = self._before
-                begun = await self._draft()
-            await self._locked.stage(begun)
-            await self._obtain()
-            async with ticket.slot(is_last=True):
+        begun = await self._draft()
+        # the record shares the flush of the first address, which is never stored without it
+        self._locked.prepare(begun)
+        try:
+            try:
+                await self._obtain()
+            except NotStoredError:
+                await self._locked.await_prepared()  # a disk that refuses both fails the first
+                raise
+            await self._locked.await_prepared()
+            async with self._host.queue.slot(arrived_at):
                 record = await self._create(begun)
             surplus = self._surplus(record)
             if not surplus:
                 record = record.finished()
             await self._locked.stage(record)
         except BaseException:  # also a cancellation: nothing may be left half done
-            if begun is not None:
-                with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
-                    await self._undo(begun)
+            with anyio.move_on_after(_UNDO_TIMEOUT_S, shield=True):
+                await self._undo(begun)
             raise
         if surplus:
             with anyio.CancelScope(shield=True):

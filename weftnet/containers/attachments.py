@@ -2,7 +2,7 @@
 
 An attachment gets its addresses, its interface and its record, or none of them:
 
-    attach   stage record → allocate addresses → create veth pair → store record
+    attach   stage record and allocate addresses → create veth pair → store record
     detach   remove veth pair or addresses → release addresses → delete record
 
 Both run under the container's lock (:mod:`weftnet.containers.registry`). After a crash between two
@@ -34,8 +34,8 @@ from msgspec.structs import replace
 from weftnet.base.errors import NetlinkError, NftError, NotHeldError, WeftError
 from weftnet.base.ip import Interface
 from weftnet.containers.allocations import Allocations, OtherIpams
-from weftnet.containers.attach_queue import AttachQueue
 from weftnet.containers.attaching import Admitting, Attaching, AttachRequest
+from weftnet.containers.delays import Delays
 from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher, logged
@@ -126,13 +126,13 @@ class Attachments:
         self.host = HostAccess(attacher, files or HostFiles())
         self.registry = AttachmentRegistry(store, self.host)
         self.allocations = Allocations(addresses, other_ipams)
+        self.delays = Delays(store.disk, tuple if addresses is None else addresses.waiting)
         self._legacy_names = legacy_names
         self._macs = macs
         self._require_rules = require_rules
         self._admitting = admitting
         #: Awaited before an attach returns, for other hosts to learn of its addresses.
         self.announce: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled
-        self._queue = AttachQueue()
         self._running: dict[Key, Attaching] = {}
         self._attach_durations = Durations()
         self._detach_durations = Durations()
@@ -171,7 +171,7 @@ class Attachments:
                 )
                 try:
                     await self._require_rules()
-                    record = await attaching.run(self._queue.ticket(request.arrived_at))
+                    record = await attaching.run()
                 finally:
                     del self._running[key]
                 with anyio.CancelScope(shield=True):
@@ -333,7 +333,8 @@ class Detaching:
     async def remove(self, record: Attachment) -> None:
         """Remove an attachment: its interface, its addresses and its record."""
         # the interface goes first, or its addresses could be in use by two containers
-        await self._host.run(self._remove_interface, record)
+        async with self._host.queue.slot(time.monotonic()):
+            await self._host.run(self._remove_interface, record)
         await self._allocations.release_all(record)
         await self._locked.forget(record)
 

@@ -9,6 +9,7 @@ from typing import Final, ParamSpec, TypeVar
 import anyio
 
 from weftnet.base.threads import run_in_thread
+from weftnet.containers.attach_queue import AttachQueue
 from weftnet.containers.interfaces import Attacher
 from weftnet.host.files import HostFiles
 
@@ -28,6 +29,7 @@ class HostAccess:
         self.attacher = attacher
         self.netlink = attacher.host
         self.files = files
+        self.queue = AttachQueue()
         self._limiter = anyio.CapacityLimiter(CONCURRENCY)
 
     async def run(self, function: Callable[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:

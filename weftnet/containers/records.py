@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import ipaddress
 import logging
-from collections.abc import Mapping
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +23,7 @@ from weftnet.ipam.mapping import numbers_of
 from weftnet.linux.devices import is_missing
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import NetnsId
+from weftnet.state.commits import Change, Write
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -101,12 +101,13 @@ class Attachment(msgspec.Struct, frozen=True):
 class AttachmentStore:
     """The table of attachments in the state file.
 
-    Methods block until the change is on the disk; any thread may call them. Each raises ConfigError
-    if the file cannot be read or written, and has changed nothing then.
+    Each method raises ConfigError if the file cannot be read or written, and has changed nothing
+    then. For cancellation, and for prepared changes, see :mod:`weftnet.state.commits`.
     """
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
+        self.disk = state.disk
 
     def load(self) -> list[Attachment]:
         """Read all records, oldest first, but no damaged one: recovery adopts its interface.
@@ -123,18 +124,26 @@ class AttachmentStore:
                 log.warning("damaged record ignored", extra=kv(container=row[0], err=err))
         return records
 
-    def write(self, changes: Mapping[Key, Attachment | None]) -> None:
-        """Replace records, and delete those that are None, in one transaction."""
-        with self._state.change() as connection:
-            for key, record in changes.items():
-                if record is None:
-                    connection.execute(_DELETE, key)
-                else:
-                    connection.execute(_PUT, _encode(record))
+    async def write(self, key: Key, record: Attachment | None) -> None:
+        """Replace a record, or delete it for None; return when that is on the disk."""
+        await self._state.commits.commit(_writing(key, record))
 
-    def is_stalled(self) -> bool:
-        """Return whether the disk has stopped responding. Never blocks."""
-        return self._state.stall_reason() is not None
+    def prepare(self, record: Attachment) -> Change:
+        """Have a record stored before any later change of the file, without waiting."""
+        return self._state.commits.prepare(_writing(record.key, record))
+
+    async def finish(self, prepared: Change) -> None:
+        """Wait until a prepared record is on the disk."""
+        await self._state.commits.finish(prepared)
+
+    async def withdraw(self, prepared: Change) -> bool:
+        """Take a prepared record back; return False if it is on the disk already."""
+        return await self._state.commits.withdraw(prepared)
+
+
+def _writing(key: Key, record: Attachment | None) -> Write:
+    statement, values = (_DELETE, key) if record is None else (_PUT, _encode(record))
+    return lambda connection: connection.execute(statement, values)
 
 
 def _encode(record: Attachment) -> tuple[object, ...]:

@@ -27,13 +27,12 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Interface
-from itertools import chain
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.base.attempts import attempt_all
+from weftnet.base.attempts import attempt_all, attempt_together
 from weftnet.base.errors import AllocationError, ConfigError, NotStoredError
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
@@ -314,8 +313,10 @@ class Recovery:
         if self._in_other_ipams is None:  # together, since each call reads whole directories
             release = self._attachments.allocations.other_ipams.release
             self._in_other_ipams = await self._attachments.host.run(release, self._found.gone)
-        gone, alive = [*self._gone.values()], [*self._alive.values()]
-        await attempt_all(chain(map(self._release, gone), map(self._keep, alive)))
+        gone = map(self._release, [*self._gone.values()])
+        alive = map(self._keep, [*self._alive.values()])
+        # releases come first: a running container may have the address of one that is gone
+        await attempt_all(map(attempt_together, (gone, alive)))
 
     async def _release(self, record: Attachment) -> None:
         """Release the addresses of a container that is gone, unless it is attached again."""
@@ -332,7 +333,7 @@ class Recovery:
                 left = await host.run(allocations.other_ipams.release, [record]) if is_left else ()
                 if left:
                     raise AllocationError(f"host-local keeps the addresses of {record.container}")
-                await host.run(self._found.store.write, {record.key: None})
+                await self._found.store.write(record.key, None)
                 log.info("container is gone, its addresses are free", extra=_fields(record))
         del self._gone[record.key]
 

@@ -2,7 +2,6 @@
 
 Any task may read the registry. A record changes only through the :class:`LockedContainer` that
 :meth:`AttachmentRegistry.lock` yields, and it is on disk before readers and watchers see it.
-Changes that wait for the disk together share one transaction.
 
 Source of truth: docs/protocol/attachments.md#records-and-recovery.
 """
@@ -12,10 +11,8 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Final
 
 import anyio
-import anyio.lowlevel
 
 from weftnet.base.ip import Address, Network
 from weftnet.base.keyed_locks import KeyedLocks
@@ -24,22 +21,12 @@ from weftnet.containers.host_access import HostAccess
 from weftnet.containers.record_index import RecordIndex
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.host.firewall.ports import Port, Ports
-
-_STALL_POLL_S: Final = 0.5
+from weftnet.state.commits import Change
 
 
 def ports_of(records: Iterable[Attachment]) -> dict[str, Port]:
     """Return what the packet filter knows of attachments, by the names of their host ends."""
     return {one.host_ifname: Port(one.mac, tuple(one.addresses), one.bridge) for one in records}
-
-
-class _Batch:
-    """The changes of one transaction; None deletes a record."""
-
-    def __init__(self) -> None:
-        self.changes: dict[Key, Attachment | None] = {}
-        self.ended = anyio.Event()
-        self.is_stored = False
 
 
 class AttachmentRegistry:
@@ -67,8 +54,6 @@ class AttachmentRegistry:
         #: Container → number of tasks that are in :meth:`lock`, or wait to enter it.
         self._changing = Counter[str]()
         self._watchers: list[Callable[[Ports], None]] = []
-        self._next = _Batch()
-        self._writing: _Batch | None = None
 
     def open(self, records: Iterable[Attachment]) -> None:
         """Load the recovered attachments, and start to grant locks."""
@@ -167,34 +152,6 @@ class AttachmentRegistry:
         """Return whether a task is in :meth:`lock` for this container, or waits to enter it."""
         return container in self._changing
 
-    async def _write(self, key: Key, record: Attachment | None) -> None:
-        """Write a change with the next transaction. A cancellation waits for the outcome."""
-        await anyio.lowlevel.checkpoint_if_cancelled()
-        batch = self._next
-        batch.changes[key] = record
-        with anyio.CancelScope(shield=True):
-            while not batch.ended.is_set():
-                if self._writing is None:
-                    await self._write_next()
-                elif batch is self._next and self._store.is_stalled():
-                    del batch.changes[key]
-                    break
-                else:
-                    with anyio.move_on_after(_STALL_POLL_S):
-                        await self._writing.ended.wait()
-            if not batch.is_stored:  # alone, it gets its own error, or none
-                await self._host.run(self._store.write, {key: record})
-
-    async def _write_next(self) -> None:
-        batch = self._writing = self._next
-        self._next = _Batch()
-        try:
-            await self._host.run(self._store.write, batch.changes)
-            batch.is_stored = True
-        finally:
-            self._writing = None
-            batch.ended.set()
-
     def _notify(self, *keys: Key, is_first: bool = False) -> None:
         changes = [(key, self._indexed.pop(key, None), self._records.get(key)) for key in keys]
         for change in changes:
@@ -237,6 +194,7 @@ class LockedContainer:
         self.container = container
         self._registry = registry
         self._is_open = True
+        self._prepared: Change | None = None
 
     def close(self) -> None:
         """Invalidate the handle."""
@@ -254,7 +212,20 @@ class LockedContainer:
     async def stage(self, record: Attachment) -> None:
         """Write a record to disk only; readers still see the earlier one."""
         registry = self._checked(record)
-        await registry._write(record.key, record)
+        await registry._store.write(record.key, record)
+
+    def prepare(self, record: Attachment) -> None:
+        """Stage a record with the next flush of the state file, before any later change in it.
+
+        :meth:`await_prepared` or :meth:`roll_back` has to follow.
+        """
+        self._prepared = self._checked(record)._store.prepare(record)
+
+    async def await_prepared(self) -> None:
+        """Wait until the prepared record is on disk."""
+        if self._prepared is not None:
+            await self._registry._store.finish(self._prepared)
+            self._prepared = None
 
     def publish(self, record: Attachment) -> None:
         """Show a staged record to readers, and notify the watchers."""
@@ -265,10 +236,13 @@ class LockedContainer:
     async def roll_back(self, staged: Attachment) -> None:
         """Replace a staged record on disk by the published one; delete it if there is none."""
         registry = self._checked(staged)
+        prepared, self._prepared = self._prepared, None
+        if prepared is not None and await registry._store.withdraw(prepared):
+            return
         if (published := self.get(staged.ifname)) is not None:
             await self.stage(published)
         else:
-            await registry._write(staged.key, None)
+            await registry._store.write(staged.key, None)
 
     async def put(self, record: Attachment) -> None:
         """Stage and publish a record."""
@@ -278,7 +252,7 @@ class LockedContainer:
     async def forget(self, record: Attachment) -> None:
         """Delete a published record, and notify the watchers."""
         registry = self._checked(record)
-        await registry._write(record.key, None)
+        await registry._store.write(record.key, None)
         del registry._records[record.key]
         registry._notify(record.key)
 

@@ -17,7 +17,6 @@ import msgspec
 from msgspec.structs import replace
 
 from weftnet.base.ip import Address
-from weftnet.base.threads import run_in_thread
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.description import HostPort
 from weftnet.docker.messages import EndpointOptions, PortBinding
@@ -163,7 +162,6 @@ class EndpointTable:
     def __init__(self, state: StateStore, publish: Callable[[Iterable[Published]], None]) -> None:
         self._stored = json_table(state, _PREFIX, Setup)
         self._publish = publish
-        self._lock = anyio.Lock()
         #: The ports whose setup differs from the stored one; at first those that are gone.
         self._unsaved = set(filter(is_missing, self._stored.texts()))
         self._by_port = {
@@ -215,21 +213,14 @@ class EndpointTable:
 
     async def save(self) -> None:
         """Write the changes to the state file."""
-        async with self._lock:
-            for port in list(self._unsaved):
-                setup = self._setup_of(port)
-                await run_in_thread(self._write, port, setup)
-                if self._setup_of(port) == setup:
-                    self._unsaved.discard(port)
+        if changes := {port: self._to_store(port) for port in self._unsaved}:
+            await self._stored.commit(changes)
+            outdated = {port for port, stored in changes.items() if self._to_store(port) != stored}
+            self._unsaved = (self._unsaved - changes.keys()) | outdated
 
-    def _setup_of(self, port: str) -> Setup:
-        return self._by_port[port].setup if port in self._by_port else Setup()
-
-    def _write(self, port: str, setup: Setup) -> None:
-        if setup == Setup():
-            self._stored.delete(port)
-        else:
-            self._stored.put(port, setup)
+    def _to_store(self, port: str) -> Setup | None:
+        endpoint = self._by_port.get(port)
+        return endpoint.setup if endpoint is not None and endpoint.has_setup else None
 
     def _publish_all(self) -> None:
         # the newest first: an older endpoint with the same port is one that Docker has lost

@@ -356,12 +356,12 @@ class Networks:
                 )
 
     async def _store(self, ident: str, network: Network) -> None:
-        await run_in_thread(self._stored.put, ident, network)
+        await self._stored.commit({ident: network})
         self._known[ident] = network
 
     async def _forget(self, ident: str) -> None:
         async with self._writing:
             if ident in self._known:
-                await run_in_thread(self._stored.delete, ident)
+                await self._stored.commit({ident: None})
                 del self._known[ident]
                 self._refusals.pop(ident, None)

@@ -1,6 +1,6 @@
 """IPAM's part of the state file: the ring as this node knows it, and the addresses in use.
 
-One :class:`weftnet.ipam.store.Change` is one transaction, and is durable when ``commit`` returns.
+One :class:`weftnet.ipam.store.Change` is stored whole, and is durable when ``commit`` returns.
 The name and the range that the state belongs to are stored with it, so that a node with another
 name or range does not mistake the state for its own. The allocator decides what to do then.
 
@@ -161,7 +161,8 @@ class IpamStore:
             ConfigError: the disk refuses the write; nothing was changed.
         """
         position = self._position
-        with self._state.change() as connection:
+
+        def write(connection: sqlite3.Connection) -> None:
             if change.reset:
                 for table in ("ipam_ring", "ipam_seed", "ipam_owned"):
                     connection.execute(f"DELETE FROM {table}")
@@ -190,6 +191,8 @@ class IpamStore:
                 if listed is not None:
                     connection.execute(SET_SETTING, (key, msgspec.json.encode(listed).decode()))
             write_more(connection)
+
+        self._state.commits.write(write)
         self._position = position + len(change.allocations)
 
 

@@ -6,8 +6,9 @@ durable and publishes the responses and messages that they caused:
     inputs ──▶ Allocator ──▶ change ──▶ commit (worker thread) ──▶ results, messages
       ▲ more come in while a commit is in progress and share the next one ◀┘
 
-So a burst of requests costs two syncs of the disk, and each caller waits for two at most. A commit
-that fails (disk full, read-only) is undone: its callers get the reason, and the service goes on.
+The allocator can undo only one change, so it has one commit in progress at a time, which shares its
+flush with the state file's other changes. A commit that fails (disk full, read-only) is undone: its
+callers get the reason, and the service goes on.
 Snapshots for status are taken from memory and never wait.
 
 When a request returns, its changes are durable. Cancelling the task that waits in a request

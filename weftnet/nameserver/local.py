@@ -12,7 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-import anyio
 import msgspec
 from anyio.abc import TaskGroup
 
@@ -91,7 +90,6 @@ class LocalNames:
         self._store = store
         self._host = host
         self._registry = NameRegistry(store.load())
-        self._saving = anyio.Lock()
         self._exposed: Collection[int] = ()
         self._undecided: set[str] = set()
 
@@ -219,15 +217,14 @@ class LocalNames:
             await self._save()
 
     async def _save(self) -> None:
-        async with self._saving:
-            changes = self._registry.take_changes()
-            try:
-                await run_in_thread(self._store.save, changes)
-            except ConfigError:
-                self._registry.mark_unsaved(changes)
-                if not self.saver.last_error:
-                    self.saver.request()
-                raise
+        changes = self._registry.take_changes()
+        try:
+            await self._store.save(changes)
+        except BaseException:  # also a cancellation, which withdraws the write
+            self._registry.mark_unsaved(changes)
+            if not self.saver.last_error:
+                self.saver.request()
+            raise
 
     def _apply(self, idents: Idents) -> None:
         """Bring these owners' part of the tables up to date."""

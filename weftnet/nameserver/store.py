@@ -25,10 +25,9 @@ _BY_ENDPOINT: Final = "by-endpoint"
 
 
 class NameStore:
-    """The names in a state file. Methods block until the write is on disk."""
+    """The names in a state file. A write returns when it is on disk."""
 
     def __init__(self, state: StateStore) -> None:
-        self._state = state
         self._table = Table(state, _PREFIX, _encode, _decode)
 
     def load(self) -> dict[str, OwnedNames]:
@@ -39,15 +38,14 @@ class NameStore:
         """
         return self._table.load()
 
-    def save(self, changes: Mapping[str, OwnedNames | None]) -> None:
+    async def save(self, changes: Mapping[str, OwnedNames | None]) -> None:
         """Write changed owners, and delete those that are None.
 
         Raises:
             StateWriteError: the disk write failed; nothing was changed.
         """
         if changes:
-            with self._state.change() as connection:
-                self._table.write(connection, changes)
+            await self._table.commit(changes)
 
 
 def _encode(owned: OwnedNames) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import logging
+import sqlite3
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -88,13 +89,16 @@ class NetworkStore:
     ) -> None:
         """Write changed claims and records, and the earlier nodes, in one transaction."""
         nicks = {str(name): nick for name, nick in earlier.items()}
-        with self._state.change() as connection:
+
+        def write(connection: sqlite3.Connection) -> None:
             self._own.write(connection, changes)
             self._records.write(connection, {key.hex(): each for key, each in records.items()})
             if nicks:
                 connection.execute(SET_SETTING, (_EARLIER, msgspec.json.encode(nicks).decode()))
             else:
                 connection.execute("DELETE FROM setting WHERE key = ?", (_EARLIER,))
+
+        self._state.commits.write(write)
         self._recovered = {}
         if changes:
             self._write_copy()

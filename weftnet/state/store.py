@@ -4,7 +4,7 @@ The file is ``<db-prefix>data.db``, accessible to root only; :mod:`weftnet.state
 format. It is locked for as long as it is open: two control processes never share one. A change is
 durable (write-ahead log, full sync) before the method that makes it returns, so callers may
 acknowledge it. The exception are hints, such as the crash mark, which the store defers while the
-disk refuses them.
+disk refuses them. Changes that wait at the same time share a flush (:mod:`weftnet.state.commits`).
 
 A file that can only be read opens too, so that a node starts on a full or read-only disk. Each
 change then tries to open the file for writing.
@@ -24,8 +24,7 @@ import logging
 import os
 import sqlite3
 import threading
-import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
@@ -36,7 +35,9 @@ from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
 from weftnet.state import database
+from weftnet.state.commits import CommitQueue, Write
 from weftnet.state.database import SCHEMA_VERSION, StateAccessError, StateInUseError
+from weftnet.state.disk import DiskStalledError, DiskWatch, log_if_slow
 from weftnet.state.file import check_room, file_at, wal_path
 
 log = logging.getLogger(__name__)
@@ -52,9 +53,6 @@ _REWRITE_HEADER: Final = f"PRAGMA user_version = {SCHEMA_VERSION}"
 
 #: The setting of a file that a command has made for a node that has not run yet.
 _NEW: Final = "new"
-#: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
-STALL_S: Final = 5.0
-_STEP_S: Final = 0.5
 _RETRY_S: Final = 2.0
 #: The space that a disk must have left to count as writable; an attach writes about a quarter.
 _ROOM_BYTES: Final = 256 * 1024
@@ -71,85 +69,15 @@ def state_path(prefix: str) -> Path:
     return Path(f"{prefix}data.db")
 
 
-class DiskStalledError(Exception):
-    """A disk that does not respond; the text says for how long."""
-
-
-class DiskWatch:
-    """The lock of a file, with a timer for its disk. Methods may be called from any thread.
-
-    A broken disk or an unreachable storage network often reports no error: the system call never
-    returns, cannot be interrupted, and its caller keeps the file's lock. That caller waits until
-    the disk responds again. All others get an error after a few seconds, which names the cause.
-    """
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self._lock = threading.Lock()
-        self._since_s: float | None = None
-        self._logged = False
-
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Hold the lock of the file.
-
-        Raises:
-            DiskStalledError: another caller is blocked on the disk.
-        """
-        while not self._lock.acquire(timeout=_STEP_S):
-            if (reason := self.stall_reason()) is not None:
-                raise DiskStalledError(reason)
-        try:
-            with self.timed():
-                yield
-        finally:
-            self._lock.release()
-
-    @contextmanager
-    def timed(self) -> Iterator[None]:
-        """Measure how long the disk takes."""
-        self._since_s = begun_s = time.monotonic()
-        try:
-            yield
-        finally:
-            self._since_s = None
-            if self._logged:
-                self._logged = False
-                took_s = round(time.monotonic() - begun_s, 1)
-                log.warning("disk responds again", extra=kv(file=str(self._path), took_s=took_s))
-
-    def stall_reason(self) -> str | None:
-        """Return why callers have to wait for the file; None if the disk responds."""
-        since_s = self._since_s
-        if since_s is None or (waited_s := time.monotonic() - since_s) < STALL_S:
-            return None
-        if not self._logged:
-            self._logged = True
-            log.error("disk not responding", extra=kv(file=str(self._path)))
-        return f"the disk has not responded for {waited_s:.0f} s"
-
-
-@contextmanager
-def log_if_slow(path: Path) -> Iterator[None]:
-    """Log an error if opening a file takes long; no other message would show the cause."""
-    fields = kv(file=str(path))
-    timer = threading.Timer(STALL_S, log.error, ("disk not responding",), {"extra": fields})
-    timer.daemon = True
-    with suppress(RuntimeError):  # the host can start no thread
-        timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()
-
-
 class StateStore:
     """An open state file. Methods may be called from any thread; concurrent calls wait."""
 
     def __init__(self, path: Path) -> None:
         """Open the file at ``path``. Raises as :meth:`open`."""
         self.path = path
-        self._disk = DiskWatch(path)
+        self.disk = DiskWatch(path)
+        #: The way of every change into the file. Its methods raise as :meth:`change`.
+        self.commits = CommitQueue(self._transact, self._stall_error)
         self._held = ExitStack()
         #: Why the last write has failed; "" if it has succeeded.
         self.write_error = ""
@@ -230,8 +158,8 @@ class StateStore:
         Raises:
             ConfigError: the disk refuses the write; nothing was changed.
         """
-        with self.change() as connection:
-            put_peers(connection, texts)
+        listed = list(texts)
+        self.commits.write(lambda connection: put_peers(connection, listed))
 
     def neighbours(self) -> dict[PeerName, str]:
         """Return the last addresses of this node's neighbours, as ``IP:port``."""
@@ -297,8 +225,7 @@ class StateStore:
 
     def set_setting(self, key: str, value: str) -> None:
         """Store one setting durably. Raises ConfigError if the disk refuses."""
-        with self.change() as connection:
-            put_setting(connection, key, value)
+        self.commits.write(lambda connection: put_setting(connection, key, value))
 
     def set_or_defer(self, key: str, value: str | None) -> None:
         """Store a setting that is only a hint, or remove it for None. Never fails.
@@ -320,8 +247,7 @@ class StateStore:
         Raises:
             StateWriteError: as for :meth:`change`.
         """
-        with self.change():
-            pass
+        self.commits.write(lambda _: None)
 
     def probe(self) -> None:
         """Prove that the file takes a write now, and set or clear :meth:`problem` accordingly.
@@ -332,9 +258,12 @@ class StateStore:
         Raises:
             StateWriteError: as for :meth:`change`, or the disk is full.
         """
-        with self.change() as connection:
+
+        def rewrite_header(connection: sqlite3.Connection) -> None:
             self._check_room()
             connection.execute(_REWRITE_HEADER)
+
+        self.commits.write(rewrite_header)
 
     def forget_setting(self, key: str) -> None:
         """Remove a setting, if there is one.
@@ -342,8 +271,7 @@ class StateStore:
         Raises:
             StateWriteError: as for :meth:`change`.
         """
-        with self.change() as connection:
-            put_setting(connection, key, None)
+        self.commits.write(lambda connection: put_setting(connection, key, None))
 
     def rows(self, query: str, values: tuple[object, ...] = ()) -> list[tuple[Any, ...]]:
         """Return all rows that a query finds.
@@ -352,7 +280,7 @@ class StateStore:
             ConfigError: the file cannot be read.
         """
         try:
-            with self._disk.locked():
+            with self.disk.locked():
                 return self._connection.execute(query, values).fetchall()
         except (sqlite3.Error, DiskStalledError) as err:
             raise self._unreadable(err) from err
@@ -361,11 +289,13 @@ class StateStore:
     def change(self) -> Iterator[sqlite3.Connection]:
         """Run the caller's statements in one transaction: durable at its end, or rolled back.
 
+        The transaction has a flush of its own, so a running node uses :attr:`commits` instead.
+
         Raises:
             StateWriteError: the transaction could not be made durable; nothing was changed.
         """
         try:
-            with self._disk.locked():
+            with self.disk.locked():
                 self._check_present()
                 if self._is_copy:
                     self._reconnect()
@@ -376,7 +306,7 @@ class StateStore:
 
     def stall_reason(self) -> str | None:
         """Return why writes have to wait; None while the disk responds. Never blocks."""
-        reason = self._disk.stall_reason()
+        reason = self.disk.stall_reason()
         return None if reason is None else f"{self.path} cannot be written: {reason}"
 
     def problem(self) -> str | None:
@@ -407,6 +337,18 @@ class StateStore:
             raise self._unreadable(err) from err
 
     # --- internals -------------------------------------------------------------------------------
+
+    def _transact(self, writes: Sequence[Write]) -> None:
+        with self.change() as connection:
+            for write in writes:
+                write(connection)
+                self.disk.note_progress()
+
+    def _stall_error(self) -> StateWriteError | None:
+        reason = self.disk.stall_reason()
+        if reason is None:
+            return None
+        return StateWriteError(f"--db-prefix: cannot write {self.path}: {reason}")
 
     def _connect(self) -> None:
         """Open the file for writing, or else read a copy of it. Raises ConfigError."""
@@ -492,7 +434,7 @@ class StateStore:
 
 
 def put_setting(connection: sqlite3.Connection, key: str, value: str | None) -> None:
-    """Store a setting, or remove it for None, within a :meth:`StateStore.change`."""
+    """Store a setting, or remove it for None, as a part of a change."""
     if value is None:
         connection.execute("DELETE FROM setting WHERE key = ?", (key,))
     else:
@@ -500,12 +442,12 @@ def put_setting(connection: sqlite3.Connection, key: str, value: str | None) -> 
 
 
 def put_name(connection: sqlite3.Connection, name: PeerName) -> None:
-    """Store the peer name, within a :meth:`StateStore.change`."""
+    """Store the peer name, as a part of a change."""
     connection.execute(SET_SETTING, ("name", str(name)))
 
 
 def put_peers(connection: sqlite3.Connection, texts: Iterable[str]) -> None:
-    """Replace the user's peers, within a :meth:`StateStore.change`."""
+    """Replace the user's peers, as a part of a change."""
     connection.execute("DELETE FROM peer")
     connection.executemany(
         "INSERT INTO peer (position, text) VALUES (?, ?)", enumerate(dict.fromkeys(texts))

@@ -16,8 +16,8 @@ Value = TypeVar("Value")
 class Table(Generic[Value]):
     """The settings ``PREFIX + key`` of a state file.
 
-    Methods block, and raise ConfigError if the disk fails. ``decode`` raises ValueError or
-    msgspec.DecodeError for a damaged text.
+    Methods raise ConfigError if the disk fails, and all but :meth:`commit` block. ``decode`` raises
+    ValueError or msgspec.DecodeError for a damaged text.
     """
 
     def __init__(
@@ -49,19 +49,25 @@ class Table(Generic[Value]):
                     on_damage(self._prefix + key, err)
         return found
 
-    def put(self, key: str, value: Value) -> None:
-        """Store one value."""
-        self._state.set_setting(self._prefix + key, self._encode(value))
-
-    def delete(self, key: str) -> None:
-        """Remove one value, if there is one."""
-        self._state.forget_setting(self._prefix + key)
+    async def commit(self, changes: Mapping[str, Value | None]) -> None:
+        """Store values and remove those that are None, as one change."""
+        texts = self._encoded(changes)  # now, since the caller's values may change meanwhile
+        await self._state.commits.commit(lambda connection: _put_all(connection, texts))
 
     def write(self, connection: sqlite3.Connection, changes: Mapping[str, Value | None]) -> None:
-        """Store values and remove those that are None, within a :meth:`StateStore.change`."""
-        for key, value in changes.items():
-            text = None if value is None else self._encode(value)
-            put_setting(connection, self._prefix + key, text)
+        """Store values and remove those that are None, as a part of a change."""
+        _put_all(connection, self._encoded(changes))
+
+    def _encoded(self, changes: Mapping[str, Value | None]) -> dict[str, str | None]:
+        return {
+            self._prefix + key: None if value is None else self._encode(value)
+            for key, value in changes.items()
+        }
+
+
+def _put_all(connection: sqlite3.Connection, texts: Mapping[str, str | None]) -> None:
+    for key, text in texts.items():
+        put_setting(connection, key, text)
 
 
 def json_table(state: StateStore, prefix: str, kind: type[Value]) -> Table[Value]:

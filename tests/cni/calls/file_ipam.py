@@ -42,6 +42,10 @@ class FileIpam:
     async def take_share(self, *subnets: object) -> None:
         """Do nothing: there is no peer."""
 
+    def waiting(self) -> tuple[()]:
+        """Explain no wait."""
+        return ()
+
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
         """Accept every subnet."""
 

@@ -7,9 +7,10 @@ is a file ``hang`` the disk hangs.
 from __future__ import annotations
 
 import contextlib
+import sqlite3
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import anyio
@@ -23,24 +24,22 @@ from weftnet.cni.service import CniService, CniSettings
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.liveness.service import Liveness
-from weftnet.containers.records import Attachment, AttachmentStore, Key
+from weftnet.containers.records import AttachmentStore
 from weftnet.containers.recovery import Recovery, prepare
 from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService, HostSettings
 from weftnet.state.store import StateStore
 
 
-class Disk(AttachmentStore):
-    """The records on a disk that may hang."""
+class Disk(StateStore):
+    """A state file on a disk that may hang."""
 
-    def __init__(self, state: StateStore, directory: Path) -> None:
-        super().__init__(state)
-        self._hang = directory / "hang"
-
-    def write(self, changes: Mapping[Key, Attachment | None]) -> None:
-        while self._hang.exists():
-            time.sleep(0.02)
-        super().write(changes)
+    @contextlib.contextmanager
+    def change(self) -> Iterator[sqlite3.Connection]:
+        with super().change() as connection:
+            yield connection
+            while self.path.with_name("hang").exists():
+                time.sleep(0.02)
 
 
 async def main(directory: Path, universe: str, default: str) -> None:
@@ -51,8 +50,8 @@ async def main(directory: Path, universe: str, default: str) -> None:
 
     allocator = FileIpam(directory, universe, default)
     with contextlib.ExitStack() as held:
-        state = held.enter_context(StateStore.open(f"{directory}/weft-"))
-        store = Disk(state, directory)
+        state = held.enter_context(Disk.open(f"{directory}/weft-"))
+        store = AttachmentStore(state)
         attacher = Attacher(has_flow_cache=lambda: True)
         held.callback(attacher.close)
         found = prepare(store, attacher, "weave")

@@ -6,6 +6,8 @@ import os
 from ipaddress import IPv4Interface
 from pathlib import Path
 
+import anyio
+
 from weftnet.containers.liveness.core import Observation, State
 from weftnet.containers.liveness.origins import Origin
 from weftnet.containers.persistent.entries import Entry, EntryStore
@@ -19,11 +21,11 @@ ENTRY = Entry(Origin("/run/docker.sock"), "02:00:00:00:00:01", ("10.2.1.3/24",),
 def test_a_damaged_entry_does_not_cost_the_others(tmp_path: Path) -> None:
     with StateStore.open(str(tmp_path / "weft-")) as state:
         store = EntryStore(state)
-        store.put(("c1", "ethwe"), ENTRY)
+        anyio.run(store.put, ("c1", "ethwe"), ENTRY)
         with state.change() as connection:
             connection.execute(SET_SETTING, ("lasting:c2:ethwe", "{"))
         assert store.load() == {("c1", "ethwe"): ENTRY}
-        store.delete(("c1", "ethwe"))
+        anyio.run(store.put, ("c1", "ethwe"), None)
         assert store.load() == {}
 
 

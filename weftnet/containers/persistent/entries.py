@@ -55,7 +55,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class EntryStore:
-    """The entries in the state file. Methods block, and raise ConfigError if the disk fails."""
+    """The entries in the state file. Methods raise ConfigError if the disk fails."""
 
     def __init__(self, state: StateStore) -> None:
         self._table = json_table(state, _PREFIX, Entry)
@@ -74,13 +74,9 @@ class EntryStore:
                 found[container, ifname] = entry
         return found
 
-    def put(self, key: Key, entry: Entry) -> None:
-        """Write an entry."""
-        self._table.put(":".join(key), entry)
-
-    def delete(self, key: Key) -> None:
-        """Delete an entry."""
-        self._table.delete(":".join(key))
+    async def put(self, key: Key, entry: Entry | None) -> None:
+        """Write an entry, or delete it for None."""
+        await self._table.commit({":".join(key): entry})
 
 
 def _log_damage(setting: str, err: Exception) -> None:

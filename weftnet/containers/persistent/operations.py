@@ -378,11 +378,11 @@ class PersistentAttachments:
 
     async def _put(self, key: Key, entry: Entry | None) -> None:
         if entry is None:
-            await self._host.run(self._store.delete, key)
+            await self._store.put(key, None)
             del self.entries[key]
             self._problems.pop(key, None)
         elif entry != self.entries.get(key):
-            await self._host.run(self._store.put, key, entry)
+            await self._store.put(key, entry)
             self.entries[key] = entry
         self._origins.follow(key, None if entry is None else entry.origin)
 

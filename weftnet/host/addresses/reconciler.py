@@ -371,8 +371,7 @@ class BridgeAddresses:
 
     def _store(self, settings: Mapping[str, str]) -> None:
         if self._state is not None:
-            with self._state.change() as connection:
-                connection.executemany(SET_SETTING, settings.items())
+            self._state.commits.write(lambda to: to.executemany(SET_SETTING, settings.items()))
 
     def _announce(self, addresses: Collection[Address], at: Mac | None = None) -> None:
         try:

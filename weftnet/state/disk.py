@@ -1,0 +1,99 @@
+"""The time that the state file's disk takes, so that a slow or hanging one can be named."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from weftnet.base.log import kv
+
+log = logging.getLogger(__name__)
+
+#: The time after which a disk counts as stalled; a disk that is only busy responds sooner.
+STALL_S: Final = 5.0
+#: The interval at which a caller that waits for the file checks for that.
+POLL_S: Final = 0.5
+
+
+class DiskStalledError(Exception):
+    """A disk that does not respond; the text says for how long."""
+
+
+class DiskWatch:
+    """The lock of a file, with a timer for its disk. Methods may be called from any thread.
+
+    A broken disk or an unreachable storage network often reports no error: the system call never
+    returns, cannot be interrupted, and its caller keeps the file's lock. That caller waits until
+    the disk responds again. All others get an error after a few seconds, which names the cause.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock = threading.Lock()
+        self._since_s: float | None = None
+        self._logged = False
+        self._waited_s = 0.0
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Hold the lock of the file.
+
+        Raises:
+            DiskStalledError: another caller is blocked on the disk.
+        """
+        while (reason := self.stall_reason()) is None and not self._lock.acquire(timeout=POLL_S):
+            pass
+        if reason is not None:
+            raise DiskStalledError(reason)
+        self.note_progress()
+        try:
+            yield
+        finally:
+            took_s = self._pending_s()
+            self._since_s = None
+            self._waited_s += took_s
+            if self._logged:
+                self._logged = False
+                fields = kv(file=str(self.path), took_s=round(took_s, 1))
+                log.warning("disk responds again", extra=fields)
+            self._lock.release()
+
+    def note_progress(self) -> None:
+        """Restart the timer, with the lock held: many statements on a busy CPU are no stall."""
+        self._since_s = time.monotonic()
+
+    def waited_s(self) -> float:
+        """Return the total time for which the file has waited for the disk."""
+        return self._waited_s + self._pending_s()
+
+    def _pending_s(self) -> float:
+        since_s = self._since_s
+        return 0.0 if since_s is None else time.monotonic() - since_s
+
+    def stall_reason(self) -> str | None:
+        """Return why callers have to wait for the file; None if the disk responds."""
+        if (waited_s := self._pending_s()) < STALL_S:
+            return None
+        if not self._logged:
+            self._logged = True
+            log.error("disk not responding", extra=kv(file=str(self.path)))
+        return f"the disk has not responded for {waited_s:.0f} s"
+
+
+@contextmanager
+def log_if_slow(path: Path) -> Iterator[None]:
+    """Log an error if opening a file takes long; no other message would show the cause."""
+    fields = kv(file=str(path))
+    timer = threading.Timer(STALL_S, log.error, ("disk not responding",), {"extra": fields})
+    timer.daemon = True
+    with suppress(RuntimeError):  # the host can start no thread
+        timer.start()
+    try:
+        yield
+    finally:
+        timer.cancel()
