@@ -17,6 +17,7 @@ from typing import Any, Final
 import anyio
 import msgspec
 
+from weftnet.base.attempts import attempt_together
 from weftnet.base.errors import (
     AllocationError,
     ClaimConflictError,
@@ -30,6 +31,7 @@ from weftnet.base.errors import (
 )
 from weftnet.base.keyed_locks import KeyedLocks
 from weftnet.base.log import kv
+from weftnet.cni.call_order import Place
 from weftnet.cni.codes import EXIT_FAILED, Code, error_object
 from weftnet.cni.config import (
     DEFAULT_TIMEOUT_S,
@@ -61,7 +63,7 @@ log = logging.getLogger(__name__)
 
 #: Commands that concern a single attachment.
 _PER_ATTACHMENT: Final = ("ADD", "DEL", "CHECK")
-#: The time between a call's two limits. The stub waits for three seconds more than configured.
+#: The time in which a late DEL can be stored as pending. The stub waits three seconds in all.
 _GRACE_S: Final = 1.0
 #: Errors that a retry of the same request cannot resolve.
 _PERMANENT: Final = (
@@ -107,12 +109,14 @@ class Dispatcher:
         self._orphans = orphans
         self._locks = locks
 
-    async def handle(self, request: Request, netns_fd: int | None) -> Response:
-        """Serve one call; an error becomes a response, too."""
+    async def handle(
+        self, request: Request, netns_fd: int | None, place: Place | None = None
+    ) -> Response:
+        """Serve one call; an error becomes a response, too. :meth:`overdue` limits its time."""
         begin = time.monotonic()
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
-            response = await self._serve(request, netns_fd)
+            response = await self._serve(request, netns_fd, place)
         except CniError as err:
             response = _failed(err, request)
             _log_failure(request, err)
@@ -127,21 +131,25 @@ class Dispatcher:
         )
         return response
 
-    async def overdue(self, request: Request) -> Response:
+    async def overdue(self, request: Request, place: Place) -> Response:
         """Wait until the call times out; return an error response that names the cause."""
         command = request.variables.get("CNI_COMMAND", "")[:16]
         try:
             timeout_s = timeout_of(decode_object(request.config))
         except CniError:
             timeout_s = DEFAULT_TIMEOUT_S
-        # a DEL that is late gets time to be stored as pending, and so to succeed
-        await anyio.sleep(timeout_s + _GRACE_S if command == "DEL" else timeout_s)
+        await place.await_timeout(timeout_s)
         problem = None if self._readiness is None else self._readiness()
-        error = _not_done(command, timeout_s, "" if problem is None else problem.reason)
+        container = request.variables.get("CNI_CONTAINERID", "")
+        cause = place.cause(container) if problem is None else problem.reason
+        if command == "DEL":  # it gets time to be stored as pending, and so to succeed
+            place.limit.cancel()
+            await anyio.sleep(_GRACE_S)
+        error = _not_done(command, timeout_s, cause)
         _log_failure(request, error)
         return _failed(error, request)
 
-    async def _serve(self, request: Request, netns_fd: int | None) -> Response:
+    async def _serve(self, request: Request, netns_fd: int | None, place: Place | None) -> Response:
         environment = parse_environment(request.variables)
         if environment.command == "VERSION":
             given = decode_object(request.config).get("cniVersion") if request.config else None
@@ -164,7 +172,8 @@ class Dispatcher:
             log.warning("DEL ignored, its configuration cannot be read", extra=kv(err=err))
             return Response(0)
         call = Call(environment, base, netns_fd)
-        result = await self._in_order(plugin, call, request)
+        limit = anyio.CancelScope() if place is None else place.limit
+        result = await self._in_order(plugin, call, request, limit)
         if environment.command == "ADD":
             self._orphans.begin(request, netns_fd)
         elif environment.command == "DEL":
@@ -172,11 +181,13 @@ class Dispatcher:
         stdout = b"" if result is None else _json(encode(result, base.version))
         return Response(0, stdout, "".join(f"{note}\n" for note in call.notes).encode())
 
-    async def _in_order(self, plugin: Plugin, call: Call, request: Request) -> Result | None:
+    async def _in_order(
+        self, plugin: Plugin, call: Call, request: Request, limit: anyio.CancelScope
+    ) -> Result | None:
         command = call.environment.command
         timeout_s = timeout_of(call.base.raw)
         try:
-            with anyio.fail_after(timeout_s if command == "DEL" else timeout_s + _GRACE_S):
+            with limit:
                 async with AsyncExitStack() as held:
                     if command == "ADD" and self._precondition is not None:
                         await self._precondition(call)
@@ -190,11 +201,11 @@ class Dispatcher:
                     if command == "ADD" and self._admission is not None:
                         await self._admission(request)
                     return result
+            error = _not_done(command, timeout_s)
         except TimeoutError as err:
-            failure = _not_done(command, timeout_s)
+            error = _not_done(command, timeout_s)
             if command != "DEL":
-                raise failure from err
-            error: CniError = failure
+                raise error from err
         except CniError as err:
             if command != "DEL":
                 raise
@@ -254,13 +265,16 @@ class Dispatcher:
 
     async def drain(self) -> int:
         """Run the pending releases; return the number of those that remain pending."""
-        left = 0
-        for entry in await self._pending.entries():
-            container_id = entry.request.variables.get("CNI_CONTAINERID", "")
-            async with self._locks.hold(container_id):
-                if entry.path.exists():  # otherwise an ADD has run the release meanwhile
-                    left += not await self._release(entry)
-        return left
+        left: list[PendingRelease] = []
+
+        async def run(entry: PendingRelease) -> None:
+            async with self._locks.hold(entry.request.variables.get("CNI_CONTAINERID", "")):
+                # without the file, an ADD has run the release meanwhile
+                if entry.path.exists() and not await self._release(entry):
+                    left.append(entry)
+
+        await attempt_together(map(run, await self._pending.entries()))
+        return len(left)
 
     async def _release(self, entry: PendingRelease) -> bool:
         plugin = self._plugins.get(entry.request.personality)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,22 +38,27 @@ class LastReady:
     leave out all pods of the host, and after some minutes the pods are evicted. So STATUS still
     succeeds for a while when a node restarts or is updated. The stub reads the same file when
     control does not respond.
+
+    A second file has the time of control's last response. A stub waits beyond its timeout while
+    that time changes, since control then works through a burst, and keeps to the timeouts itself.
     """
 
     def __init__(self, socket: Path) -> None:
         self._path = socket.with_name(f"{socket.name}.served")
+        self._responded = socket.with_name(f"{socket.name}.responded")
 
     def note(self) -> None:
         """Record that the node serves containers now."""
-        try:
-            with self._path.open("ab") as file:
-                os.utime(file.fileno())
-        except OSError:  # STATUS then behaves as on a node that has never served
-            return
+        _touch(self._path)
+
+    def note_response(self) -> None:
+        """Show stubs that wait that control has responded to a call."""
+        _touch(self._responded)
 
     def forget(self) -> None:
-        """Remove the file, since the node will not serve containers again soon."""
+        """Remove the files, since the node will not serve containers again soon."""
         self._path.unlink(missing_ok=True)
+        self._responded.unlink(missing_ok=True)
 
     def is_within(self, within_s: float) -> bool:
         """Return whether the node served containers within the last ``within_s`` seconds."""
@@ -60,3 +66,8 @@ class LastReady:
             return abs(time.time() - self._path.stat().st_mtime) < within_s
         except OSError:
             return False
+
+
+def _touch(path: Path) -> None:
+    with suppress(OSError), path.open("ab") as file:  # without the file, stubs only give up sooner
+        os.utime(file.fileno())

@@ -35,6 +35,7 @@ from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
 from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
+from weftnet.cni.call_order import CallOrder, Place
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
 from weftnet.cni.gateway import Bridges, Gateways
@@ -65,6 +66,7 @@ from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.host.service import HostService
+from weftnet.linux import open_files
 from weftnet.linux.unix_sockets import listen_unix
 
 log = logging.getLogger(__name__)
@@ -72,7 +74,10 @@ log = logging.getLogger(__name__)
 
 #: The name of the socket, in the directory of the router's socket, by default /run/weave.
 CNI_SOCKET: Final = "cni.sock"
-_BACKLOG: Final = 1024
+#: The calls in progress; further ones wait in the socket's backlog, which costs nothing.
+_CALLS_MAX: Final = 1024
+#: A call holds its connection and two descriptors of the namespace, and gets half of the budget.
+_FILES_PER_CALL: Final = 2 * 3
 _ACCEPT_PAUSE_S: Final = 1.0
 _RETRY_FIRST_S: Final = 5.0
 _RETRY_MAX_S: Final = 60.0
@@ -166,19 +171,19 @@ class CniService:
         }
         if weave is not None:
             plugins["weave-ipam"] = weave
+        served = LastReady(settings.socket)
         self._dispatcher = Dispatcher(
             plugins,
             self._pending,
-            LastReady(settings.socket),
+            served,
             readiness,
             orphans,
             locks,
             admission,
             precondition=precondition,
         )
-        self._front = NetavarkFront(
-            self._dispatcher, addresses, host.addresses.own, pending, for_podman
-        )
+        front = NetavarkFront(self._dispatcher, addresses, host.addresses.own, pending, for_podman)
+        self._server = CniServer(front, CallOrder(attachments.delays), served)
         self._path = settings.socket
         self._socket: socket.socket | None = None
         with suppress(ConfigError):  # run() tries again
@@ -189,7 +194,6 @@ class CniService:
             listener = listen_unix(self._path, 0o600, "--control-socket", "control")
             self._held.callback(listener.remove)
             self._socket = self._held.enter_context(listener.socket)
-            self._socket.listen(_BACKLOG)  # all pods of a node may start at the same time
         return self._socket
 
     def close(self) -> None:
@@ -205,7 +209,7 @@ class CniService:
                 await drained.wait()
             if self._named is not None:
                 await tasks.start(self._named.run)
-            server = CniServer(self._front)
+            server = self._server
             tasks.start_soon(keep_running, "serve CNI calls", lambda: server.serve(self._listen()))
             task_status.started()
 
@@ -227,31 +231,35 @@ class CniServer:
     """The server that stubs connect to; must run on asyncio.
 
     A runtime that gives up kills its stub, which closes the connection. An ADD is then cancelled
-    and undone; a DEL continues. Each call gets a response within its timeout, even if its work
-    hangs, for example on a stalled disk.
+    and undone; a DEL continues. Each call gets a response at its timeout
+    (:mod:`weftnet.cni.call_order`), even if its work hangs, for example on a stalled disk.
     """
 
-    def __init__(self, dispatcher: NetavarkFront) -> None:
+    def __init__(self, dispatcher: NetavarkFront, order: CallOrder, served: LastReady) -> None:
         self._dispatcher = dispatcher
+        self._order = order
+        self._served = served
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve until cancelled.
 
-        All waiting connections are accepted at once. One at each turn of a busy event loop would
-        start a call's timeout seconds late, and the node would work on it after its stub gave up.
+        All waiting connections are accepted at once, as far as there is room. One at each turn of a
+        busy event loop would start a call's timeout seconds late.
         """
         listener.setblocking(False)
+        affordable = open_files.budget().attachments // _FILES_PER_CALL
+        room = anyio.Semaphore(max(min(affordable, _CALLS_MAX), 1), fast_acquire=True)
+
+        async def serve_one(connection: socket.socket) -> None:
+            try:
+                await self._serve_connection(connection)
+            finally:
+                room.release()
+
         async with anyio.create_task_group() as tasks:
             while True:
-                await wait_readable(listener.fileno())
-                try:
-                    while True:
-                        tasks.start_soon(self._serve_connection, listener.accept()[0])
-                except BlockingIOError:
-                    pass
-                except OSError as err:  # most likely too many open files; the calls stay queued
-                    log.warning("cannot accept a CNI call, will retry", extra=kv(err=err.strerror))
-                    await anyio.sleep(_ACCEPT_PAUSE_S)
+                await room.acquire()
+                tasks.start_soon(serve_one, await _accept(listener))
 
     async def _serve_connection(self, connection: socket.socket) -> None:
         fds: list[int] = []
@@ -259,7 +267,8 @@ class CniServer:
             async with await UNIXSocketStream.from_socket(connection) as stream:
                 with anyio.fail_after(_REQUEST_TIMEOUT_S):
                     request = await _receive(stream, fds)
-                await self._respond(stream, request, fds[0] if fds else None)
+                with self._order.entered() as place:
+                    await self._respond(stream, request, fds[0] if fds else None, place)
         except RemoteProtocolError as err:
             log.warning("invalid request on the CNI socket", extra=kv(err=err))
         except (anyio.BrokenResourceError, anyio.EndOfStream, TimeoutError):
@@ -269,12 +278,13 @@ class CniServer:
                 os.close(fd)
 
     async def _respond(
-        self, stream: UNIXSocketStream, request: Request, netns_fd: int | None
+        self, stream: UNIXSocketStream, request: Request, netns_fd: int | None, place: Place
     ) -> None:
         """Respond to a request, unless the caller disconnects before that."""
         response: Response | None = None
         responded = False
-        is_del = request.variables.get("CNI_COMMAND") == "DEL"
+        command = request.variables.get("CNI_COMMAND")
+        is_del = command == "DEL"
         async with anyio.create_task_group() as tasks:
 
             async def watch() -> None:
@@ -284,7 +294,8 @@ class CniServer:
 
             async def limit() -> None:
                 nonlocal responded
-                late = encode_response(await self._dispatcher.overdue(request))
+                late = encode_response(await self._dispatcher.overdue(request, place))
+                self._served.note_response()
                 with suppress(anyio.BrokenResourceError):
                     await stream.send(late)
                 responded = True
@@ -294,10 +305,25 @@ class CniServer:
             tasks.start_soon(limit)
             if not is_del:
                 tasks.start_soon(watch)
-            response = await self._dispatcher.handle(request, netns_fd)
+            response = await self._dispatcher.handle(request, netns_fd, place)
             tasks.cancel_scope.cancel()
         if response is not None and not responded:
+            if response.status == 0 and command in ("ADD", "DEL"):
+                self._order.succeeded(place)
+            self._served.note_response()
             await stream.send(encode_response(response))
+
+
+async def _accept(listener: socket.socket) -> socket.socket:
+    """Return the next connection; let no other task run if one waits already."""
+    while True:
+        try:
+            return listener.accept()[0]
+        except BlockingIOError:
+            await wait_readable(listener.fileno())
+        except OSError as err:  # most likely too many open files; the calls stay queued
+            log.warning("cannot accept a CNI call, will retry", extra=kv(err=err.strerror))
+            await anyio.sleep(_ACCEPT_PAUSE_S)
 
 
 async def _receive(stream: UNIXSocketStream, fds: list[int]) -> Request:

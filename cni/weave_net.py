@@ -21,6 +21,7 @@ import anyio
 import msgspec
 from msgspec.structs import replace
 
+from weftnet.base.attempts import attempt_together
 from weftnet.base.errors import CniError, NetlinkError, WeftError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
@@ -449,14 +450,16 @@ class WeaveNet:
         """Detach every attachment of this network that is not valid, and release its addresses."""
         valid = set(valid_attachments(call.base)) | self._gateways.exposed(call.base.name)
         failed: list[str] = []
-        for record in self._registry.records:
-            if record.network != call.base.name or record.key in valid:
-                continue
+
+        async def remove(record: Attachment) -> None:
             try:
                 await self._attachments.detach(*record.key, everything=True)
                 log.info("attachment removed by GC", extra=kv(container=record.container))
             except (WeftError, OSError) as err:
                 failed.append(f"{record.container} {record.ifname}: {err}")
+
+        ours = [one for one in self._registry.records if one.network == call.base.name]
+        await attempt_together(remove(one) for one in ours if one.key not in valid)
         try:
             await self._ipams.of_type(call.base.ipam_type).collect(_with_valid(call, valid))
         except WeftError as err:

@@ -20,6 +20,7 @@ from weftnet.base import ip
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import CniError, WeftError
 from weftnet.cni import fields
+from weftnet.cni.call_order import Place
 from weftnet.cni.cni_record import CniRecord
 from weftnet.cni.codes import EXIT_FAILED, invalid
 from weftnet.cni.config import WeaveNetConfig, allocation_timeout, decode_object
@@ -83,10 +84,10 @@ class NetavarkFront:
         self._bridge = bridge
         self._pending = pending
 
-    async def handle(self, request: Request, netns_fd: int | None) -> Response:
+    async def handle(self, request: Request, netns_fd: int | None, place: Place) -> Response:
         """Serve one call; an error becomes a response, too."""
         if request.personality != DRIVER:
-            return await self._dispatcher.handle(request, netns_fd)
+            return await self._dispatcher.handle(request, netns_fd, place)
         try:
             if self._addresses is None:
                 raise invalid(
@@ -95,7 +96,7 @@ class NetavarkFront:
             if request.variables.get("CNI_COMMAND") == _CREATE:
                 return await self._create(request)
             add = _as_add(request, self._mapping)
-            return _translated(await self._dispatcher.handle(add, netns_fd))
+            return _translated(await self._dispatcher.handle(add, netns_fd, place))
         except WeftError as err:
             return _response(EXIT_FAILED, {"error": str(err)})
 
@@ -120,15 +121,15 @@ class NetavarkFront:
             )
         return _response(0, created)
 
-    async def overdue(self, request: Request) -> Response:
+    async def overdue(self, request: Request, place: Place) -> Response:
         """Wait until the call times out; return an error response that names the cause."""
         if request.personality != DRIVER:
-            return await self._dispatcher.overdue(request)
+            return await self._dispatcher.overdue(request, place)
         try:
             request = _as_add(request, self._mapping)
         except CniError:
             pass  # not a valid setup, so handle() responds at once
-        return _translated(await self._dispatcher.overdue(request))
+        return _translated(await self._dispatcher.overdue(request, place))
 
 
 def _as_add(request: Request, mapping: AddressMapping) -> Request:

@@ -1,4 +1,4 @@
-/* The exchange of a request and its response with control, limited by the deadline of the call. */
+/* The exchange of a request and its response with control, for as long as control makes progress. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
@@ -18,18 +18,51 @@
 
 static uint8_t response[RESPONSE_MAX];
 
-/* Wait until fd can be read or written, at most until the deadline. Return 0 or an errno. */
+/* The end of the wait for control, and the time of its last response when that was set. */
+static int64_t deadline_ms;
+static struct timespec responded;
+
+/* Return the time of a file whose name is that of the socket and a suffix; zero if it is missing. */
+static struct timespec time_of(const struct call *call, const char *suffix)
+{
+    char path[2 * VALUE_MAX];
+    struct stat found;
+    snprintf(path, sizeof path, "%s%s", call->socket, suffix);
+    return stat(path, &found) == 0 ? found.st_mtim : (struct timespec){0};
+}
+
+/* Return whether control has responded to any call since the last use of this function. */
+static int has_responded(const struct call *call)
+{
+    const struct timespec before = responded;
+    responded = time_of(call, ".responded");
+    return responded.tv_sec != 0 && (responded.tv_sec != before.tv_sec || responded.tv_nsec != before.tv_nsec);
+}
+
+/*
+ * Return the time left to wait for control. The wait begins anew if control has responded to other
+ * calls meanwhile: it works through a burst, and keeps to the timeout itself. STATUS cannot wait.
+ */
+static int64_t time_left_ms(const struct call *call)
+{
+    const int64_t now = now_ms();
+    if (now >= deadline_ms && strcmp(call->command, "STATUS") != 0 && has_responded(call))
+        deadline_ms = now + call->timeout_ms + MARGIN_MS;
+    return deadline_ms - now;
+}
+
+/* Wait until fd can be read or written, while there is time left. Return 0 or an errno. */
 static int await(const struct call *call, int fd, short events)
 {
     for (;;) {
-        const int64_t left = call->deadline_ms - now_ms();
+        const int64_t left = time_left_ms(call);
         struct pollfd wait = {.fd = fd, .events = events};
-        const int ready = left > 0 ? poll(&wait, 1, left > INT_MAX ? INT_MAX : (int)left) : 0;
-        if (ready == 0)
-            return ETIMEDOUT;
+        const int ready = poll(&wait, 1, left > INT_MAX ? INT_MAX : left > 0 ? (int)left : 0);
         if (ready > 0)
             return 0;
-        if (errno != EINTR)
+        if (left <= 0)
+            return ETIMEDOUT;
+        if (ready < 0 && errno != EINTR)
             return errno;
     }
 }
@@ -106,7 +139,7 @@ static int connect_once(const struct call *call)
     if (fd < 0)
         return -1;
     /* connect() waits while the backlog is full; a limit of zero would mean for ever */
-    const int64_t left_ms = call->deadline_ms - now_ms();
+    const int64_t left_ms = time_left_ms(call);
     const struct timeval limit = {.tv_sec = left_ms > 1000 ? left_ms / 1000 : 1};
     setsockopt(fd, SOL_SOCKET, SO_SNDTIMEO, &limit, sizeof limit);
     if (connect(fd, (const struct sockaddr *)&address, sizeof address) == 0)
@@ -142,15 +175,7 @@ static int is_launched(const struct call *call)
  */
 static int has_served_lately(const struct call *call)
 {
-    static const char suffix[] = ".served";
-    char path[VALUE_MAX + sizeof suffix];
-    struct stat found;
-    const size_t len = strlen(call->socket);
-    memcpy(path, call->socket, len);
-    memcpy(path + len, suffix, sizeof suffix);
-    if (stat(path, &found) != 0)
-        return 0;
-    const double ago_s = difftime(time(NULL), found.st_mtime);
+    const double ago_s = difftime(time(NULL), time_of(call, ".served").tv_sec);
     return ago_s > -call->grace_s && ago_s < call->grace_s;
 }
 
@@ -165,6 +190,11 @@ static int connect_with_retries(const struct call *call)
     const int waits = !strcmp(call->command, "ADD") || !strcmp(call->command, "CREATE");
     for (;;) {
         const int fd = connect_once(call);
+        if (fd < 0 && errno == EAGAIN) { /* the backlog is still full */
+            if (time_left_ms(call) > 0)
+                continue;
+            errno = ETIMEDOUT;
+        }
         if (fd >= 0 || !waits || (errno != ENOENT && errno != ECONNREFUSED))
             return fd;
         const int reason = errno;
@@ -182,6 +212,8 @@ has
    *response_len bytes, at least a whole header. */
 static int call_control(const struct call *call, size_t *response_len)
 {
+    deadline_ms = call->deadline_ms;
+    responded = time_of(call, ".responded");
     const int fd = connect_with_retries(call);
     if (fd < 0)
         return errno;
@@ -208,7 +240,7 @@ static int without_control(const struct call *call, int reason)
                                            "launch, running on this node?";
     const int is_status = strcmp(call->command, "STATUS") == 0;
     const int code = is_status ? CODE_UNAVAILABLE : CODE_TRY_AGAIN;
-    if (is_status && has_served_lately(call))
+    if (is_status && (has_served_lately(call) || (reason == ETIMEDOUT && has_responded(call))))
         return 0;
     if (strcmp(call->command, "DEL") != 0)
         return fail(call, code, message, "%s: %s; %s", call->socket, strerror(reason), help);

@@ -21,6 +21,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.cni.calls.runtime import STUB, Outcome
+from weftnet.cni.readiness import LastReady
 from weftnet.cni.request import Request, decode_request, encode_request, request_length
 from weftnet.cni.result import NEWEST, SUPPORTED
 from weftnet.cni.stub import build
@@ -109,6 +110,26 @@ def test_request_contents(tmp_path: Path) -> None:
     (fd,) = fds
     assert os.fstat(fd).st_ino == Path("/proc/self/ns/net").stat().st_ino
     os.close(fd)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["ADD", "STATUS"])
+def test_it_waits_beyond_its_timeout_while_control_responds_to_others(
+    tmp_path: Path, command: str
+) -> None:
+    """STATUS cannot wait, and takes those responses for a success."""
+
+    def serve(sock: socket.socket) -> None:
+        receive(sock)
+        LastReady(tmp_path / "cni.sock").note_response()
+        sock.settimeout(4)  # the stub's own limit is 3.1 s
+        with contextlib.suppress(TimeoutError):
+            sock.recv(1)
+        sock.sendall(answer(0, b"late"))
+
+    with control(tmp_path, serve) as path:
+        outcome = call(config(path, timeout=0.1), CNI_COMMAND=command)
+    assert outcome == Outcome(0, b"late" if command == "ADD" else b"", "")
 
 
 def test_large_response_and_configuration(tmp_path: Path) -> None:
