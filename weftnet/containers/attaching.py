@@ -18,6 +18,7 @@ from weftnet.base.errors import (
     NotStoredError,
     RequestCancelledError,
     WeftError,
+    WriteError,
 )
 from weftnet.base.ip import Interface
 from weftnet.containers.allocations import NO_IPAM, Allocations
@@ -384,12 +385,18 @@ class Attaching:
             with logged("cannot restore the container's previous interface"):
                 await self._host.run(self._restore_previous, self._before)
         held_before = numbers_of(self._held_before)
-        for each in self.obtained:
-            if number_of(each) not in held_before:
-                with logged("cannot release address"):
-                    await self._allocations.release(begun.ident, each)
+        unreleased = [each for each in self.obtained if number_of(each) not in held_before]
+        for each in unreleased.copy():
+            with logged("cannot release address"):
+                await self._allocations.release(begun.ident, each)
+                unreleased.remove(each)
         with logged("record of the attachment stays marked as unfinished"):
-            await self._locked.roll_back(begun)
+            try:
+                await self._locked.roll_back(begun)
+            except WriteError:
+                if not unreleased:  # otherwise the next start needs the record to release them
+                    self._locked.roll_back_later(begun)
+                raise
 
     def _restore_previous(self, before: Attachment) -> None:
         """Restore the interface of the earlier attachment, if its namespace still exists."""

@@ -128,9 +128,9 @@ class AttachmentStore:
         """Replace a record, or delete it for None; return when that is on the disk."""
         await self._state.commits.commit(_writing(key, record))
 
-    def prepare(self, record: Attachment) -> Change:
-        """Have a record stored before any later change of the file, without waiting."""
-        return self._state.commits.prepare(_writing(record.key, record))
+    def prepare(self, key: Key, record: Attachment | None) -> Change:
+        """Have a record stored or deleted before any later change of the file, without waiting."""
+        return self._state.commits.prepare(_writing(key, record))
 
     async def finish(self, prepared: Change) -> None:
         """Wait until a prepared record is on the disk."""

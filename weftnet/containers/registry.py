@@ -219,7 +219,7 @@ class LockedContainer:
 
         :meth:`await_prepared` or :meth:`roll_back` has to follow.
         """
-        self._prepared = self._checked(record)._store.prepare(record)
+        self._prepared = self._checked(record)._store.prepare(record.key, record)
 
     async def await_prepared(self) -> None:
         """Wait until the prepared record is on disk."""
@@ -243,6 +243,10 @@ class LockedContainer:
             await self.stage(published)
         else:
             await registry._store.write(staged.key, None)
+
+    def roll_back_later(self, staged: Attachment) -> None:
+        """Leave a roll-back that the disk has refused to the next transaction that it takes."""
+        self._checked(staged)._store.prepare(staged.key, self.get(staged.ifname))
 
     async def put(self, record: Attachment) -> None:
         """Stage and publish a record."""

@@ -77,10 +77,10 @@ class CommitQueue:
         await self.finish(self._add(write, is_prerequisite=False))
 
     def prepare(self, write: Write) -> Change:
-        """Queue a change for the next transaction, but begin none. Finish or withdraw it later.
+        """Queue a change for the next transaction, but begin none.
 
-        Until then it is a prerequisite: while the disk refuses it, no later change is stored. So a
-        caller can have two changes stored in order, and wait for a single flush.
+        Until :meth:`finish` or :meth:`withdraw` it is a prerequisite: while the disk refuses it, no
+        later change is stored. So two changes can be stored in order, with a single flush.
         """
         return self._add(write, is_prerequisite=True)
 
