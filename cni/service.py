@@ -182,8 +182,10 @@ class CniService:
             admission,
             precondition=precondition,
         )
-        front = NetavarkFront(self._dispatcher, addresses, host.addresses.own, pending, for_podman)
-        self._server = CniServer(front, CallOrder(attachments.delays), served)
+        self._front = NetavarkFront(
+            self._dispatcher, addresses, host.addresses.own, pending, for_podman
+        )
+        self._server = CniServer(self._front, CallOrder(attachments.delays), served)
         self._path = settings.socket
         self._socket: socket.socket | None = None
         with suppress(ConfigError):  # run() tries again

@@ -84,7 +84,9 @@ class NetavarkFront:
         self._bridge = bridge
         self._pending = pending
 
-    async def handle(self, request: Request, netns_fd: int | None, place: Place) -> Response:
+    async def handle(
+        self, request: Request, netns_fd: int | None, place: Place | None = None
+    ) -> Response:
         """Serve one call; an error becomes a response, too."""
         if request.personality != DRIVER:
             return await self._dispatcher.handle(request, netns_fd, place)

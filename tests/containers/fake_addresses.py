@@ -65,6 +65,10 @@ class FakeAddresses:
         where = subnet or self.default_subnet
         return [each for each in self.held.get(ident, []) if each.ip in where]
 
+    def holder(self, address: IPv4Address) -> str | None:
+        found = (ident for ident, held in self.held.items() if address in {a.ip for a in held})
+        return next(found, None)
+
     async def next_contested(self) -> None:
         await anyio.sleep_forever()
 

@@ -40,8 +40,6 @@ from weftnet.docker.subnets import (
     numbers_of,
     require_ipv6,
 )
-from weftnet.ipam.address import Cidr
-from weftnet.ipam.mapping import to_ring
 from weftnet.ipam.service import IpamService
 
 log = logging.getLogger(__name__)
@@ -196,8 +194,7 @@ class Pools:
         """Return the ident under which an endpoint has to claim its address."""
         if (ident := self._ident_at.pop(address.ip, None)) is None:
             # leased by the previous run of the node, or given by the user
-            number = to_ring(self.addresses.plan, Cidr(int(address), address.max_prefixlen))
-            ident = self.addresses.allocator.holder(number.addr)
+            ident = self.addresses.holder(address.ip)
         return ident if ident in self._leases else self.new_lease()
 
     def restore_leases(self, is_attached: Callable[[str], bool]) -> None:

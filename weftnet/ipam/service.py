@@ -567,6 +567,10 @@ class IpamService:
             for ident, numbers in list(self.allocator.owned())
         )
 
+    def holder(self, address: IPv4Address) -> str | None:
+        """Return the ident that has an address on this host."""
+        return self.allocator.holder(self._number(address))
+
     def refused(self, ident: str) -> list[IPv4Interface]:
         """List the addresses of ``ident`` that the peer who owns them has allocated too."""
         return list(map(self._address, self.allocator.refused(ident)))
