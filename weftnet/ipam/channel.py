@@ -9,6 +9,7 @@ Source of truth: docs/protocol/addresses.md#messages; docs/protocol/mesh.md#goss
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -146,7 +147,7 @@ class MeshChannel:
         """Send the list of our addresses outside the range to every peer."""
         self._outside_channel.broadcast(self._outside)
 
-    # --- from the mesh (Gossiper and WholeGossiper) ----------------------------------------------
+    # --- from the mesh (Gossiper, PartGossiper and WholeGossiper) --------------------------------
 
     def on_unicast(self, source: PeerName, data: bytes, now: float) -> None:
         """Give a message for this node to the allocator. Raises RemoteProtocolError."""
@@ -175,6 +176,10 @@ class MeshChannel:
     def complete(self) -> GossipData | None:
         """Return our whole state."""
         return self._state
+
+    def next_part(self, _rng: random.Random) -> GossipData | None:
+        """Return the periodic gossip: our whole state, or nothing before the first election."""
+        return self._state if self._allocator.has_state() else None
 
     def state_len(self) -> int:
         """Return the number of bytes of our whole state."""

@@ -208,6 +208,23 @@ def _count_rings(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return rings
 
 
+def test_before_the_first_election_there_is_no_periodic_gossip(
+    line: tuple[Net, list[Host]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    net, hosts = line
+    one, two, _ = _shells(net, hosts)
+    received = []
+    on_gossip = two.allocator.on_gossip
+    monkeypatch.setattr(two.allocator, "on_gossip", lambda *args: received.append(on_gossip(*args)))
+    net.run(4 * GOSSIP_INTERVAL_S)
+    assert not received
+    one.allocator.allocate(1, "a", None, net.now)
+    one.wake()
+    net.run(4 * GOSSIP_INTERVAL_S)
+    assert one.allocator.held("a")
+    assert received
+
+
 @pytest.mark.parametrize("middle", ["today's", "without digests", "without deltas"])
 def test_idle_nodes_compare_digests_and_repair_a_difference(
     line: tuple[Net, list[Host]], monkeypatch: pytest.MonkeyPatch, middle: str

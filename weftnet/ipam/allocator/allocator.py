@@ -433,6 +433,11 @@ class Allocator:
             self._encoded = wire.encode_state(self._gossip_state())
         return self._encoded
 
+    def has_state(self) -> bool:
+        """Return whether :meth:`encode_state` has a ring, or claims of an election."""
+        context = self._context
+        return bool(context.state.shown.entries or context.election.paxos.known)
+
     def encode_digest(self) -> bytes:
         """Return the digest of the ring in :meth:`encode_state`; the result is cached."""
         if self._digest is None:
