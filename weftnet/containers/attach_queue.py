@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
@@ -28,6 +29,12 @@ class AttachQueue:
         self._free = SLOTS
         self._numbers = itertools.count()
         self._waiting: list[tuple[float, int, anyio.Event]] = []
+        self._busy_s = 0.0
+        self._busy_since = 0.0
+
+    def busy_s(self) -> float:
+        """Return the total time in which some slot was taken."""
+        return self._busy_s + (time.monotonic() - self._busy_since if self._free < SLOTS else 0)
 
     @asynccontextmanager
     async def slot(self, arrived_at: float) -> AsyncIterator[None]:
@@ -40,6 +47,8 @@ class AttachQueue:
 
     async def acquire(self, arrived_at: float) -> None:
         """Take a slot, before all that arrived later."""
+        if self._free == SLOTS:
+            self._busy_since = time.monotonic()
         if self._free:
             self._free -= 1
             return
@@ -60,4 +69,6 @@ class AttachQueue:
             if not granted.is_set():
                 granted.set()
                 return
+        if self._free + 1 == SLOTS:
+            self._busy_s = self.busy_s()
         self._free += 1

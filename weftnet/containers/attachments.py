@@ -126,7 +126,8 @@ class Attachments:
         self.host = HostAccess(attacher, files or HostFiles())
         self.registry = AttachmentRegistry(store, self.host)
         self.allocations = Allocations(addresses, other_ipams)
-        self.delays = Delays(store.disk, tuple if addresses is None else addresses.waiting)
+        waiting = tuple if addresses is None else addresses.waiting
+        self.delays = Delays(store.disk, self.host.queue, waiting)
         self._legacy_names = legacy_names
         self._macs = macs
         self._require_rules = require_rules
