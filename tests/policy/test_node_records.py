@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+from ipaddress import ip_address
+
 import msgspec
 import pytest
 
@@ -27,6 +30,22 @@ def test_only_pods_are_in_the_parts_of_nodes_with_a_record() -> None:
         assert is_within(number_of(each), ranges), each
     for each in (*others[:3], "fd00:32::a20:1", "10.32.0.3", "10.32.1.8", "fd00:32::a20:108"):
         assert not is_within(number_of(each), ranges), each
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_record_is_what_each_address_gives_by_itself(seed: int) -> None:
+    rng, first = random.Random(seed), FIRST[0]
+    texts = [f"{at}{one}" for at in ("10.32.0.", "fd00:32::a20:", "2001:db8::") for one in "123456"]
+    pods, others = rng.sample(texts, 8), rng.sample(texts, 5)
+    allocated = rng.sample(range(first, first + 8), 3)
+    owned = [(at, at + rng.randrange(2)) for at in rng.sample(range(first, first + 8), 2)]
+    found = {PLAN.number(ip_address(each)) or ip_address(each) for each in pods}
+    not_pods = {PLAN.number(ip_address(each)) for each in (*others, *allocated)} - found - {None}
+    strays = (each for each in found if not any(low <= int(each) <= high for low, high in owned))
+    assert NodeRecord.of(others, pods, (), owned, PLAN, allocated) == NodeRecord(
+        b"".join(sorted(each.packed for each in not_pods)),
+        tuple(sorted(each.packed for each in strays)),
+    )
 
 
 @pytest.mark.parametrize(

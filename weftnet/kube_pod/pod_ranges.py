@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterable
 from functools import cached_property, partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Network
 from typing import Final
 
 import anyio
@@ -188,15 +188,11 @@ class RangeTracker:
             return
         if (own := self._policy.own.addresses()) is None:
             return
-        attaching = self._attachments.attaching
-        allocated = (
-            str(IPv4Address(each.addr))
-            for ident, held in self._ipam.allocator.owned()
-            for each in held
-            if ident not in attaching
-        )
-        others = (*exposed, *own.others, *allocated)
-        record = NodeRecord.of(others, own.pods, own.ports, self._owned, self._plan)
+        allocator = self._ipam.allocator
+        taken = (each for ident in self._attachments.attaching for each in allocator.held(ident))
+        allocated = allocator.addresses() - {each.addr for each in taken}
+        others = (*exposed, *own.others)
+        record = NodeRecord.of(others, own.pods, own.ports, self._owned, self._plan, allocated)
         record = replace(record, request=request or (self._own.request if self._own else 0))
         numbers = set(record.other_numbers())
         self._confirmed = numbers if self._confirmed is None else self._confirmed & numbers

@@ -54,6 +54,7 @@ def test_behaves_like_a_dict_with_rollback(script: list[tuple[str, int, str, boo
         }
     assert {one.addr: one for one in table} == model
     assert sum(len(items) for _, items in table.by_ident()) == len(model)
+    assert table.addresses() == set(model)
 
 
 def test_order_survives_growth_and_compaction() -> None:

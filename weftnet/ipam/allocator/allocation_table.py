@@ -91,6 +91,11 @@ class AllocationTable:
         rows = self._rows_of(ident)
         return [self._row(row) for row in sorted(rows)] if rows else []
 
+    def addresses(self) -> set[int]:
+        """Return all addresses, without decoding their idents."""
+        rows = zip(self._addrs, self._flags, strict=True)
+        return {addr for addr, flags in rows if flags != _DEAD}
+
     def by_ident(self) -> Iterator[tuple[str, list[Allocation]]]:
         """Yield all allocations grouped by ident, oldest first."""
         several: set[str] = set()

@@ -563,6 +563,10 @@ class Allocator:
         """List all addresses that an ident holds, inside the range or not, oldest first."""
         return tuple(map(cidr_of, self._context.state.allocations.of(ident)))
 
+    def addresses(self) -> set[int]:
+        """Return the addresses of all idents, inside the range or not."""
+        return self._context.state.allocations.addresses()
+
     def holder(self, addr: int) -> str | None:
         """Return the ident that has an address on this host."""
         held = self._context.state.allocations.at(addr)

@@ -10,14 +10,16 @@ Source of truth: docs/design/cluster.md#all-pods, docs/protocol/mesh.md#records-
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Annotated, Final
 
 import msgspec
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.policy.rules.addresses import Range, is_within, number_of
+from weftnet.base.ip import pack
+from weftnet.policy.rules.addresses import Range, number_of
 from weftnet.policy.rules.fields import merged, subtract
 
 #: Stands for the record of a node that is starting, whose last one still holds.
@@ -48,15 +50,18 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
         ports: Iterable[tuple[str, str]],
         owned: Collection[Range],
         plan: AddressPlan,
+        allocated: Iterable[int] = (),
     ) -> NodeRecord:
-        """Make the record of a Node with the ranges ``owned``; ``others`` may include ``pods``."""
-        pods = set(pods)
-        numbers = {plan.number(ip_address(each)) for each in others if each not in pods}
-        found = {plan.number(address := ip_address(each)) or address for each in pods}
-        ranges = merged(owned)
+        """Make the record of a Node with the ranges ``owned``.
+
+        ``allocated`` are further ``others``, as numbers of the ring. Both may include ``pods``.
+        """
+        numbers, foreign = _in_ring(pods, plan)
+        not_pods = _in_ring(others, plan)[0].union(allocated) - numbers
+        strays = _outside(sorted(numbers), merged(owned))
         return cls(
-            b"".join(each.packed for each in sorted(filter(None, numbers - found))),
-            tuple(sorted(one.packed for one in found if not is_within(int(one), ranges))),
+            b"".join(map(_NUMBER.pack, sorted(not_pods))),
+            tuple(sorted((*map(_NUMBER.pack, strays), *foreign))),
             tuple(sorted(set(ports))),
         )
 
@@ -76,6 +81,28 @@ class NodeRecord(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 _decoder: Final = msgspec.msgpack.Decoder(NodeRecord)
+
+
+def _in_ring(addresses: Iterable[str], plan: AddressPlan) -> tuple[set[int], set[bytes]]:
+    """Return the ring's numbers for addresses, and those that have no number, packed."""
+    numbers, foreign = set(), set()
+    for packed in map(pack, addresses):
+        if len(packed) == _NUMBER.size:
+            numbers.add(int.from_bytes(packed, "big"))
+        elif (number := plan.number(IPv6Address(packed))) is not None:
+            numbers.add(int(number))
+        else:
+            foreign.add(packed)
+    return numbers, foreign
+
+
+def _outside(numbers: list[int], ranges: Iterable[Range]) -> Iterator[int]:
+    """Yield the numbers that are in no range; both are in order."""
+    start = 0
+    for first, last in ranges:
+        yield from numbers[start : bisect_left(numbers, first)]
+        start = bisect_right(numbers, last)
+    yield from numbers[start:]
 
 
 class Coverage(msgspec.Struct, frozen=True):
