@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -19,7 +20,8 @@ from weftnet.policy.knowledge import confirmations
 from weftnet.policy.knowledge import old_nodes as module
 from weftnet.policy.knowledge.announcements import Kind, encode
 from weftnet.policy.knowledge.channel import PodChannel
-from weftnet.policy.knowledge.pod_addresses import Attached
+from weftnet.policy.knowledge.claims import ClaimStore
+from weftnet.policy.knowledge.pod_addresses import Attached, PodRef
 from weftnet.policy.rules.model import Pod
 from weftnet.policy.rules.objects import KnownPod
 
@@ -131,3 +133,47 @@ async def test_a_node_repeats_what_the_api_has_wrong_about_its_pods() -> None:
         correct(repeat=True)
         await until(claims)
         assert claims() == wanted
+
+
+async def test_only_the_pods_that_the_api_has_wrong_are_examined() -> None:
+    pods = [shown(f"p{at}", f"10.32.0.{at}") for at in range(250)]
+    attached = [Attached("", each.pod.addresses, each.pod.key, each.uid) for each in pods]
+    examined: list[str] = []
+    async with running_nodes(1) as (running,):
+        channel = _channel(running.node)
+        channel.set_pods(attached[1:], lambda _: False)
+        channel.correct(pods, lambda address: examined.append(address) is None)
+    assert examined == ["10.32.0.0"]
+
+
+async def test_the_pods_that_are_skipped_need_no_correction() -> None:
+    addresses = ["10.32.0.1", "10.32.0.2"]
+
+    def history(channel: PodChannel) -> list[object]:
+        rng, states = random.Random(1), []
+
+        def some() -> tuple[str, ...]:
+            return tuple(rng.sample(addresses, rng.choice((0, 1, 1, 1, 2))))
+
+        def ref() -> tuple[str, str]:
+            name = rng.choice("aaab")
+            return f"x/{name}", rng.choice(("", "old", *[f"uid-{name}"] * 4))
+
+        for _ in range(3000):
+            if rng.random() < 0.5:
+                channel.claims.expire(math.inf)
+            attached = [Attached("", some(), *ref()) for _ in range(rng.randrange(3))]
+            channel.set_pods(attached, lambda _: False)
+            for each in some():
+                channel.claims.put(each, PodRef(*ref()), 0, has=rng.random() < 0.6)
+            pods = [shown(name, *some()) for name in "ab"]
+            channel.correct(pods, lambda _: True)
+            states.append((channel.complete(), [channel.claims.of_pod(each) for each in pods]))
+        return states
+
+    async with running_nodes(2) as nodes:
+        one, other = (_channel(each.node) for each in nodes)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ClaimStore, "only_confirms", lambda *_: False)
+            whole = history(other)
+        assert history(one) == whole

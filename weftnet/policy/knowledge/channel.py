@@ -60,6 +60,8 @@ class PodChannel:
         self.claims = ClaimStore()
         self.aliases = Aliases()
         self._own: tuple[Attached, ...] | None = None
+        #: Pod → its addresses among ``_own`` → the UID under which each was attached.
+        self._addresses: dict[str, dict[str, str]] = {}
         #: The addresses of containers without a pod's name, such as Weave Net's pods.
         self._unnamed: set[str] = set()
         self._persistent: list[bytes] = []
@@ -77,6 +79,10 @@ class PodChannel:
         kind = Kind.STATE if self._own is None else Kind.EVENT
         before, self._own = self._own or (), tuple(each for each in attached if each.pod)
         self._unnamed = {one for each in attached if not each.pod for one in each.addresses}
+        holders = {one: each for each in self._own for one in each.addresses}
+        self._addresses = {}
+        for address, each in holders.items():
+            self._addresses.setdefault(each.pod, {})[address] = each.uid
         now, messages = self._mesh.now(), []
         for each in _without(before, self._own):
             self._withdrawn.append((now + KEEP_S, each))
@@ -96,15 +102,16 @@ class PodChannel:
         """
         if self._own is None:
             return
-        here = {one: each.ref for each in self._own for one in each.addresses}
-        attached: dict[str, list[str]] = {}
-        for address, ref in here.items():
-            attached.setdefault(ref.pod, []).append(address)
         wrong: list[_Fact] = []
         persistent: list[_Fact] = []
         for pod in (each for each in pods if each.has_network):
-            ref, shown = PodRef(pod.pod.key, pod.uid), pod.pod.addresses
-            has = {each for each in attached.get(ref.pod, ()) if here[each].is_same(ref)}
+            key, shown = pod.pod.key, pod.pod.addresses
+            attached = self._addresses.get(key, {})
+            is_shown = attached == dict.fromkeys(shown, pod.uid)
+            if is_shown and self.claims.only_confirms(key, shown):
+                continue
+            ref = PodRef(key, pod.uid)
+            has = {each for each, uid in attached.items() if PodRef(key, uid).is_same(ref)}
             said = dict.fromkeys(filter(is_in_range, shown), True) | self.claims.of_pod(pod)
             wrong += (
                 (address, ref, address in has)
@@ -227,7 +234,10 @@ def _encoded(facts: Collection[_Fact]) -> list[bytes]:
 
 def _without(pods: Iterable[Attached], others: Iterable[Attached]) -> list[Attached]:
     """Return pods with those of their addresses that they do not have among ``others``."""
-    known = {(each.ref, address) for each in others for address in each.addresses}
+    others = set(others)
+    pods = [each for each in pods if each not in others]
+    keys = {each.pod for each in pods}
+    known = {(each.ref, one) for each in others if each.pod in keys for one in each.addresses}
     return [
         Attached(each.port, left, each.pod, each.uid)
         for each in pods

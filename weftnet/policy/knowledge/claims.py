@@ -9,7 +9,7 @@ Source of truth: docs/reference/policy.md#reused-addresses.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -96,6 +96,16 @@ class ClaimStore:
     def of_pod(self, pod: KnownPod) -> dict[str, bool]:
         """Return for each address whether a pod is said to have it, or to have left it."""
         return {address: claim.has for address, claim in self._claims_of(pod)}
+
+    def only_confirms(self, key: str, shown: Container[str]) -> bool:
+        """Return whether all claims under a pod's name only repeat the addresses ``shown``."""
+        for address in self._by_pod.get(key, ()):
+            if address not in shown:
+                return False
+            for each in self._by_address[address]:
+                if each.ref.pod == key and (each.has_returned or not each.has):
+                    return False
+        return True
 
     def persistent(self, pod: KnownPod) -> dict[str, bool]:
         """Return those claims of a pod that the API cannot replace yet."""
