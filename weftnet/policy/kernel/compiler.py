@@ -3,13 +3,14 @@
     selection ─▶ translation of each policy ─▶ limits ─▶ entry chains ─▶ layout
 
 A policy is translated once for each path and family, however many pods it selects, and its
-translations are kept as long as it is in use.
+translations are kept as long as it is in use. Pods with the same policies share a profile, so that
+the work for each pod is only to list its addresses and ports.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -19,12 +20,19 @@ from weftnet.policy.domains.sets import DomainSets
 from weftnet.policy.kernel import chains, limits
 from weftnet.policy.kernel.chains import Translation
 from weftnet.policy.kernel.hosts import Hosts
-from weftnet.policy.kernel.layout import BRIDGED, NAME, ROUTED, Tables, bridged_table, routed_table
+from weftnet.policy.kernel.layout import (
+    BRIDGED,
+    NAME,
+    ROUTED,
+    Entries,
+    Tables,
+    bridged_table,
+    routed_table,
+)
 from weftnet.policy.kernel.parts import Parts, Path, Traffic
 from weftnet.policy.kernel.pod_index import PodIndex, services
-from weftnet.policy.kernel.selection import LocalPod, Selection, Selections
+from weftnet.policy.kernel.selection import LocalPod, Profile, Selection, Selections
 from weftnet.policy.kernel.tables import PAIRS, SERVICES, LiveSet, Set, Table
-from weftnet.policy.rules.addresses import families_of, of_family
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Domains, Pod, Policy, Tier
 from weftnet.policy.rules.nodes import denying_only_nodes
@@ -83,35 +91,27 @@ class Compiler:
         self._begin(rules, node_addresses)
         index = self._pod_index.pods
         self._local_pods = [index[each.key] for each in pods if each.key in index]
-        selections = self._selections.select(rules, pods, index)
+        selected = self._selections.select(rules, pods, index)
+        profiles = dict.fromkeys(selected.values())
+        selections = [each for profile in profiles for each in profile.selections]
         distinct = {_key(each): each for each in selections if each.is_known}
         self._admit(distinct.values(), refused or {})
         parts = {ROUTED: Parts(), BRIDGED: Parts()}
         names = {key: self._entry(key, each, parts) for key, each in distinct.items()}
         self._entries = {key: self._entries[key] for key in distinct}
-        entries: dict[Traffic, dict[str, str]] = {}
-        for each in selections:
-            if each.is_known:
-                name = names[_key(each)]
-            else:
-                name, added = chains.entry_of_unknown(each.traffic, audited=not each.is_enforced)
-                parts[_table_of(each.traffic)].include(added)
-            keys = of_family(each.pod.addresses, each.traffic.family)
-            if each.traffic.path is Path.GROUPS:
-                keys = each.pod.ports
-            entries.setdefault(each.traffic, {}).update(dict.fromkeys(keys, name))
+        entries = _entries(selected, names, parts)
         self._pod_index.keep({name for each in parts.values() for name in each.followed})
-        self.domains.set_subjects(self._subjects(pods, selections, parts[ROUTED]))
-        if not selections:
+        self.domains.set_subjects(self._subjects(pods, selected, parts[ROUTED]))
+        if not selected:
             return Tables()
-        selected = {each.pod for each in selections}
-        enforced = {each.pod for each in selections if each.is_enforced}
+        enforcing = {each for each in profiles if any(one.is_enforced for one in each.selections)}
+        enforced = [pod for pod, profile in selected.items() if profile in enforcing]
         routed, bridged = (self._table(table, NAME, each) for table, each in parts.items())
         return Tables(
             routed_table(routed, entries, selected),
             bridged_table(bridged, entries, selected, enforced, filtered=filtered),
             len(selected),
-            families_of(address for pod in selected for address in pod.addresses),
+            tuple(each for each in Family if any(one.family is each for one in entries)),
         )
 
     def installed(self) -> list[Policy]:
@@ -214,22 +214,29 @@ class Compiler:
         return name
 
     def _subjects(
-        self, pods: Iterable[LocalPod], selections: Iterable[Selection], parts: Parts
+        self, pods: Iterable[LocalPod], selected: Mapping[LocalPod, Profile], parts: Parts
     ) -> dict[str, Subject]:
         """Return the pods by their addresses, with the domain names that their chains look up."""
-        peers: dict[LocalPod, set[Domains]] = {pod: set() for pod in pods}
-        for each in selections if parts.domains else ():
+        profiles = set(selected.values()) if parts.domains else ()
+        peers: dict[Profile | None, frozenset[Domains]]
+        peers = {each: frozenset(self._domains_of(each)) for each in profiles}
+        none = frozenset[Domains]()
+        # the names of the ports differ for each sandbox
+        return {
+            address: Subject(
+                " ".join((pod.key, *pod.ports)), peers.get(selected.get(pod), none), pod.addresses
+            )
+            for pod in pods
+            for address in pod.addresses
+        }
+
+    def _domains_of(self, profile: Profile) -> Iterator[Domains]:
+        for each in profile.selections:
             for policy in each.policies if each.is_known else ():
                 if str(policy) not in self.closed:
                     use = each.traffic, policy.tier in each.audited
                     found = self._known[id(policy)].translations[use]
-                    peers[each.pod].update(peer for peer, _ in found.parts.domains.values())
-        # the names of the ports differ for each sandbox
-        return {
-            address: Subject(" ".join((pod.key, *pod.ports)), frozenset(found), pod.addresses)
-            for pod, found in peers.items()
-            for address in pod.addresses
-        }
+                    yield from (peer for peer, _ in found.parts.domains.values())
 
     def _table(self, table: str, name: str, parts: Parts) -> Table:
         sets: dict[str, Set] = dict(parts.sets)
@@ -241,6 +248,32 @@ class Compiler:
         for each, (domains, family) in parts.domains.items():
             sets[each] = PAIRS[family], self.domains[domains, family]
         return Table(table, name, frozenset(parts.counters), sets, chains=parts.chains)
+
+
+def _entries(
+    selected: Mapping[LocalPod, Profile], names: Mapping[_EntryKey, str], parts: Mapping[str, Parts]
+) -> Entries:
+    """Return the first chain for each address or port; add those of unknown pods to ``parts``."""
+    entries: dict[Traffic, dict[str, str]] = {}
+
+    def targets_of(profile: Profile) -> Iterator[tuple[dict[str, str], Family | None, str]]:
+        """Yield a map, the family of its keys unless these are ports, and the chain."""
+        for each in profile.selections:
+            traffic = each.traffic
+            if each.is_known:
+                name = names[_key(each)]
+            else:
+                name, added = chains.entry_of_unknown(traffic, audited=not each.is_enforced)
+                parts[_table_of(traffic)].include(added)
+            family = None if traffic.path is Path.GROUPS else traffic.family
+            yield entries.setdefault(traffic, {}), family, name
+
+    targets = {each: list(targets_of(each)) for each in dict.fromkeys(selected.values())}
+    for pod, profile in selected.items():
+        for verdicts, family, name in targets[profile]:
+            for key in pod.ports if family is None else pod.addresses_in(family):
+                verdicts[key] = name
+    return entries
 
 
 def _key(selection: Selection) -> _EntryKey:

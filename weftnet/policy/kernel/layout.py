@@ -28,7 +28,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.ip import Family, Network
+from weftnet.base.ip import Family, Network, pack
 from weftnet.host.firewall.expressions import match, payload, prefix
 from weftnet.host.firewall.ruleset import MULTICAST, POLICY_FAMILIES, POLICY_TABLE
 from weftnet.linux.devices import PORT as ROUTER_PORT
@@ -50,7 +50,6 @@ from weftnet.policy.kernel.tables import (
     Table,
     name_in,
 )
-from weftnet.policy.rules.addresses import of_family
 
 NAME: Final = POLICY_TABLE
 ROUTED, BRIDGED = POLICY_FAMILIES
@@ -180,7 +179,7 @@ def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -
     known = [[match({"ct": {"key": "state"}}, ["established", "related"], "in"), _ACCEPT]]
     no_pods: list[_Rule] = []
     for family in (families := _families(entries)):
-        addresses = [one for pod in pods for one in of_family(pod.addresses, family)]
+        addresses = [one for pod in pods for one in pod.addresses_in(family)]
         sets[name_in(family, SELF_SET)] = PAIRS[family], frozenset((one, one) for one in addresses)
         # two comparisons let VXLAN, and most other host traffic, skip all lookups
         around = prefix(_around(addresses))
@@ -233,10 +232,7 @@ def bridged_table(
     arriving: list[_Rule] = []
     for family in families:
         own = (
-            (port, one)
-            for pod in pods
-            for port in pod.ports
-            for one in of_family(pod.addresses, family)
+            (port, one) for pod in pods for port in pod.ports for one in pod.addresses_in(family)
         )
         sets[name_in(family, _OWN_SET)] = PORT_ADDRESSES[family], frozenset(own)
         if lacking := [pod for pod in enforced if family not in pod.families]:
@@ -340,9 +336,10 @@ def _ports(pods: Iterable[LocalPod]) -> Set:
 
 def _around(addresses: Collection[str]) -> Network:
     """Return the smallest network that has all the addresses, which are of one family."""
-    found = list(map(ip_address, addresses))
-    differing_bits = (min(map(int, found)) ^ max(map(int, found))).bit_length()
-    return ip_network(f"{found[0]}/{found[0].max_prefixlen - differing_bits}", strict=False)
+    found = list(map(pack, addresses))
+    first, last = ip_address(min(found)), ip_address(max(found))
+    differing_bits = (int(first) ^ int(last)).bit_length()
+    return ip_network(f"{first}/{first.max_prefixlen - differing_bits}", strict=False)
 
 
 def _map(traffic: Traffic) -> str:

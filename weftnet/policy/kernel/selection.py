@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property
 
 import msgspec
 
 from weftnet.base.ip import Family
 from weftnet.policy.kernel.parts import Path, Traffic
-from weftnet.policy.rules.addresses import families_of
+from weftnet.policy.rules.addresses import families_of, of_family
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Direction, Pod, Policy, Tier
 from weftnet.policy.rules.nodes import selects_nodes, towards_own_node
@@ -17,22 +18,26 @@ from weftnet.policy.rules.nodes import selects_nodes, towards_own_node
 _Policies = tuple[Policy, ...]
 
 
-class LocalPod(msgspec.Struct, frozen=True):
+class LocalPod(msgspec.Struct, frozen=True, dict=True):
     """A pod of this host: its key, its addresses, and the host's ends of its interfaces."""
 
     key: str
     addresses: tuple[str, ...]
     ports: tuple[str, ...] = ()
 
-    @property
+    @cached_property
     def namespace(self) -> str:
         """The pod's namespace."""
         return self.key.partition("/")[0]
 
-    @property
+    @cached_property
     def families(self) -> tuple[Family, ...]:
         """The families in which the pod has addresses."""
         return families_of(self.addresses)
+
+    def addresses_in(self, family: Family) -> tuple[str, ...]:
+        """Return the pod's addresses of one family."""
+        return self.addresses if self.families == (family,) else of_family(self.addresses, family)
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -41,7 +46,6 @@ class Selection(msgspec.Struct, frozen=True):
     Unless the pod ``is_known``, these are the policies that may select it.
     """
 
-    pod: LocalPod
     traffic: Traffic
     policies: _Policies
     audited: frozenset[Tier]
@@ -53,38 +57,56 @@ class Selection(msgspec.Struct, frozen=True):
         return any(each.tier not in self.audited for each in self.policies)
 
 
+class Profile(msgspec.Struct, frozen=True, eq=False):
+    """The selections of a pod. Pods with the same namespace, policies and families share one."""
+
+    selections: tuple[Selection, ...]
+
+
 class Selections:
     """The selections for this host's pods; a pod is matched again only after a change."""
 
     def __init__(self) -> None:
         #: Pod → its record, the policies that may select it, and those that do.
         self._results: dict[str, tuple[Pod, _Policies, _Policies]] = {}
+        #: Namespace → the policies that may select its pods; the same object while they are.
+        self._candidates: dict[str, _Policies] = {}
 
     def select(
-        self, rules: Rules, local: Iterable[LocalPod], pods: Mapping[str, Pod]
-    ) -> list[Selection]:
+        self, rules: Rules, local: Collection[LocalPod], pods: Mapping[str, Pod]
+    ) -> dict[LocalPod, Profile]:
         """Return the selections for all traffic of the pods that has policies."""
-        by_namespace: dict[str, list[Policy]] = {}
-        for policy in rules.policies:
-            by_namespace.setdefault(policy.subject.namespace, []).append(policy)
-        candidates: dict[str, _Policies] = {}
+        self._update_candidates(rules, {each.namespace for each in local})
         before, self._results = self._results, {}
-        found: list[Selection] = []
+        profiles: dict[object, Profile] = {}
+        found: dict[LocalPod, Profile] = {}
         for each in local:
             namespace = each.namespace
-            if namespace not in candidates:
-                candidates[namespace] = _candidates(rules, namespace, by_namespace)
-            policies = candidates[namespace]
+            policies = self._candidates[namespace]
             pod = pods.get(each.key) if namespace in rules.namespaces else None
             if pod is not None:
                 known = before.get(each.key)
-                if known is None or known[0] is not pod or not _are_same(known[1], policies):
+                if known is None or known[0] is not pod or known[1] is not policies:
                     chosen = (one for one in policies if one.subject.pods.matches(pod.labels))
                     known = pod, policies, tuple(chosen)
                 self._results[each.key] = known
                 policies = known[2]
-            found += _by_path(rules, each, policies, is_known=pod is not None)
+            key = namespace, each.families, pod is None, *map(id, policies)
+            if (profile := profiles.get(key)) is None:
+                selections = _by_path(rules, each, policies, is_known=pod is not None)
+                profile = profiles[key] = Profile(tuple(selections))
+            if profile.selections:
+                found[each] = profile
         return found
+
+    def _update_candidates(self, rules: Rules, namespaces: Iterable[str]) -> None:
+        by_namespace: dict[str, list[Policy]] = {}
+        for policy in rules.policies:
+            by_namespace.setdefault(policy.subject.namespace, []).append(policy)
+        before, self._candidates = self._candidates, {}
+        for each in namespaces:
+            old, new = before.get(each, ()), _candidates(rules, each, by_namespace)
+            self._candidates[each] = old if _are_same(old, new) else new
 
 
 def _candidates(
@@ -125,4 +147,4 @@ def _by_path(
     for family in pod.families:
         for path, each in paths.items():
             if each:
-                yield Selection(pod, Traffic(path, family), each, audited, is_known)
+                yield Selection(Traffic(path, family), each, audited, is_known)

@@ -81,6 +81,8 @@ class PodAddresses:
         self._here: frozenset[str] = frozenset()
         #: The pods of this host; the same object as long as they are the same.
         self.local: tuple[LocalPod, ...] = ()
+        #: Each of these with its interfaces, so that an unchanged pod stays the same object too.
+        self._joined: dict[str, tuple[list[Attached], LocalPod]] = {}
         #: Collected until the caller takes them.
         self.moves: list[Move] = []
 
@@ -202,7 +204,12 @@ class PodAddresses:
         for each in self._attached:
             if key := next(filter(None, map(self.owner, each.addresses)), ""):
                 found.setdefault(key, []).append(each)
-        return tuple(_joined(key, interfaces) for key, interfaces in found.items())
+        before, self._joined = self._joined, {}
+        for key, interfaces in found.items():
+            old = before.get(key)
+            is_same = old is not None and old[0] == interfaces
+            self._joined[key] = before[key] if is_same else (interfaces, _joined(key, interfaces))
+        return tuple(pod for _, pod in self._joined.values())
 
 
 def _own_changes(

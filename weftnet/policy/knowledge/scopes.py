@@ -69,7 +69,7 @@ def peers_of(
     denies_unwatched: bool = True,
 ) -> dict[Need, str]:
     """Return all pods that the verdicts of ``own`` depend on, each with a policy."""
-    own = list(own)
+    own = {(each.namespace, *each.labels.items()): each for each in own}.values()  # no replicas
     spaces = {"", *(each.namespace for each in own)}
     near = [each for each in policies if each.subject.namespace in spaces]
     near.sort(key=lambda each: each.order)
