@@ -206,6 +206,22 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             await until(lambda: UNRESERVED in labels(), "all nodes watch the Lease")
 
 
+async def test_a_running_pod_gets_a_lease_once_an_annotation_names_its_address(
+    tmp_path: Path, pod: Workloads
+) -> None:
+    async with Lab(1) as lab:
+        (host,) = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            await pod.serve(cluster, "--expect-npc")
+            pods, namespaces = (cluster.api.collections[path] for path in (PODS, NAMESPACES))
+            own, reserved, _ = (pod(host, f"default/{name}").start() for name in "abc")
+            shape = pods.objects["default/a"]
+            pods.put(shape | {"metadata": shape["metadata"] | {"annotations": {IPS: own}}})
+            await until(lambda: holders(cluster).keys() == {own}, "the pod's own annotation counts")
+            namespaces.put({"metadata": {"name": "default", "annotations": {IPS: reserved}}})
+            await until(lambda: holders(cluster).keys() == {own, reserved}, "its namespace's too")
+
+
 async def test_a_failing_lease_holds_up_no_other(
     tmp_path: Path, pod: Workloads, monkeypatch: pytest.MonkeyPatch
 ) -> None:

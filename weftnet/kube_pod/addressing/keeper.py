@@ -235,6 +235,9 @@ class LeaseKeeper:
         """Make holdings of the annotated addresses that came from the ring, as before an update."""
         allocator, network = self._ipam.allocator, cidr_of(self._ipam.default_subnet).range
         for record in self._attachments.registry.records:
+            named = self._cache.watched_pod(record.label, "")
+            if named is None or not (named.annotations or self._cache.reserved):
+                continue
             uid = CniRecord.of(record).pod.get("K8S_POD_UID", "")
             if record.ifname != IFNAME or not (pod := self._cache.watched_pod(record.label, uid)):
                 continue
