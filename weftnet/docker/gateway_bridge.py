@@ -9,12 +9,15 @@ Source of truth: docs/protocol/docker.md#published-ports; moby, libnetwork, crea
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
 import anyio
 
+from weftnet.base.errors import WeftError
 from weftnet.docker.default_pools import DefaultPools
 from weftnet.docker.engine import Engine, Ipam, NetworkSpec, Subnet, api_deadline
+from weftnet.docker.messages import WAIT_S
 from weftnet.linux.devices import is_missing
 from weftnet.linux.interface_names import GATEWAY_BRIDGE
 
@@ -34,15 +37,29 @@ class GatewayBridge:
         self._engine = engine
         self._pools = pools
         self._lock = anyio.Lock()
+        self._left_to_docker_until = -math.inf
 
     async def provide(self) -> None:
-        """Create the network if it is missing. Raises WeftError."""
+        """Create the network if it is missing. Raises WeftError.
+
+        After a failure Docker creates the network for that container, and fails its start if
+        another creation gets in between. So the containers that follow leave it to Docker too.
+        """
         async with self._lock:
-            if not is_missing(GATEWAY_BRIDGE):
+            if not is_missing(GATEWAY_BRIDGE) or anyio.current_time() < self._left_to_docker_until:
                 return
-            with api_deadline():
-                if await self._engine.network(GATEWAY_BRIDGE) is None:
-                    subnet = await self._pools.free_beside_vpn()
-                    ipam = Ipam("default", [Subnet(str(subnet))] if subnet else [])
-                    spec = NetworkSpec(GATEWAY_BRIDGE, "bridge", ipam, options=_OPTIONS)
-                    await self._engine.create_network(spec)
+            try:
+                await self._create()
+            except WeftError:
+                self._left_to_docker_until = anyio.current_time() + WAIT_S
+                raise
+
+    async def _create(self) -> None:
+        with api_deadline():
+            if await self._engine.network(GATEWAY_BRIDGE) is not None:
+                return
+            subnet = await self._pools.free_beside_vpn()
+        ipam = Ipam("default", [Subnet(str(subnet))] if subnet else [])
+        spec = NetworkSpec(GATEWAY_BRIDGE, "bridge", ipam, options=_OPTIONS)
+        # no deadline: the API responds, and would go on with a request that is given up
+        await self._engine.create_network(spec)
