@@ -238,6 +238,8 @@ static int without_control(const struct call *call, int reason)
     const char *help = call->is_netavark ? "start it with 'weft launch --detach', or see 'weft status'"
                                          : "is the weave-net pod (DaemonSet weave-net in kube-system), or weft "
                                            "launch, running on this node?";
+    if (reason == EPIPE || reason == ECONNRESET)
+        help = "the node was stopped or restarted during the call; try again once 'weft status' responds";
     const int is_status = strcmp(call->command, "STATUS") == 0;
     const int code = is_status ? CODE_UNAVAILABLE : CODE_TRY_AGAIN;
     if (is_status && (has_served_lately(call) || (reason == ETIMEDOUT && has_responded(call))))

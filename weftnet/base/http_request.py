@@ -39,6 +39,10 @@ class ServerDownError(RequestError):
     """A connection that failed, or was closed before the response was complete."""
 
 
+class ConnectionLostError(ServerDownError):
+    """A connection that was closed early, so that the request may have taken effect."""
+
+
 class RequestTimeoutError(RequestError):
     """A server that has accepted the connection, or let it wait, and has not responded in time."""
 
@@ -147,7 +151,7 @@ def _exchange(sock: socket.socket, message: bytes, on_chunk: OnChunk) -> tuple[i
         except TimeoutError as err:
             raise RequestTimeoutError("timed out") from err
         except OSError as err:
-            raise ServerDownError(str(err)) from err
+            raise ConnectionLostError(str(err)) from err
         except ValueError as err:
             raise RequestError("the response is not HTTP") from err
 

@@ -21,6 +21,7 @@ from weftnet.api.http_addr import OPTION, HttpAddr, UnixAddr, parse_http_addrs
 from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.http_request import (
     TARGET_LEN_MAX,
+    ConnectionLostError,
     OnChunk,
     RequestError,
     RequestTimeoutError,
@@ -234,6 +235,7 @@ def _request(
     if len(target) > TARGET_LEN_MAX:
         raise ConfigError(f"{path[:64]}: this request is too long")
     denied: list[HttpAddr] = []
+    is_lost = False
     for address in addresses:
         server = address.path if isinstance(address, UnixAddr) else str(address)
         try:
@@ -252,6 +254,7 @@ def _request(
             )
         except ServerDownError as err:
             denied += [address] if err.denied else []
+            is_lost |= isinstance(err, ConnectionLostError) and method != "GET"
             continue
         except RequestTimeoutError as err:
             raise NodeTimeoutError(
@@ -267,6 +270,12 @@ def _request(
         if response.status != HTTPStatus.FORBIDDEN or not denied:
             return response
         break  # this endpoint is only for users who may open the socket
+    if is_lost:
+        raise NodeUnreachableError(
+            "the node has closed the connection without a response, as it does at a restart; the "
+            "command may have taken effect, so repeat it once 'weft status' responds",
+            _not_running(addresses).exit_code,
+        )
     if denied:
         text = f"permission denied for {denied[0]}; run as root"
         raise NodeUnreachableError(text, EXIT_NOT_LAUNCHED, denied=True)
