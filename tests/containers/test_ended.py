@@ -5,6 +5,7 @@ from __future__ import annotations
 import resource
 import threading
 from ipaddress import IPv4Network
+from contextlib import AsyncExitStack
 from pathlib import Path
 from unittest.mock import Mock, call
 
@@ -91,10 +92,11 @@ async def test_a_restarted_container_keeps_its_address(tmp_path: Path) -> None:
 async def test_a_release_that_meets_a_change_of_its_container_is_retried(tmp_path, monkeypatch):
     monkeypatch.setattr(sources, "ENDED_S", 0.0)
     async with running(tmp_path) as node:
-        with new_netns() as one:
-            record = await node.attach("c1", one)
-        await until(lambda: record.host_ifname not in links_here())
-        async with node.attachments.registry.lock("c1"):
+        async with AsyncExitStack() as change:
+            with new_netns() as one:  # the change begins first, since the node sees the end at once
+                record = await node.attach("c1", one)
+                await change.enter_async_context(node.attachments.registry.lock("c1"))
+            await until(lambda: record.host_ifname not in links_here())
             await check(node)
             assert node.owned() == {"c1": ["10.32.1.1/24"]}
         await until(lambda: not node.attachments.registry.records)  # without another check

@@ -70,6 +70,8 @@ class Watches(Generic[K]):
         self._core = LivenessCore[K](source.rule)
         self._timer = Trigger()
         self._wakes_at = self._core.next_deadline()
+        #: For each batch of queries that has begun, the event of its end.
+        self._under_way: set[anyio.Event] = set()
 
     def __contains__(self, key: K) -> bool:
         return key in self._core.keys
@@ -100,7 +102,9 @@ class Watches(Generic[K]):
         self._rearm()
 
     async def check(self) -> None:
-        """Query the source now, and wait until the subscriber has acted."""
+        """Query the source after the queries under way, and wait until the subscriber has acted."""
+        while self._under_way:
+            await next(iter(self._under_way)).wait()
         self.request_check()
         async with anyio.create_task_group() as tasks:
             self._start_queries(tasks)
@@ -119,7 +123,15 @@ class Watches(Generic[K]):
     def _start_queries(self, tasks: TaskGroup) -> None:
         if queries := self._core.take_queries(self._now()):
             for batch in ([one] for one in queries) if self._source.one_by_one else [queries]:
-                tasks.start_soon(self._query, batch)
+                self._under_way.add(ended := anyio.Event())
+                tasks.start_soon(self._query_and_notify, batch, ended)
+
+    async def _query_and_notify(self, queries: list[Query[K]], ended: anyio.Event) -> None:
+        try:
+            await self._query(queries)
+        finally:
+            self._under_way.remove(ended)
+            ended.set()
 
     async def _query(self, queries: list[Query[K]]) -> None:
         core = self._core
