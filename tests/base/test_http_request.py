@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from weftnet.base.http_request import (
+    ConnectionLostError,
     RequestError,
     RequestTimeoutError,
     Response,
@@ -56,10 +57,10 @@ def test_each_framing_of_a_body(reply: bytes, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("reply", "error"),
     [
-        (b"", ServerDownError),
-        (OK, ServerDownError),
-        (OK + b"Content-Length: 99999999999999999\r\n\r\nhe", ServerDownError),
-        (CHUNKED + b"2\r\nhe\r\n", ServerDownError),
+        (b"", ConnectionLostError),
+        (OK, ConnectionLostError),
+        (OK + b"Content-Length: 99999999999999999\r\n\r\nhe", ConnectionLostError),
+        (CHUNKED + b"2\r\nhe\r\n", ConnectionLostError),
         (b"SSH-2.0-OpenSSH\r\n", RequestError),
         (OK + b"Content-Length: -1\r\n\r\n", RequestError),
         (CHUNKED + b"no\r\n", RequestError),
