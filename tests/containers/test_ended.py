@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import resource
 import threading
-from ipaddress import IPv4Network
 from contextlib import AsyncExitStack
+from ipaddress import IPv4Network
 from pathlib import Path
 from unittest.mock import Mock, call
 
