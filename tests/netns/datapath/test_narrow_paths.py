@@ -127,7 +127,9 @@ async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
     async with Lab(2) as lab:
         await _drop_fragments(lab)
         await lab.start_weft(mesh=True)
-        await lab.converged()  # long packets need the routers' routes, which a short ping does not
+        # The kernel may forward the ping of start_weft() before the routers have their routes.
+        # The packets below are too long for the kernel's path, so they need those routes.
+        await lab.converged()
         one, other = lab.containers
         for number, container in enumerate((one, other), 1):
             name = container.add_vlan(7, f"10.7.0.{number}/24", f"fd07::{number}/64")
