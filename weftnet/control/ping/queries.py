@@ -10,13 +10,10 @@ Source of truth: docs/protocol/echoes.md#ping-queries.
 
 from __future__ import annotations
 
-import os
 import struct
 from collections import deque
 from contextlib import suppress
 from typing import Final, NamedTuple
-
-import anyio
 
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
@@ -24,6 +21,7 @@ from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.control.router_link.link import LinkServer, RouterUnavailableError
 from weftnet.mesh.gossip.gossip import UnicastOnly
+from weftnet.mesh.gossip.pending import Pending
 from weftnet.mesh.interface import Mesh
 
 CHANNEL: Final = "WeftPing"
@@ -59,7 +57,7 @@ class PeerQueries(UnicastOnly):
         self._received: dict[PeerName, deque[bytes]] = {}
         self._responses = Reconciler("respond to 'weft ping'", self._respond, pause_s=_PAUSE_S)
         self.run = self._responses.run
-        self._sent: dict[tuple[PeerName, bytes], tuple[anyio.Event, list[PeerState]]] = {}
+        self._pending = Pending[PeerState](self._channel, TIMEOUT_S)
         self.announce()
 
     def announce(self) -> None:
@@ -69,16 +67,7 @@ class PeerQueries(UnicastOnly):
 
     async def ask(self, peer: PeerName) -> PeerState | None:
         """Return a peer's state; None if its control does not respond."""
-        ident, done = os.urandom(_ID_LEN), anyio.Event()
-        states: list[PeerState] = []
-        self._sent[peer, ident] = done, states
-        try:
-            if self._channel.send(peer, _QUERY + ident):
-                with anyio.move_on_after(TIMEOUT_S):
-                    await done.wait()
-        finally:
-            del self._sent[peer, ident]
-        return states[0] if states else None
+        return await self._pending.request(peer, lambda ident: _QUERY + ident.to_bytes(_ID_LEN))
 
     async def _respond(self) -> None:
         if not self._received:
@@ -98,7 +87,6 @@ class PeerQueries(UnicastOnly):
         if kind == _QUERY and self._mesh.peers.get(source) is not None:
             self._received.setdefault(source, deque(maxlen=_WAITING_MAX)).append(ident)
             self._responses.request()
-        elif kind == _RESPONSE and len(rest) >= _STATE.size and (source, ident) in self._sent:
-            done, states = self._sent[source, ident]
-            states[:] = [PeerState(*_STATE.unpack_from(rest))]
-            done.set()
+        elif kind == _RESPONSE and len(rest) >= _STATE.size:
+            state = PeerState(*_STATE.unpack_from(rest))
+            self._pending.resolve(source, int.from_bytes(ident), state)

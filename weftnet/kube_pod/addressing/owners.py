@@ -8,8 +8,6 @@ Source of truth: docs/design/cluster.md#leases-and-the-ring.
 
 from __future__ import annotations
 
-import itertools
-import random
 import time
 from typing import Annotated, Final
 
@@ -19,12 +17,12 @@ import msgspec
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler
 from weftnet.base.signals import Signal
-from weftnet.base.trigger import Notification
 from weftnet.contract.features import Feature
 from weftnet.ipam.allocator.context import AddressState
 from weftnet.ipam.service import IpamService
 from weftnet.kube_pod.addressing.cache import AnnotationCache
 from weftnet.mesh.gossip.gossip import UnicastOnly
+from weftnet.mesh.gossip.pending import Pending
 from weftnet.mesh.interface import Mesh
 
 CHANNEL: Final = "WeftLeases"
@@ -82,12 +80,10 @@ class Owners(UnicastOnly):
         #: Set it when the peers' records have changed; ``peers_changed`` follows.
         self._following = Reconciler("follow which peers have Leases", self._follow_peers)
         self.peers_changed = Signal[[]]()
-        self._numbers = itertools.count(random.SystemRandom().getrandbits(60))
-        self._awaited: dict[tuple[PeerName, int], Response | None] = {}
-        self._received = Notification()
         self._unsent: list[tuple[PeerName, Response]] = []
         self._responding = Reconciler("respond about leased addresses", self._send_responses)
         self._channel = mesh.channel(CHANNEL, self)
+        self._pending = Pending[Response](self._channel, _RESPONSE_S)
         mesh.offer(Feature.LEASES)
         cache.skipped_changed.connect(self._reserve)
         self._reserve()
@@ -134,18 +130,11 @@ class Owners(UnicastOnly):
 
     async def query(self, owner: PeerName, addr: int) -> Response | None:
         """Notify the owner of an address that it is leased; return None without a response."""
-        query = Query(next(self._numbers), addr)
         if owner == self.peer:
-            return self._response(query)
-        self._awaited[key := (owner, query.number)] = None
-        try:
-            if self._channel.send(owner, msgspec.msgpack.encode(query)):
-                with anyio.move_on_after(_RESPONSE_S):
-                    while self._awaited[key] is None:
-                        await self._received.wait()
-            return self._awaited[key]
-        finally:
-            del self._awaited[key]
+            return self._response(Query(0, addr))
+        return await self._pending.request(
+            owner, lambda number: msgspec.msgpack.encode(Query(number, addr))
+        )
 
     def on_unicast(self, source: PeerName, data: bytes, _now: float) -> None:
         """Take a query or a response."""
@@ -153,9 +142,8 @@ class Owners(UnicastOnly):
             case Query() as query if len(self._unsent) < _RESPONSES_MAX:
                 self._unsent.append((source, self._response(query)))
                 self._responding.request()
-            case Response() as response if (source, response.number) in self._awaited:
-                self._awaited[source, response.number] = response
-                self._received.notify_all()
+            case Response() as response:
+                self._pending.resolve(source, response.number, response)
 
     def _response(self, query: Query) -> Response:
         if not self._ipam.allocator.owns(query.addr) or not self._cache.withhold(query.addr):
