@@ -166,12 +166,12 @@ class Rig:
                 return messages
 
     def ingress(self) -> int:
-        """Decapsulate the batch and join its frames; return the number of writes to the bridge."""
+        """Decapsulate and coalesce the batch; return the number of writes to the bridge."""
         handle = self.batch.c
         injects = 0
         while True:
             done = lib.wn_decap(self.datapath.c, handle, self.now_s)
-            injects += lib.wn_coalesce(self.datapath.c, handle, lib.WN_JOIN_ALL)
+            injects += lib.wn_coalesce(self.datapath.c, handle, lib.WN_COALESCE_ALL)
             if not done & lib.WN_MORE:
                 return injects
 

@@ -19,9 +19,9 @@ class FramePort(Protocol):
     kind: str
     #: Name of the network interface that is a port of the bridge.
     interface: str
-    #: Mask of the kinds of super-frames (WN_JOIN_…) that may be written. The kernel may still
+    #: Mask of the GSO types (WN_COALESCE_…) that may be written. The kernel may still
     #: refuse them.
-    joins: int
+    gso_types: int
 
     def fileno(self) -> int:
         """Return the descriptor that becomes readable when frames wait; -1 if there is none."""

@@ -43,7 +43,7 @@ class PacketPort:
         self._fd = sock.fileno()
         self.interface = interface
         #: Kernels before 6.2 refuse UDP super-frames; the data path notices at the first one.
-        self.joins = lib.WN_JOIN_ALL
+        self.gso_types = lib.WN_COALESCE_ALL
 
     def fileno(self) -> int:
         """Return the descriptor of the packet socket."""

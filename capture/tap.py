@@ -35,11 +35,11 @@ _TUN_F_TSO_ECN: Final = 0x08
 _TUN_F_USO4: Final = 0x20
 _TUN_F_USO6: Final = 0x40
 _TSO: Final = _TUN_F_CSUM | _TUN_F_TSO4 | _TUN_F_TSO6 | _TUN_F_TSO_ECN
-_JOIN_TCP: Final = lib.WN_JOIN_TCP4 | lib.WN_JOIN_TCP6
+_COALESCE_TCP: Final = lib.WN_COALESCE_TCP4 | lib.WN_COALESCE_TCP6
 #: Sets of offloads, the largest first, each with the super-frames that the kernel then accepts.
 _OFFLOADS: Final = (
-    (_TSO | _TUN_F_USO4 | _TUN_F_USO6, lib.WN_JOIN_ALL),
-    (_TSO, _JOIN_TCP),  # before 6.2: no UDP segmentation
+    (_TSO | _TUN_F_USO4 | _TUN_F_USO6, lib.WN_COALESCE_ALL),
+    (_TSO, _COALESCE_TCP),  # before 6.2: no UDP segmentation
     (_TUN_F_CSUM, 0),
     (0, 0),
 )
@@ -81,11 +81,11 @@ class TapPort:
 
     kind = "tap"
 
-    def __init__(self, device: TapDevice, interface: str, joins: int) -> None:
+    def __init__(self, device: TapDevice, interface: str, gso_types: int) -> None:
         self._device = device
         self._fd: int = device.fileno()
         self.interface = interface
-        self.joins = joins
+        self.gso_types = gso_types
 
     def fileno(self) -> int:
         """Return the descriptor of /dev/net/tun."""
@@ -141,12 +141,12 @@ def open_tap(interface: str) -> TapPort:
         raise CaptureError("open TAP", interface, _explain(code), code) from err
     try:
         device.persist(True)
-        joins = prepare_queue(device.fileno())
+        gso_types = prepare_queue(device.fileno())
     except OSError as err:
         device.close()
         code = err.errno or 0
         raise CaptureError("set up TAP", interface, _explain(code), code) from err
-    return TapPort(device, interface, joins)
+    return TapPort(device, interface, gso_types)
 
 
 def check_access(interface: str) -> None:
@@ -159,17 +159,17 @@ def check_access(interface: str) -> None:
 
 
 def prepare_queue(fd: int) -> int:
-    """Set the header and all offloads; return the kinds of super-frames that the kernel accepts."""
+    """Set the header and all offloads; return the mask of GSO types that the kernel accepts."""
     fcntl.ioctl(fd, _TUNSETVNETHDRSZ, struct.pack("i", VNET_LEN))
     os.set_blocking(fd, False)
-    for offloads, joins in _OFFLOADS:
+    for offloads, gso_types in _OFFLOADS:
         try:
             fcntl.ioctl(fd, _TUNSETOFFLOAD, offloads)
         except OSError as err:
             if err.errno != errno.EINVAL or not offloads:
                 raise
         else:
-            return joins
+            return gso_types
     raise AssertionError("unreachable: the last entry returns or raises")
 
 

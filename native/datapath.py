@@ -243,9 +243,9 @@ class Datapath:
         )
 
     @property
-    def joins_refused(self) -> int:
-        """The super-frame kinds (WN_JOIN_) that the port refused and has not accepted since."""
-        return int(lib.wn_datapath_joins_refused(self.c))
+    def refused_gso_types(self) -> int:
+        """The GSO types (WN_COALESCE_) that the port refused and has not accepted since."""
+        return int(lib.wn_datapath_refused_gso_types(self.c))
 
     def counters(self) -> list[int]:
         """Return all counters in the order of weft_counters.h."""
@@ -257,11 +257,11 @@ class Datapath:
         """Add to a counter for an event that only Python sees."""
         lib.wn_datapath_count(self.c, counter, amount)
 
-    def fdb_entries(self, most: int) -> tuple[list[tuple[bytes, int, int]], int]:
-        """Return up to ``most`` FDB entries (MAC, peer index, last seen s), and the total."""
-        entries = ffi.new("wn_fdb_entry[]", max(most, 1))
+    def fdb_entries(self, max_entries: int) -> tuple[list[tuple[bytes, int, int]], int]:
+        """Return up to ``max_entries`` FDB entries (MAC, peer, last seen s), and the total."""
+        entries = ffi.new("wn_fdb_entry[]", max(max_entries, 1))
         total = ffi.new("size_t *")
-        count = lib.wn_datapath_fdb_dump(self.c, entries, most, total)
+        count = lib.wn_datapath_fdb_dump(self.c, entries, max_entries, total)
         packed = ffi.buffer(entries, count * _FDB_ENTRY.size)
         return list(_FDB_ENTRY.iter_unpack(packed)), int(total[0])
 

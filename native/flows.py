@@ -69,10 +69,10 @@ class FlowMaps:
         """Say whether flows to and from a peer index can be cached."""
         lib.wn_flows_set_uplink(self.c, peer, hooked)
 
-    def take_reports(self, most: int) -> dict[bytes, int]:
+    def take_reports(self, max_reports: int) -> dict[bytes, int]:
         """Return flows that have lasted: the key of packets from a container, and its port."""
-        out = bytearray(most * _REPORT.size)
-        count = lib.wn_flows_take_reports(self.c, ffi.from_buffer(out), most)
+        out = bytearray(max_reports * _REPORT.size)
+        count = lib.wn_flows_take_reports(self.c, ffi.from_buffer(out), max_reports)
         return dict(_REPORT.iter_unpack(out[: count * _REPORT.size]))
 
     def add(self, one: bytes, other: bytes) -> bool:

@@ -87,7 +87,7 @@ from weftnet.router.pipeline.udp import SleeveSocket, check_bindable, path_mtu
 from weftnet.router.reports import (
     count_all,
     forwarder_reports,
-    join_names,
+    gso_type_names,
     mac_reports,
     path_reports,
 )
@@ -386,7 +386,7 @@ class Router:
                 self._datapath,
                 self._table,
                 self._connections,
-                running.port.joins,
+                running.port.gso_types,
                 self._paths.hand_over(),
             )
             await successor.hand_over(data, self._udp.pairs, running.taps)
@@ -448,8 +448,8 @@ class Router:
             ),
             macs=macs,
             macs_total=total,
-            joins=join_names(running.port.joins) if running else (),
-            joins_refused=join_names(self._datapath.joins_refused),
+            joins=gso_type_names(running.port.gso_types) if running else (),
+            joins_refused=gso_type_names(self._datapath.refused_gso_types),
             flow_cache=None if cache is None else cache.report(),
             paths=path_reports(self._datapath, self._table, self._paths, cache),
             relayed=dict(self._paths.relayed()),

@@ -92,7 +92,7 @@ class HandoverData(msgspec.Struct, frozen=True):
 
     Control knows the router by ``instance``. ``used`` has the sequence numbers of each key, by
     connection number. ``macs`` are pairs of MAC address and peer name. ``joins`` is the mask of
-    super-frames that the TAP takes. ``keys`` are by neighbour; ``state`` has the current key of
+    GSO types that the TAP accepts. ``keys`` are by neighbour; ``state`` has the current key of
     each too, with which a release without renewals goes on.
     """
 
@@ -111,7 +111,7 @@ def handover_data(
     datapath: Datapath,
     table: PeerTable,
     connections: SleeveConnections,
-    joins: int,
+    gso_types: int,
     paths: tuple[HandedPath, ...] = (),
 ) -> HandoverData:
     """Return the state to hand over. This router must not send any more, since its keys go on.
@@ -149,7 +149,7 @@ def handover_data(
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
     memberships = tuple(FloodTable(datapath).snooped(time.monotonic()).joined)
-    return HandoverData(instance, state, used, macs, joins, paths, memberships, keys)
+    return HandoverData(instance, state, used, macs, gso_types, paths, memberships, keys)
 
 
 def _with_current_state(connection: Connection, sleeve: SleeveConnection | None) -> Connection:

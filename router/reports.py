@@ -62,17 +62,17 @@ def mac_reports(
     return found, total
 
 
-_JOINS: Final = {
-    "tcp4": lib.WN_JOIN_TCP4,
-    "tcp6": lib.WN_JOIN_TCP6,
-    "udp4": lib.WN_JOIN_UDP4,
-    "udp6": lib.WN_JOIN_UDP6,
+_GSO_TYPES: Final = {
+    "tcp4": lib.WN_COALESCE_TCP4,
+    "tcp6": lib.WN_COALESCE_TCP6,
+    "udp4": lib.WN_COALESCE_UDP4,
+    "udp6": lib.WN_COALESCE_UDP6,
 }
 
 
-def join_names(kinds: int) -> tuple[str, ...]:
-    """Return the names of the kinds of super-frames in a mask of WN_JOIN_ bits."""
-    return tuple(name for name, bit in _JOINS.items() if kinds & bit)
+def gso_type_names(mask: int) -> tuple[str, ...]:
+    """Return the names of the GSO types in a mask of WN_COALESCE_ bits."""
+    return tuple(name for name, bit in _GSO_TYPES.items() if mask & bit)
 
 
 def forwarder_reports(

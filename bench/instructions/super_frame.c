@@ -20,6 +20,12 @@
 
 #include "weft_native.h"
 
+/* This file is also compiled with the headers of release 0.5.0, which have other names for the GSO types. */
+#ifdef WN_JOIN_KINDS
+#define gso_types joins
+#define WN_COALESCE_ALL WN_JOIN_ALL
+#endif
+
 /* What Linux sends from a container with the MTU 1414: 47 segments behind headers with the timestamps option. */
 enum { MTU = 1414, IP_AT = 14, TCP_AT = IP_AT + 20, PAYLOAD_AT = TCP_AT + 32 };
 enum { SEGMENT = MTU - (PAYLOAD_AT - IP_AT), PAYLOAD = 47 * SEGMENT };
@@ -67,7 +73,7 @@ static router open_router(void)
     router made = {.dp = wn_datapath_new(),
                    .settings = {.port_fd = ends[0],
                                 .kind = WN_PORT_TAP,
-                                .joins = WN_JOIN_ALL,
+                                .gso_types = WN_COALESCE_ALL,
                                 .sockets = {{-1, -1}, {-1, -1}},
                                 .workers = 1,
                                 .queue_bytes = BUFFER_BYTES},

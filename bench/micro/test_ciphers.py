@@ -77,7 +77,7 @@ def sealed_gso_batches(size: int, count: int, cipher: Cipher, key: bytes) -> Ite
 
 
 def fill_gso_batches(rig: Rig, datagrams: list[bytes]) -> None:
-    """Join datagrams of equal length as the kernel does, and put them into the batch."""
+    """Coalesce datagrams of equal length as the kernel does, and put them into the batch."""
     rig.batch.reset()
     step = len(datagrams[0])
     most = max(GRO_MAX // step, 1)

@@ -73,14 +73,14 @@ def test_decap(benchmark: BenchmarkFixture, rig: Rig, size: int, count: int) -> 
 
 @pytest.mark.benchmark(group="coalesce")
 def test_coalesce(benchmark: BenchmarkFixture, rig: Rig, size: int, count: int) -> None:
-    """Measure the joining of frames to super-frames, with a check of every inner checksum."""
+    """Measure coalescing into super-frames, with a check of every inner checksum."""
     datagrams = rig.received(size, [0] * count)
 
     def prepare() -> None:
         rig.fill_received(datagrams)
         lib.wn_decap(rig.datapath.c, rig.batch.c, rig.now_s)
 
-    work = lambda: lib.wn_coalesce(rig.datapath.c, rig.batch.c, lib.WN_JOIN_ALL)  # noqa: E731
+    work = lambda: lib.wn_coalesce(rig.datapath.c, rig.batch.c, lib.WN_COALESCE_ALL)  # noqa: E731
     run(benchmark, Stage(prepare, work), size=size, count=count)
 
 
@@ -111,7 +111,7 @@ def test_udp_send(
 def test_udp_recv(
     benchmark: BenchmarkFixture, rig: Rig, sockets: SleeveSockets, size: int, count: int
 ) -> None:
-    """Measure the receiving of datagrams from a real socket, joined by the kernel if possible."""
+    """Measure the receiving of datagrams from a real socket, with UDP GRO if possible."""
     sockets.lead_to(rig)
     frames = rig.captured(size, [0] * count)
     taken = Batch()

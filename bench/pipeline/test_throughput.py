@@ -7,7 +7,7 @@ direction is measured likewise. bench/system measures the kernel's part.
 The tests with growing tables run as "stages", and as "sockets" with the router's system calls: a
 socket pair instead of the TAP, and UDP over loopback. "sockets" gives the packets per second that a
 user gets, "stages" shows the cost of the tables more clearly. The traffic is always the same, and
-only the size of the tables changes. Every frame is a separate flow, so that none are joined. The
+only the size of the tables changes. Every frame is a separate flow, so none are coalesced. The
 sizes take turns several times, since the speed of a machine changes by the second:
 
 * MACs: every frame of a batch has another remote MAC, drawn evenly from all known ones, behind ten

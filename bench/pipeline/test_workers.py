@@ -167,7 +167,7 @@ def test_workers(
     else:
         peer, batch = datapath_of(1, host.ours.port), Batch()
         each = Round(datapath, lambda: host.receive(peer, batch, frames), Counter.DELIVERED_FRAMES)
-    fields = [host.tap.fileno(), lib.WN_PORT_TAP, host.tap.joins, host.ours.c[0]]
+    fields = [host.tap.fileno(), lib.WN_PORT_TAP, host.tap.gso_types, host.ours.c[0]]
     settings = ffi.new("wn_workers_settings *", [*fields, workers, BUFFER_BYTES])
     started = lib.wn_workers_start(datapath.c, settings)
     try:

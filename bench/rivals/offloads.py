@@ -47,7 +47,7 @@ def _traffic(host: Machine, interface: str, direction: str) -> tuple[int, int]:
 
 
 def _udp_reads(host: Machine) -> int:
-    """Return the datagrams that the host's programs have read; joined ones count as one."""
+    """Return the datagrams that the host's programs have read; a GRO batch counts as one."""
     lines = host.read("/proc/thread-self/net/snmp").splitlines()
     names, values = (line.split() for line in lines if line.startswith("Udp:"))
     return int(values[names.index("InDatagrams")])

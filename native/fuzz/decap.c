@@ -1,5 +1,5 @@
-/* Runs arbitrary datagrams through decap, coalesce and relay, once with and once without joining. Super-frames
- * are taken apart again, and must give the same frames as without joining, in the same order within each flow. No
+/* Runs arbitrary datagrams through decap, coalesce and relay, once with and once without coalescing. Super-frames
+ * are taken apart again, and must give the same frames as without coalescing, in the same order within each flow. No
  * frame with a wrong checksum may come out with a correct one. If the bridge takes only short packets, no longer IP
  * packet may come out; the frames are not compared in this case, since they may be fragmented.
  * Input: operations, see add_record() */
@@ -45,7 +45,7 @@ static void checksums(const uint8_t *frame, const wn_view *view, uint8_t *ip_rig
     }
 }
 
-/* Append a frame in a canonical form that joining does not change: the ID of DF packets is cleared, a total
+/* Append a frame in a canonical form that coalescing does not change: the ID of DF packets is cleared, a total
  * length of 0 is replaced by the real one, and correct checksums are noted instead of compared. */
 static void add_item(list *to, const uint8_t *frame, size_t size)
 {
@@ -170,14 +170,14 @@ static int ordered(const item *a, const item *b)
     return a->view.l4_proto == b->view.l4_proto && memcmp(a->data + a->view.l4_off, b->data + b->view.l4_off, 4) == 0;
 }
 
-static void compare(list *plain, const list *joined)
+static void compare(list *plain, const list *coalesced)
 {
-    CHECK(plain->count == joined->count);
+    CHECK(plain->count == coalesced->count);
     if (plain->count > COMPARE_MAX)
         return;
-    for (size_t i = 0; i < joined->count; i++) {
+    for (size_t i = 0; i < coalesced->count; i++) {
         size_t at = 0;
-        while (at < plain->count && (plain->items[at].matched || !equal(&plain->items[at], &joined->items[i])))
+        while (at < plain->count && (plain->items[at].matched || !equal(&plain->items[at], &coalesced->items[i])))
             at++;
         CHECK(at < plain->count); /* else coalesce made a frame that was not in the input */
         for (size_t before = 0; before < at; before++)
@@ -278,13 +278,13 @@ static void add_record(builder *b, wn_batch *one, wn_batch *two)
 }
 
 /* Run the stages until no work is left; collect the frames for the bridge, and check the relayed messages. */
-static void drain(wn_datapath *dp, wn_batch *batch, uint32_t joins, list *to, uint32_t port_mtu)
+static void drain(wn_datapath *dp, wn_batch *batch, uint32_t gso_types, list *to, uint32_t port_mtu)
 {
     int count = 0;
     do {
         count = wn_decap(dp, batch, NOW_S);
         CHECK(count >= 0);
-        CHECK(wn_coalesce(dp, batch, joins) == wn_batch_injects(batch));
+        CHECK(wn_coalesce(dp, batch, gso_types) == wn_batch_injects(batch));
         collect(to, batch, port_mtu);
         int more = 0;
         do {
@@ -298,10 +298,10 @@ static void drain(wn_datapath *dp, wn_batch *batch, uint32_t joins, list *to, ui
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     static wn_batch *one, *two;
-    static item plain_items[COMPARE_MAX], joined_items[COMPARE_MAX];
+    static item plain_items[COMPARE_MAX], coalesced_items[COMPARE_MAX];
     static builder b;
     list plain = {plain_items, 0};
-    list joined = {joined_items, 0};
+    list coalesced = {coalesced_items, 0};
     if (size > 4096)
         return 0;
     if (!one) {
@@ -327,11 +327,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         add_record(&b, one, two);
     flush(&b, one, two, 0, 1);
     drain(dp, one, 0, &plain, port_mtu);
-    drain(coalescing, two, WN_JOIN_ALL, &joined, port_mtu);
+    drain(coalescing, two, WN_COALESCE_ALL, &coalesced, port_mtu);
     if (!port_mtu)
-        compare(&plain, &joined);
+        compare(&plain, &coalesced);
     empty(&plain);
-    empty(&joined);
+    empty(&coalesced);
     wn_datapath_free(dp);
     wn_datapath_free(coalescing);
     return 0;

@@ -200,9 +200,9 @@ static void put_valid(run *r, source *from, wn_batch *batch, uint8_t op)
                        .payload = sizes[how & 7] + (how & 0x40 ? take8(from) : 0u),
                        .src = 1,
                        .dst = (uint8_t[]){2, 3, 4, 0x99, 0xff, 2, 2, 4}[which >> 4 & 7]};
-    const uint32_t most = 65535u - (s->shape.version == 4 ? 20u : 0u) - 32u;
-    if (s->shape.payload > most)
-        s->shape.payload = most;
+    const uint32_t max_payload = 65535u - (s->shape.version == 4 ? 20u : 0u) - 32u;
+    if (s->shape.payload > max_payload)
+        s->shape.payload = max_payload;
     r->bytes += s->shape.payload;
     const size_t size = build_frame(frame, &s->shape);
     wn_vnet vnet = {0};

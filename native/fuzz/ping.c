@@ -35,7 +35,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     memcpy(frame + 2 * WN_MAC_LEN, data + 3, size - 3);
     CHECK(wn_batch_put_datagram(batch, datagram, (size_t)(frame - datagram) + len, 0, &ADDRS[TO_B], 6783) == WN_OK);
     CHECK(wn_decap(dp, batch, NOW_S) >= 0);
-    wn_coalesce(dp, batch, WN_JOIN_ALL);
+    wn_coalesce(dp, batch, WN_COALESCE_ALL);
     check_injects(batch);
     CHECK(wn_encap(dp, batch, NOW_S) >= 0 && wn_batch_frames(batch) <= 2);
     check_injects(batch);

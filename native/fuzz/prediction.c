@@ -176,11 +176,11 @@ static void compare_frames(const wn_batch *one, const wn_batch *other)
     }
 }
 
-static void compare_injects(const receiver *one, const receiver *other, uint32_t joins)
+static void compare_injects(const receiver *one, const receiver *other, uint32_t gso_types)
 {
     static uint8_t a[WN_FRAME_MAX + 64], b[WN_FRAME_MAX + 64];
-    const int count = wn_coalesce(one->dp, one->batch, joins);
-    CHECK(wn_coalesce(other->dp, other->batch, joins) == count);
+    const int count = wn_coalesce(one->dp, one->batch, gso_types);
+    CHECK(wn_coalesce(other->dp, other->batch, gso_types) == count);
     for (int i = 0; i < count; i++) {
         uint8_t vnet_a[WN_VNET_LEN], vnet_b[WN_VNET_LEN];
         const int size = wn_batch_inject_copy(one->batch, i, vnet_a, a, sizeof a);
@@ -200,7 +200,7 @@ static void compare_runs(wn_run *a, wn_run *b, uint8_t fate)
     CHECK(!a && !b);
 }
 
-static void compare_workers(const network *net, uint32_t joins, uint8_t fate)
+static void compare_workers(const network *net, uint32_t gso_types, uint8_t fate)
 {
     static wn_batch *loaded[2];
     const receiver *from[2] = {&net->predicting, &net->reference};
@@ -218,7 +218,7 @@ static void compare_workers(const network *net, uint32_t joins, uint8_t fate)
         for (int i = 0; i < 2; i++)
             wn_runs_load(jobs[i], loaded[i], 1);
         compare_frames(loaded[0], loaded[1]);
-        compare_injects(&(receiver){from[0]->dp, loaded[0]}, &(receiver){from[1]->dp, loaded[1]}, joins);
+        compare_injects(&(receiver){from[0]->dp, loaded[0]}, &(receiver){from[1]->dp, loaded[1]}, gso_types);
         for (int i = 0; i < 2; i++)
             wn_queues_finish(queues[i], jobs[i]);
     } while (jobs[0]);
@@ -296,11 +296,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (!net.has_changes && which < 0x40 && (node & 0x1f) == 0 && net.per_datagram == 1) /* the usual train */
         for (uint32_t i = 1; i < batch->n_frames; i++)
             CHECK(batch->frames[i].is_predicted);
-    const uint32_t joins = node & 0x20 ? (uint32_t)packing >> 4 & 7 : WN_JOIN_ALL;
+    const uint32_t gso_types = node & 0x20 ? (uint32_t)packing >> 4 & 7 : WN_COALESCE_ALL;
     if (node & 0x40)
-        compare_workers(&net, joins, fate);
+        compare_workers(&net, gso_types, fate);
     else
-        compare_injects(&net.predicting, &net.reference, joins);
+        compare_injects(&net.predicting, &net.reference, gso_types);
     wn_datapath_free(net.predicting.dp);
     wn_datapath_free(net.reference.dp);
     return 0;

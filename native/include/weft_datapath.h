@@ -93,10 +93,10 @@ int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder);
  * gets an ICMP error (encapsulation/oversize.c). 0: no limit. */
 void wn_datapath_set_port_mtu(wn_datapath *dp, uint32_t mtu);
 /* Kinds of super-frames, a mask. */
-enum { WN_JOIN_TCP4 = 1, WN_JOIN_TCP6 = 2, WN_JOIN_UDP4 = 4, WN_JOIN_UDP6 = 8, WN_JOIN_ALL = 15 };
-#define WN_JOIN_KINDS 4
+enum { WN_COALESCE_TCP4 = 1, WN_COALESCE_TCP6 = 2, WN_COALESCE_UDP4 = 4, WN_COALESCE_UDP6 = 8, WN_COALESCE_ALL = 15 };
+#define WN_COALESCE_TYPES 4
 /* The kinds that the bridge port refused and has not accepted since. */
-uint32_t wn_datapath_joins_refused(const wn_datapath *dp);
+uint32_t wn_datapath_refused_gso_types(const wn_datapath *dp);
 int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_stats *out);
 
 /* ---- direct paths to peers that are no neighbours; see tables/paths.c ---------------------------------- */
@@ -195,8 +195,8 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
 /* Split received datagrams into frames and find the destination of each (docs/protocol/sleeve.md#received-frames).
  * Returns the number of frames, plus WN_MORE. */
 int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s);
-/* Coalesce frames for the bridge into super-frames with a virtio header. `kinds` are the WN_JOIN_ kinds to join; those
- * that the port refused lately are left out. Returns the number of injects now ready. */
+/* Coalesce frames for the bridge into super-frames with a virtio header. `kinds` are the WN_COALESCE_ kinds to join;
+ * those that the port refused lately are left out. Returns the number of injects now ready. */
 int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds);
 
 /* ---- MAC addresses that have moved here; see tables/moves.c ------------------------------------------- */
@@ -214,15 +214,15 @@ typedef struct wn_sockets {
     int df[2];
     int frag[2];
 } wn_sockets;
-/* Read captured frames until the kernel has no more, the batch is full, or `most` are read. Returns the number of
+/* Read captured frames until the kernel has no more, the batch is full, or `max_frames` are read. Returns the number of
  * frames, or WN_ERR_SYSCALL with errno when the port is gone or down. */
-int wn_port_read(wn_datapath *dp, wn_batch *batch, int fd, int kind, uint32_t most);
+int wn_port_read(wn_datapath *dp, wn_batch *batch, int fd, int kind, uint32_t max_frames);
 /* Write all injects. Returns the number written; the others are counted by reason. A super-frame that the
  * kernel refuses is written frame by frame. */
 int wn_port_write(wn_datapath *dp, wn_batch *batch, int fd);
-/* Receive up to `most` datagrams or GRO batches. Returns their number, or WN_ERR_SYSCALL for an error that
+/* Receive up to `max_slots` datagrams or GRO batches. Returns their number, or WN_ERR_SYSCALL for an error that
  * was pending on the socket. */
-int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most);
+int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t max_slots);
 /* Send all messages. Returns WN_OK, or WN_ERR_AGAIN when the socket would block: call again when it is writable.
  * A GSO batch that the kernel refuses is sent datagram by datagram. A neighbour whose datagrams fill the socket gets a
  * socket of its own; while that is full as well, datagrams for the neighbour are dropped. */

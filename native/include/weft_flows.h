@@ -36,8 +36,8 @@ int wn_flows_set_uplink(wn_flows *flows, uint16_t peer, int hooked);
 
 /* Return a descriptor that is readable while there are reports of flows that have lasted. */
 int wn_flows_reports_fd(const wn_flows *flows);
-/* Move up to `most` reports to `out`; return their number. */
-size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t most);
+/* Move up to `max_reports` reports to `out`; return their number. */
+size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t max_reports);
 /* Add a flow by the keys of both directions, as their packets enter the host. */
 int wn_flows_add(wn_flows *flows, const uint8_t *one, const uint8_t *other);
 /* Remove a direction, once for each time that it was added; also if a SYN or FIN has ended it. */

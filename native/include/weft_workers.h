@@ -44,8 +44,8 @@ typedef struct wn_workers wn_workers;
 enum { WN_SOURCE_PORT = 2, WN_SOURCE_STREAMS = 3, WN_SOURCE_TAP_QUEUES = 4, WN_SOURCES = 20 };
 typedef struct wn_workers_settings {
     int port_fd;
-    int kind;       /* WN_PORT_ */
-    uint32_t joins; /* WN_JOIN_ */
+    int kind;           /* WN_PORT_ */
+    uint32_t gso_types; /* WN_COALESCE_ */
     wn_sockets sockets;
     uint32_t workers;     /* the most that may run */
     uint32_t queue_bytes; /* limit of the flow queues */

@@ -84,8 +84,8 @@ wn_datapath *wn_datapath_new(void)
     }
     dp->moves.fd = dp->wanted.fd = dp->floods.fd = -1;
     dp->streams.epoll = dp->streams.ended_fd = -1;
-    wn_gate_init(&dp->lock);
-    wn_gate_init(&dp->gate);
+    wn_rwlock_init(&dp->lock);
+    wn_rwlock_init(&dp->step_lock);
     pthread_mutex_init(&dp->fdb_lock, NULL);
     pthread_mutex_init(&dp->peer_sockets.lock, NULL);
     return dp;
@@ -113,15 +113,15 @@ void wn_datapath_free(wn_datapath *dp)
     free(dp->floods.receivers);
     wn_peer_sockets_close(&dp->peer_sockets);
     pthread_mutex_destroy(&dp->peer_sockets.lock);
-    wn_gate_destroy(&dp->lock);
-    wn_gate_destroy(&dp->gate);
+    wn_rwlock_destroy(&dp->lock);
+    wn_rwlock_destroy(&dp->step_lock);
     pthread_mutex_destroy(&dp->fdb_lock);
     free(dp);
 }
 
 void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
 {
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_tables *old = dp->tables;
     dp->tables = tables;
     wn_receivers_check(dp);
@@ -139,7 +139,7 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
             wn_fdb_forget_peer(dp->fdb, old->ourself);
         pthread_mutex_unlock(&dp->fdb_lock);
     }
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     wn_fast_set_names(wn_fdb_fast(dp->fdb), old, tables);
     wn_tables_free(old);
 }
@@ -180,7 +180,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
     if (!f->in_use || f->peer != peer) {
         free_keys(f);
@@ -189,7 +189,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
         wn_forwarder_size(f, WN_MTU_INITIAL, WN_OVERHEAD_PLAIN);
     }
     if (!wn_addr_equal(&f->addr, addr)) { /* another path may accept GSO batches, and may be fast */
-        wn_refusal_clear(&f->segments);
+        wn_offload_backoff_reset(&f->gso_backoff);
         __atomic_store_n(&f->own_pair, 0, __ATOMIC_RELAXED);
     }
     dp->floods.epochs[peer % WN_PEERS_MAX]++;
@@ -200,7 +200,7 @@ int wn_forwarder_set(wn_datapath *dp, uint16_t forwarder, uint16_t peer, const u
     memcpy(f->name, name, WN_NAME_LEN);
     f->addr = *addr;
     f->port = port;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return WN_OK;
 }
 
@@ -208,10 +208,10 @@ int wn_forwarder_set_source(wn_datapath *dp, uint16_t forwarder, const wn_addr *
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     dp->forwarders[forwarder].from = *addr;
     dp->forwarders[forwarder].from_only = only != 0;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return WN_OK;
 }
 
@@ -219,9 +219,9 @@ int wn_forwarder_set_vxlan(wn_datapath *dp, uint16_t forwarder, const wn_addr *a
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     dp->forwarders[forwarder].vxlan_addr = *addr;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return WN_OK;
 }
 
@@ -230,19 +230,19 @@ int wn_forwarder_set_mtu(wn_datapath *dp, uint16_t forwarder, uint32_t mtu, uint
     if (forwarder >= WN_FORWARDERS_MAX || mtu > WN_MTU_INITIAL || mtu < 68 || overhead < WN_OVERHEAD_PLAIN ||
         overhead > 256)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
     wn_forwarder_size(f, mtu, overhead);
     f->stack_frag = stack_frag;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return WN_OK;
 }
 
-uint32_t wn_datapath_joins_refused(const wn_datapath *dp)
+uint32_t wn_datapath_refused_gso_types(const wn_datapath *dp)
 {
     uint32_t kinds = 0;
-    for (uint32_t i = 0; i < WN_JOIN_KINDS; i++)
-        if (__atomic_load_n(&dp->joins_refused[i].err, __ATOMIC_RELAXED))
+    for (uint32_t i = 0; i < WN_COALESCE_TYPES; i++)
+        if (__atomic_load_n(&dp->coalesce_backoff[i].err, __ATOMIC_RELAXED))
             kinds |= 1u << i;
     return kinds;
 }
@@ -256,13 +256,13 @@ int wn_forwarder_clear(wn_datapath *dp, uint16_t forwarder)
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     if (dp->forwarders[forwarder].session)
         wn_scratch_wipe_all(dp);
     free_keys(&dp->forwarders[forwarder]);
     wn_stream_free(&dp->forwarders[forwarder]);
     memset(&dp->forwarders[forwarder], 0, sizeof dp->forwarders[forwarder]);
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return WN_OK;
 }
 
@@ -270,7 +270,7 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const wn_forwarder *f = &dp->forwarders[forwarder];
     out->tx_frames = __atomic_load_n(&f->tx_frames, __ATOMIC_RELAXED);
     out->tx_datagrams = __atomic_load_n(&f->tx_datagrams, __ATOMIC_RELAXED);
@@ -278,7 +278,7 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
     out->rx_frames = __atomic_load_n(&f->rx_frames, __ATOMIC_RELAXED);
     out->rx_datagrams = __atomic_load_n(&f->rx_datagrams, __ATOMIC_RELAXED);
     out->rx_bytes = __atomic_load_n(&f->rx_bytes, __ATOMIC_RELAXED);
-    out->segments_err = __atomic_load_n(&f->segments.err, __ATOMIC_RELAXED);
+    out->segments_err = __atomic_load_n(&f->gso_backoff.err, __ATOMIC_RELAXED);
     pthread_mutex_lock(&dp->fdb_lock);
     out->wrong_addr = f->wrong_addr;
     out->wrong_addr_s = f->wrong_addr_s;
@@ -286,6 +286,6 @@ int wn_forwarder_get_stats(wn_datapath *dp, uint16_t forwarder, wn_forwarder_sta
     out->mtu = f->mtu;
     out->addr = f->addr;
     out->port = f->port;
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return WN_OK;
 }

@@ -239,7 +239,7 @@ class Deliver(_Immediate):
     def work(self, batch: Batch) -> bool:
         """Write the batch to the bridge, each frame or super-frame by one call."""
         port = self._port_ref.port
-        if lib.wn_coalesce(self._datapath.c, batch.c, port.joins):
+        if lib.wn_coalesce(self._datapath.c, batch.c, port.gso_types):
             port.write(self._datapath, batch)
         self._out.send(batch)
         return True

@@ -90,7 +90,7 @@ class Workers:
         settings = {
             "port_fd": port.fileno(),
             "kind": _KINDS[port.kind],
-            "joins": port.joins,
+            "gso_types": port.gso_types,
             "sockets": self._udp.c[0],
             "workers": self._limit,
             "queue_bytes": self._queue_bytes,

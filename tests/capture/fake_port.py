@@ -18,8 +18,8 @@ class FakePort:
     kind = "fake"
     interface = "fake0"
 
-    def __init__(self, *, joins: int = lib.WN_JOIN_ALL) -> None:
-        self.joins = joins
+    def __init__(self, *, gso_types: int = lib.WN_COALESCE_ALL) -> None:
+        self.gso_types = gso_types
         self._waiting: deque[tuple[bytes, bytes]] = deque()
         #: (virtio-net header, frame) in the order they were written.
         self.delivered: list[tuple[bytes, bytes]] = []

@@ -12,8 +12,8 @@ from weftnet.native.datapath import Batch, Datapath
 def test_it_is_a_port() -> None:
     port: FramePort = FakePort()
     assert (port.kind, port.fileno()) == ("fake", -1)
-    assert port.joins == lib.WN_JOIN_ALL
-    assert FakePort(joins=0).joins == 0
+    assert port.gso_types == lib.WN_COALESCE_ALL
+    assert FakePort(gso_types=0).gso_types == 0
 
 
 def test_what_is_fed_is_read_in_order() -> None:

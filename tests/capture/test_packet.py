@@ -120,7 +120,7 @@ def test_our_own_frames_are_not_captured() -> None:
 
 
 @in_new_netns
-def test_joined_frames_are_written_as_one_super_frame() -> None:
+def test_coalesced_frames_are_written_as_one_super_frame() -> None:
     with packet_port() as (port, far), KernelSide(far) as host:
         world = World(2)
         segment = Segment(dst=mac_of(OURS), payload=bytes(range(250)) * 160)

@@ -155,7 +155,7 @@ def test_frames_are_read_as_the_host_sent_them() -> None:
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "udp"])
 def test_the_kernel_hands_over_super_frames(tcp: bool, version: int) -> None:
     with tap() as port, KernelSide(NAME) as host:
-        assert tcp or port.joins == lib.WN_JOIN_ALL, "no USO on this kernel"
+        assert tcp or port.gso_types == lib.WN_COALESCE_ALL, "no USO on this kernel"
         segment = Segment(
             tcp=tcp, version=version, dst=mac_of(THEIRS), payload=bytes(range(256)) * 100
         )
@@ -188,7 +188,7 @@ def test_frames_are_written_as_they_are() -> None:
 @in_new_netns
 @pytest.mark.parametrize("version", [4, 6])
 @pytest.mark.parametrize("tcp", [True, False], ids=["tcp", "udp"])
-def test_joined_frames_are_one_write_and_one_super_frame(tcp: bool, version: int) -> None:
+def test_coalesced_frames_are_one_write_and_one_super_frame(tcp: bool, version: int) -> None:
     with tap() as port, KernelSide(NAME) as host:
         world = World(2)
         segment = Segment(

@@ -133,7 +133,7 @@ def test_transfer_moves_messages_once_and_in_order() -> None:
     count = lib.wn_batch_transfer(source.c, sink.c, addr_to_c("127.0.0.1"), 1234)
     assert count == len(messages_of(source))
     assert lib.wn_batch_transfer(source.c, sink.c, addr_to_c("127.0.0.1"), 1234) == 0
-    outcome = there.ingress(sink, join=False)
+    outcome = there.ingress(sink, coalesce=False)
     # both neighbours' copies went the same way; only those for peer 1 are for the node there
     assert outcome.frames == [frame_of(1, 2, bytes([n]) * 600) for n in range(8)]
 

@@ -230,7 +230,7 @@ class World:
         return int(lib.wn_lookup(self.datapath.c, batch.c, self.now_s))
 
     def receive(
-        self, *datagrams: bytes, sender: int | None = None, gso_size: int = 0, join: bool = True
+        self, *datagrams: bytes, sender: int | None = None, gso_size: int = 0, coalesce: bool = True
     ) -> Outcome:
         """Split, deliver and relay one batch of received datagrams.
 
@@ -241,16 +241,16 @@ class World:
         for data in datagrams:
             addr = address_of(named.get(data[:6], 1) if sender is None else sender)
             assert put_datagram(batch, data, addr, PORT, gso_size) == lib.WN_OK
-        return self.ingress(batch, join=join)
+        return self.ingress(batch, coalesce=coalesce)
 
-    def ingress(self, batch: Batch, *, join: bool = True) -> Outcome:
+    def ingress(self, batch: Batch, *, coalesce: bool = True) -> Outcome:
         """Run all stages of a received batch."""
         outcome = Outcome(_sender=self.name(self.us))
         while True:
             got = lib.wn_decap(self.datapath.c, batch.c, self.now_s)
             outcome.events += batch.events()
             outcome.rounds += 1
-            lib.wn_coalesce(self.datapath.c, batch.c, lib.WN_JOIN_ALL if join else 0)
+            lib.wn_coalesce(self.datapath.c, batch.c, lib.WN_COALESCE_ALL if coalesce else 0)
             outcome.injects += injects_of(batch)
             rounds = outcome.rounds
             self._encap(batch, outcome)

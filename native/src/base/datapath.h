@@ -8,7 +8,7 @@
 
 #include "echo_state.h"
 #include "flood_state.h"
-#include "gate.h"
+#include "rwlock.h"
 
 #define WN_USED_KEYS 4096u  /* fingerprints of session keys kept, so that none is used twice */
 #define WN_PEER_SOCKETS 16u /* neighbours with per-peer sockets, see io/peer_sockets.c */
@@ -41,23 +41,23 @@ struct wn_tables {
 
 /* An offload that the kernel refused. It is not used until a certain time; each further refusal doubles the wait.
  * All fields are atomic. */
-typedef struct wn_refusal {
+typedef struct wn_offload_backoff {
     uint32_t until_s; /* 0: not refused */
     uint32_t wait_s;
     int32_t err; /* errno of the last refusal, 0: accepted since */
-} wn_refusal;
+} wn_offload_backoff;
 
-/* refusal.c. Return true if the offload may be tried now. */
-bool wn_refusal_over(const wn_refusal *refusal);
+/* offload_backoff.c. Return true if the offload may be tried now. */
+bool wn_offload_backoff_expired(const wn_offload_backoff *backoff);
 /* Note a refusal; return true if the last result was not the same error. */
-bool wn_refusal_note(wn_refusal *refusal, int err);
+bool wn_offload_backoff_start(wn_offload_backoff *backoff, int err);
 /* Note that the kernel accepted the offload. This is cheap enough for every call. */
-static inline void wn_refusal_clear(wn_refusal *refusal)
+static inline void wn_offload_backoff_reset(wn_offload_backoff *backoff)
 {
-    if (__atomic_load_n(&refusal->err, __ATOMIC_RELAXED)) {
-        __atomic_store_n(&refusal->until_s, 0, __ATOMIC_RELAXED);
-        __atomic_store_n(&refusal->wait_s, 0, __ATOMIC_RELAXED);
-        __atomic_store_n(&refusal->err, 0, __ATOMIC_RELAXED);
+    if (__atomic_load_n(&backoff->err, __ATOMIC_RELAXED)) {
+        __atomic_store_n(&backoff->until_s, 0, __ATOMIC_RELAXED);
+        __atomic_store_n(&backoff->wait_s, 0, __ATOMIC_RELAXED);
+        __atomic_store_n(&backoff->err, 0, __ATOMIC_RELAXED);
     }
 }
 
@@ -125,11 +125,11 @@ typedef struct wn_forwarder {
     uint32_t overhead;
     uint32_t max_payload;
     int stack_frag;
-    wn_session *session; /* NULL: not encrypted */
-    wn_session *former;  /* see wn_forwarder_succeed; only with a session */
-    bool sends_former;   /* atomic */
-    uint16_t own_pair;   /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
-    wn_refusal segments; /* UDP GSO, refused by the kernel */
+    wn_session *session;            /* NULL: not encrypted */
+    wn_session *former;             /* see wn_forwarder_succeed; only with a session */
+    bool sends_former;              /* atomic */
+    uint16_t own_pair;              /* atomic; index in wn_peer_sockets plus 1, 0: the shared sockets */
+    wn_offload_backoff gso_backoff; /* UDP GSO, refused by the kernel */
     uint64_t tx_frames, tx_datagrams, tx_bytes;
     uint64_t rx_frames, rx_datagrams, rx_bytes;
     wn_path path;
@@ -140,8 +140,8 @@ typedef struct wn_forwarder {
 } wn_forwarder;
 
 struct wn_datapath {
-    wn_gate lock; /* tables and forwarder settings: the read lock and the write lock */
-    wn_gate gate; /* entered for each step of the workers; see wn_workers_hold */
+    wn_rwlock lock;      /* tables and forwarder settings: the read lock and the write lock */
+    wn_rwlock step_lock; /* entered for each step of the workers; see wn_workers_hold */
     pthread_mutex_t fdb_lock;
     wn_tables *tables;
     wn_fdb *fdb;
@@ -151,8 +151,8 @@ struct wn_datapath {
     int32_t icmp_budget;
     uint64_t used_keys[WN_USED_KEYS]; /* fingerprints, in a ring buffer; under lock */
     uint32_t next_used_key;
-    uint32_t port_mtu;                       /* atomic; the bridge's MTU, 0: no limit */
-    wn_refusal joins_refused[WN_JOIN_KINDS]; /* kinds of super-frames, refused by the bridge port */
+    uint32_t port_mtu;                                      /* atomic; the bridge's MTU, 0: no limit */
+    wn_offload_backoff coalesce_backoff[WN_COALESCE_TYPES]; /* kinds of super-frames, refused by the bridge port */
     wn_peer_sockets peer_sockets;
     wn_streams streams;
     uint32_t special_epoch_s[2]; /* atomics: budgets of special frames per second, from strangers and neighbours */

@@ -207,7 +207,7 @@ int wn_open(wn_datapath *dp, wn_batch *batch)
     }
     batch->open_ran = true;
     memset(batch->opened, WN_OPEN_PLAIN, batch->n_dgrams * WN_GRO_MAX);
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     for (uint32_t i = 0; dp->tables && i < batch->n_dgrams; i++) {
         const wn_dgram *dgram = &batch->dgrams[i];
         uint8_t *states = batch->opened + i * WN_GRO_MAX;
@@ -221,6 +221,6 @@ int wn_open(wn_datapath *dp, wn_batch *batch)
             open_datagram(&o, dgram->data + at, dgram->len - at < step ? dgram->len - at : step, &states[k]);
     }
     flush(&o);
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return o.opened;
 }

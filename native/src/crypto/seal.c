@@ -176,7 +176,7 @@ int wn_seal(wn_datapath *dp, wn_batch *batch)
 {
     sealer s = {.dp = dp, .batch = batch, .scratch = batch->scratch};
     uint32_t kept = batch->next_msg;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     for (uint32_t i = batch->next_msg; i < batch->n_msgs; i++) {
         wn_msg *msg = &batch->msgs[i];
         if (msg->key && !(batch->seal && s.scratch))
@@ -187,7 +187,7 @@ int wn_seal(wn_datapath *dp, wn_batch *batch)
         else if (kept++ != i)
             batch->msgs[kept - 1] = *msg;
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     batch->n_msgs = kept;
     return (int)(kept - batch->next_msg);
 }
@@ -201,7 +201,7 @@ int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, i
     if (batch->n_msgs == WN_MSGS || batch->n_iovs == WN_IOVS ||
         batch->hdr_used + WN_NAME_LEN + len + 16u > WN_HDR_BYTES)
         return WN_ERR_FULL;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const wn_forwarder *to = &dp->forwarders[forwarder];
     if (dp->tables && to->in_use) {
         uint8_t *at = batch->hdr + batch->hdr_used;
@@ -224,6 +224,6 @@ int wn_batch_put_message(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, i
         wn_address_msg(&batch->msgs[batch->n_msgs - 1], to);
         result = WN_OK;
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return result;
 }

@@ -106,10 +106,10 @@ int wn_forwarder_forget_former(wn_datapath *dp, uint16_t forwarder)
 {
     if (forwarder >= WN_NEIGHBOURS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     set_former(dp, &dp->forwarders[forwarder], NULL);
     dp->forwarders[forwarder].path.vni = 0;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return WN_OK;
 }
 
@@ -126,7 +126,7 @@ int wn_forwarder_succeed(wn_datapath *dp, uint16_t forwarder, uint16_t former, i
         return WN_ERR_RANGE;
     int result = WN_OK;
     wn_session *old = NULL;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[forwarder];
     if (!f->in_use) {
         result = WN_ERR_RANGE;
@@ -151,7 +151,7 @@ int wn_forwarder_succeed(wn_datapath *dp, uint16_t forwarder, uint16_t former, i
     }
     if (old)
         wn_scratch_wipe_all(dp);
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     wn_session_free(old);
     return result;
 }
@@ -161,7 +161,7 @@ int wn_forwarder_set_spare_key(wn_datapath *dp, uint16_t forwarder, const uint8_
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
     int result = WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_session *session = dp->forwarders[forwarder].session;
     if (session) {
         if (session->spare)
@@ -170,7 +170,7 @@ int wn_forwarder_set_spare_key(wn_datapath *dp, uint16_t forwarder, const uint8_
         session->spare = key ? wn_session_new(session->cipher, key, session->outbound) : NULL;
         result = key && !session->spare ? WN_ERR_NOMEM : WN_OK;
     }
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return result;
 }
 
@@ -178,7 +178,7 @@ int wn_forwarder_swap_keys(wn_datapath *dp, uint16_t forwarder)
 {
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_session *before = dp->forwarders[forwarder].session;
     wn_session *after = before ? before->spare : NULL;
     if (after) {
@@ -187,7 +187,7 @@ int wn_forwarder_swap_keys(wn_datapath *dp, uint16_t forwarder)
         after->generation = before->generation;
         dp->forwarders[forwarder].session = after;
     }
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return after ? WN_OK : WN_ERR_RANGE;
 }
 
@@ -196,13 +196,13 @@ int wn_forwarder_set_sequence(wn_datapath *dp, uint16_t forwarder, int df, uint6
     if (forwarder >= WN_FORWARDERS_MAX || next > WN_SEQUENCE_END)
         return WN_ERR_RANGE;
     int result = WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_session *session = dp->forwarders[forwarder].session;
     if (session && next >= session->next[df != 0]) {
         session->next[df != 0] = next;
         result = WN_OK;
     }
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return result;
 }
 
@@ -211,7 +211,7 @@ int wn_forwarder_get_session(wn_datapath *dp, uint16_t forwarder, wn_session_inf
     if (forwarder >= WN_FORWARDERS_MAX)
         return WN_ERR_RANGE;
     memset(out, 0, sizeof *out);
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     wn_session *session = dp->forwarders[forwarder].session;
     if (session) {
         out->cipher = session->cipher;
@@ -225,7 +225,7 @@ int wn_forwarder_get_session(wn_datapath *dp, uint16_t forwarder, wn_session_inf
         out->heard_df = wn_window_next(session->windows[1]);
         pthread_mutex_unlock(&session->rx_lock);
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return WN_OK;
 }
 
@@ -234,7 +234,7 @@ int wn_forwarder_resume(wn_datapath *dp, uint16_t forwarder, const wn_session_in
     if (forwarder >= WN_FORWARDERS_MAX || from->next_df > WN_SEQUENCE_END || from->next_frag > WN_SEQUENCE_END)
         return WN_ERR_RANGE;
     int result = WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_session *session = dp->forwarders[forwarder].session;
     if (session && from->next_frag >= session->next[0] && from->next_df >= session->next[1]) {
         session->next[0] = from->next_frag;
@@ -243,7 +243,7 @@ int wn_forwarder_resume(wn_datapath *dp, uint16_t forwarder, const wn_session_in
         wn_window_resume(session->windows[1], from->heard_df);
         result = WN_OK;
     }
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return result;
 }
 

@@ -42,7 +42,7 @@
 static const uint32_t hold_down_ms[] = {1000, 3000, 10000, 30000, 60000};
 #define FLAPS_MAX (sizeof hold_down_ms / sizeof *hold_down_ms)
 
-static uint32_t at_most(uint64_t value, uint32_t most) { return value < most ? (uint32_t)value : most; }
+static uint32_t at_most(uint64_t value, uint32_t limit) { return value < limit ? (uint32_t)value : limit; }
 
 /* Intervals are counted from time 0, so that the requests of all links share a tick and a system call. */
 static bool is_new_interval(uint64_t before_ms, uint64_t now_ms, uint32_t interval_ms)

@@ -37,14 +37,14 @@ static bool verify(wn_frame *frame, const wn_view *view)
 
 static uint32_t payload_of(const wn_view *view) { return view->ip_len - (view->payload_off - view->l3_off); }
 
-/* Return the WN_JOIN_ kind of the super-frames that a TCP or UDP packet may be part of. */
+/* Return the WN_COALESCE_ kind of the super-frames that a TCP or UDP packet may be part of. */
 static uint32_t kind_of(const wn_view *view)
 {
-    const uint32_t kind = view->l4_proto == IPPROTO_UDP ? WN_JOIN_UDP4 : WN_JOIN_TCP4;
+    const uint32_t kind = view->l4_proto == IPPROTO_UDP ? WN_COALESCE_UDP4 : WN_COALESCE_TCP4;
     return view->ip_version == 6 ? kind << 1 : kind;
 }
 
-bool wn_is_joinable(const wn_frame *frame, const wn_view *view)
+bool wn_can_coalesce(const wn_frame *frame, const wn_view *view)
 {
     if (!(view->flags & WN_VIEW_L4) || (view->flags & (WN_VIEW_FRAGMENT | WN_VIEW_EXT)) || frame->flood ||
         frame->relay || frame->fragment || payload_of(view) == 0)
@@ -143,7 +143,7 @@ static bool verify_first(group *g)
 }
 
 /* Add a joinable frame to a group if it may follow; return false otherwise. */
-static bool join(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view)
+static bool try_append(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view)
 {
     if (!follows(g, frame, view) || !verify_first(g) || !verify(frame, view))
         return false;
@@ -152,7 +152,7 @@ static bool join(wn_batch *batch, group *g, wn_frame *frame, const wn_view *view
 }
 
 /* Add the predicted frames after a group's last one, as far as it has room; return their number. */
-static uint32_t join_predicted(wn_batch *batch, group *g)
+static uint32_t append_predicted(wn_batch *batch, group *g)
 {
     uint32_t count = wn_predicted_after(g->last, batch->frames + batch->n_frames, frames_left(g));
     if (count * g->segment > IP_MAX - g->ip_len)
@@ -193,8 +193,8 @@ static void write_headers(const group *g, wn_vnet *vnet)
     vnet->csum_offset = tcp ? 16 : 6;
 }
 
-/* Return the number of the WN_JOIN_ bit for a super-frame's kind. */
-int wn_join_kind(const wn_vnet *vnet)
+/* Return the number of the WN_COALESCE_ bit for a super-frame's kind. */
+int wn_gso_type_index(const wn_vnet *vnet)
 {
     switch (vnet->gso_type) {
     case WN_GSO_TCPV4:
@@ -208,7 +208,7 @@ int wn_join_kind(const wn_vnet *vnet)
 
 void wn_split(wn_frame *first, const wn_vnet *vnet)
 {
-    bool ip4 = wn_join_kind(vnet) % 2 == 0;
+    bool ip4 = wn_gso_type_index(vnet) % 2 == 0;
     uint8_t *l4 = first->data + vnet->csum_start;
     uint8_t *ip = l4 - (ip4 ? 20 : 40);
     uint32_t l4_len = (uint32_t)vnet->hdr_len - vnet->csum_start + vnet->gso_size;
@@ -272,8 +272,8 @@ int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds)
     group groups[WN_FRAMES];
     uint32_t n_groups = 0;
     memset(flows, 0xff, sizeof flows);
-    for (uint32_t i = 0; i < WN_JOIN_KINDS; i++)
-        if (!wn_refusal_over(&dp->joins_refused[i]))
+    for (uint32_t i = 0; i < WN_COALESCE_TYPES; i++)
+        if (!wn_offload_backoff_expired(&dp->coalesce_backoff[i]))
             kinds &= ~(1u << i);
     batch->n_injects = 0;
     batch->n_iovs = 0;
@@ -292,15 +292,15 @@ int wn_coalesce(wn_datapath *dp, wn_batch *batch, uint32_t kinds)
         } else if (kinds && view.ip_version) {
             memset(flows, 0xff, sizeof flows); /* fragments and packets with options may be of any flow */
         }
-        const bool can = flow < FLOWS && (kinds & kind_of(&view)) && wn_is_joinable(frame, &view);
-        if (!can || !open || !join(batch, open, frame, &view)) {
+        const bool can = flow < FLOWS && (kinds & kind_of(&view)) && wn_can_coalesce(frame, &view);
+        if (!can || !open || !try_append(batch, open, frame, &view)) {
             if (flow < FLOWS)
                 flows[flow] = can ? (uint16_t)n_groups : none;
             open = &groups[n_groups++];
             open_group(open, frame, &view);
         }
         if (can)
-            i += join_predicted(batch, open);
+            i += append_predicted(batch, open);
     }
     for (uint32_t i = 0; i < n_groups; i++)
         emit(dp, batch, &groups[i], n_groups - i - 1);

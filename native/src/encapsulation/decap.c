@@ -288,8 +288,8 @@ static bool take_datagram(decoder *d, const wn_dgram *dgram, uint8_t *data, uint
         }
         take_record(d, dgram, &record);
         at += record.next;
-        const wn_records rest = {data + at, record.next, record.next, (len - at) / record.next, dgram->buffer};
-        at += take_predicted(d, rest) * record.next;
+        const wn_records remaining = {data + at, record.next, record.next, (len - at) / record.next, dgram->buffer};
+        at += take_predicted(d, remaining) * record.next;
     }
     return true;
 }
@@ -364,11 +364,11 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         wn_count(dp, WN_C_RECEIVED_DATAGRAMS, datagrams);
         wn_count(dp, WN_C_RECEIVED_BYTES, bytes);
     }
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     if (!dp->tables) {
         wn_count(dp, WN_C_DROP_UNKNOWN_SENDER, batch->n_dgrams);
         batch->decap_dgram = batch->n_dgrams;
-        wn_gate_leave(&dp->lock);
+        wn_rdunlock(&dp->lock);
         return 0;
     }
     response responses[RESPONSES_MAX];
@@ -390,6 +390,6 @@ int wn_decap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     wn_count(dp, WN_C_RECEIVED_FRAMES, batch->n_frames);
     add_responses(&d);
     wn_resolve(dp, batch, now_s);
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return (int)batch->n_frames | more;
 }

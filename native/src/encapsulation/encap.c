@@ -387,9 +387,9 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     batch->n_recs = batch->n_slots = batch->n_injects = batch->n_events = batch->n_copies = 0;
     if (batch->encap_frame >= batch->n_frames)
         return 0;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     if (!dp->tables) {
-        wn_gate_leave(&dp->lock);
+        wn_rdunlock(&dp->lock);
         return 0;
     }
     unit u = {.dp = dp, .batch = batch, .tables = dp->tables, .now_s = now_s};
@@ -416,7 +416,7 @@ int wn_encap(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
         batch->encap_hop = 0;
     }
     wn_pack_finish(dp, batch);
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     wn_count(dp, WN_C_RELAYED_FRAMES, u.relayed);
     wn_count(dp, WN_C_FLOODED_FRAMES, u.copies);
     wn_count(dp, WN_C_DIRECTED_FRAMES, u.directed);

@@ -31,14 +31,14 @@ static inline bool wn_inject_frame(wn_batch *batch, const wn_frame *frame)
 }
 
 /* Add an inject for a frame in two parts; the caller has checked that there is room. */
-static inline void wn_inject_parts(wn_batch *batch, uint8_t *head, uint32_t head_len, const uint8_t *rest,
-                                   uint32_t rest_len)
+static inline void wn_inject_parts(wn_batch *batch, uint8_t *head, uint32_t head_len, const uint8_t *tail,
+                                   uint32_t tail_len)
 {
     wn_inject *inject = wn_inject_new(batch, 1);
     wn_put_iov(batch, head, head_len);
-    wn_put_iov(batch, (uint8_t *)(uintptr_t)rest, rest_len);
+    wn_put_iov(batch, (uint8_t *)(uintptr_t)tail, tail_len);
     inject->n_iov = 3;
-    inject->len = head_len + rest_len;
+    inject->len = head_len + tail_len;
 }
 
 #endif

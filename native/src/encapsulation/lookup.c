@@ -67,7 +67,7 @@ int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     uint32_t going = 0;
     uint64_t bytes = 0;
     const wn_frame *last = NULL;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const wn_tables *tables = dp->tables;
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
@@ -114,7 +114,7 @@ int wn_lookup(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
             going++;
     }
     pthread_mutex_unlock(&dp->fdb_lock);
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     wn_count(dp, WN_C_CAPTURED_FRAMES, batch->n_frames);
     wn_count(dp, WN_C_CAPTURED_BYTES, bytes);
     return (int)going;

@@ -107,7 +107,7 @@ static inline contents put_datagram(const wn_out_rec *recs, int32_t *at, uint32_
 
 /* Return true if a GSO batch whose datagrams have `each` bytes has room for another. Sealing makes each datagram
  * `growth` bytes longer. */
-static bool joins(contents all, uint32_t each, contents next, uint32_t growth)
+static bool fits_gso_batch(contents all, uint32_t each, contents next, uint32_t growth)
 {
     return all.datagrams < WN_GSO_SEGMENTS && next.len <= each &&
            all.len + next.len + (all.datagrams + 1u) * growth <= WN_PAYLOAD_MAX &&
@@ -130,7 +130,7 @@ static void put_message(wn_batch *batch, const wn_slot *slot, int32_t *first, co
     for (bool is_open = each <= max_payload; is_open && at >= 0;) {
         int32_t after = at;
         const contents next = put_datagram(recs, &after, aggregate, sender, iovs + all.n_iov);
-        if (!joins(all, each, next, growth))
+        if (!fits_gso_batch(all, each, next, growth))
             break; /* the next message makes it again */
         all = (contents){all.len + next.len, all.n_iov + next.n_iov, all.frames + next.frames, all.datagrams + 1};
         is_open = next.len == each;

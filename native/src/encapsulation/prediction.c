@@ -36,7 +36,7 @@ static bool is_model(const wn_frame *frame, wn_view *view)
     if ((frame->data[0] & 1) || wn_is_ping(frame->data))
         return false;
     wn_frame_parse(frame->data, frame->len, view);
-    if (view->vlan_tags || !wn_is_joinable(frame, view))
+    if (view->vlan_tags || !wn_can_coalesce(frame, view))
         return false;
     /* without DF, the identifications would have to be consecutive as well */
     return (view->ip_version == 6 || (view->flags & WN_VIEW_DF)) &&

@@ -30,12 +30,12 @@ typedef struct wn_records {
  * The caller has checked that the records come from that frame's sender, and that the batch has room for them. */
 uint32_t wn_take_predicted(wn_batch *batch, const wn_records *records);
 
-/* Return the number of predicted frames that follow `frame` before `end`, but at most `most`. */
-static inline uint32_t wn_predicted_after(const wn_frame *frame, const wn_frame *end, uint32_t most)
+/* Return the number of predicted frames that follow `frame` before `end`, but at most `max_frames`. */
+static inline uint32_t wn_predicted_after(const wn_frame *frame, const wn_frame *end, uint32_t max_frames)
 {
     const wn_frame *next = frame + 1;
-    if (end - next > most)
-        end = next + most;
+    if (end - next > max_frames)
+        end = next + max_frames;
     while (next < end && next->is_predicted)
         next++;
     return (uint32_t)(next - frame - 1);

@@ -30,10 +30,10 @@ const wn_out_rec *wn_pack_add_alike(wn_batch *batch, wn_slot *slot, uint32_t cou
                                     const uint8_t *payload, uint32_t payload_len);
 void wn_pack_finish(wn_datapath *dp, wn_batch *batch);
 
-/* coalesce.c. Return the number of the WN_JOIN_ bit for a super-frame's kind. */
-int wn_join_kind(const wn_vnet *vnet);
+/* coalesce.c. Return the number of the WN_COALESCE_ bit for a super-frame's kind. */
+int wn_gso_type_index(const wn_vnet *vnet);
 /* Return true if a frame can be part of a super-frame, provided that its checksums are right. */
-bool wn_is_joinable(const wn_frame *frame, const wn_view *view);
+bool wn_can_coalesce(const wn_frame *frame, const wn_view *view);
 /* Restore the headers of the first frame of a super-frame; those of the other frames were not changed. */
 void wn_split(wn_frame *first, const wn_vnet *vnet);
 

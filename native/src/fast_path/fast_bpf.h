@@ -1,5 +1,5 @@
 /* fast_bpf.h - made from native/bpf/fast.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 8c6043054780e26ec17d49c14b3d8cff0c788295184988f8dc3625571b9168a3 */
+/* SHA-256 of the source: d0f71961c905bd91bddf30057ae4576610cbcef2bb6748a0c99bbd577044c562 */
 #ifndef WN_FAST_BPF_H
 #define WN_FAST_BPF_H
 

@@ -17,7 +17,7 @@ enum { WN_FAST_OUT = 0, WN_FAST_IN = 1 };
 /* The offset in a heartbeat at which the router passes the peer index to "out"; it is sent as zeros. */
 #define WN_FAST_PEER_AT 24
 
-/* The length of an echo, its kinds, and the flag which says that frames arrive; see echoes/echoes.c. */
+/* The length of an echo, its kinds, and the flag which says that frames arrive; see echoes/messages.c. */
 #define WN_ECHO_LEN 32
 #define WN_ECHO_REQUEST 16
 #define WN_ECHO_RESPONSE 17

@@ -143,13 +143,13 @@ int wn_flows_set_uplink(wn_flows *flows, uint16_t peer, int hooked)
 
 int wn_flows_reports_fd(const wn_flows *flows) { return flows->maps[WN_MAP_REPORTS]; }
 
-size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t most)
+size_t wn_flows_take_reports(wn_flows *flows, uint8_t *out, size_t max_reports)
 {
     const size_t step = (BPF_RINGBUF_HDR_SZ + WN_FLOW_REPORT_LEN + 7) & ~(size_t)7;
     const uint8_t *ring = (const uint8_t *)flows->producer + flows->page;
     unsigned long at = *flows->consumer;
     size_t taken = 0;
-    for (; taken < most && at != __atomic_load_n(flows->producer, __ATOMIC_ACQUIRE); taken++) {
+    for (; taken < max_reports && at != __atomic_load_n(flows->producer, __ATOMIC_ACQUIRE); taken++) {
         const uint8_t *record = ring + at % RING_LEN;
         if (__atomic_load_n((const uint32_t *)record, __ATOMIC_ACQUIRE) & BPF_RINGBUF_BUSY_BIT)
             break;

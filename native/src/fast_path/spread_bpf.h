@@ -1,5 +1,5 @@
 /* spread_bpf.h - made from native/bpf/spread.bpf.c by tools/make_bpf.py with clang 14; do not edit. */
-/* SHA-256 of the source: 0d2bb02f39bf50fb1694557a41c4c872bb86174b82ed434d4683052341f8c5a1 */
+/* SHA-256 of the source: 27ba3a734f872a16237ea18ac122f5170e6d159d1fcd36f7c8f52c9914161e62 */
 #ifndef WN_SPREAD_BPF_H
 #define WN_SPREAD_BPF_H
 

@@ -48,21 +48,21 @@ int wn_receivers_update(wn_datapath *dp, int replace, const uint8_t *removed, si
             merged[n++] = old[o];
         o++;
     }
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     dp->floods.receivers = merged;
     dp->floods.n_receivers = n;
     wn_receivers_check(dp);
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     free(old);
     return WN_OK;
 }
 
 void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings)
 {
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     dp->floods.settings = *settings;
     wn_receivers_check(dp);
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
 }
 
 /* Return the index of the first entry that is not below `probe`. */

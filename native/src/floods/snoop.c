@@ -111,7 +111,7 @@ size_t wn_snoop_read(wn_datapath *dp, wn_membership *out, uint32_t *flags, uint3
 void wn_snoop_sweep(wn_datapath *dp, uint32_t queried_s, uint32_t now_s)
 {
     wn_floods *floods = &dp->floods;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     pthread_mutex_lock(&dp->fdb_lock);
     for (wn_member *each = floods->members; dp->tables && each < floods->members + WN_MEMBERSHIPS_MAX; each++)
         if (each->in_use && each->reported_s < queried_s &&
@@ -120,5 +120,5 @@ void wn_snoop_sweep(wn_datapath *dp, uint32_t queried_s, uint32_t now_s)
     if (floods->refused_s < queried_s)
         floods->refused_s = 0;
     pthread_mutex_unlock(&dp->fdb_lock);
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
 }

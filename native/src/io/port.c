@@ -31,9 +31,9 @@ static bool room_for(const wn_batch *batch, uint32_t used)
     return used < WN_CAPTURE_BUDGET && used + WN_HEADROOM + READ_MAX <= WN_ICMP_AT && batch->n_frames < WN_FRAMES / 2;
 }
 
-static int read_tap(wn_batch *batch, int fd, uint32_t most)
+static int read_tap(wn_batch *batch, int fd, uint32_t max_frames)
 {
-    while (batch->n_frames < most && room_for(batch, batch->arena_used)) {
+    while (batch->n_frames < max_frames && room_for(batch, batch->arena_used)) {
         const bool is_lent = batch->n_frames < batch->n_buffers;
         uint8_t *frame = is_lent ? batch->buffers[batch->n_frames] + WN_HEADROOM : next_slot(batch, batch->arena_used);
         ssize_t got = read(fd, frame - WN_VNET_LEN, WN_VNET_LEN + READ_MAX);
@@ -137,11 +137,11 @@ static int read_packet(wn_datapath *dp, wn_batch *batch, int fd)
     return (int)batch->n_frames;
 }
 
-/* `most` is for the TAP only: a packet socket delivers many frames in one call. */
-int wn_port_read(wn_datapath *dp, wn_batch *batch, int fd, int kind, uint32_t most)
+/* `max_frames` is for the TAP only: a packet socket delivers many frames in one call. */
+int wn_port_read(wn_datapath *dp, wn_batch *batch, int fd, int kind, uint32_t max_frames)
 {
     wn_batch_reset(batch);
-    return kind == WN_PORT_PACKET ? read_packet(dp, batch, fd) : read_tap(batch, fd, most);
+    return kind == WN_PORT_PACKET ? read_packet(dp, batch, fd) : read_tap(batch, fd, max_frames);
 }
 
 static ssize_t put(int fd, const struct iovec *iov, uint32_t n_iov)
@@ -173,7 +173,7 @@ static bool write_singly(wn_datapath *dp, wn_batch *batch, const wn_inject *inje
 {
     wn_vnet plain = {0};
     int refused = errno;
-    int kind = wn_join_kind(&inject->vnet);
+    int kind = wn_gso_type_index(&inject->vnet);
     uint64_t before = done->frames;
     wn_split(&batch->frames[inject->first], &inject->vnet);
     for (int32_t at = inject->first; at >= 0; at = batch->frames[at].next) {
@@ -190,7 +190,7 @@ static bool write_singly(wn_datapath *dp, wn_batch *batch, const wn_inject *inje
     if (done->frames == before)
         return false;
     wn_count(dp, WN_C_REFUSED_JOINS, 1);
-    wn_refusal_note(&dp->joins_refused[kind], refused);
+    wn_offload_backoff_start(&dp->coalesce_backoff[kind], refused);
     return true;
 }
 
@@ -205,7 +205,7 @@ int wn_port_write(wn_datapath *dp, wn_batch *batch, int fd)
             done.frames += inject->frames;
             done.bytes += inject->len;
             if (inject->first >= 0)
-                wn_refusal_clear(&dp->joins_refused[wn_join_kind(&inject->vnet)]);
+                wn_offload_backoff_reset(&dp->coalesce_backoff[wn_gso_type_index(&inject->vnet)]);
             continue;
         }
         batch->err = errno;

@@ -118,7 +118,7 @@ static void enqueue(wn_stream *stream, const wn_batch *batch, const wn_msg *msg)
 int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
 {
     int drop = WN_C_DROP_SEND_ERROR;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const wn_forwarder *to = &dp->forwarders[msg->forwarder];
     wn_stream *stream = to->stream;
     /* the forwarder may have become another neighbour's while the batch waited */
@@ -132,7 +132,7 @@ int wn_stream_send(wn_datapath *dp, const wn_batch *batch, const wn_msg *msg)
         }
         pthread_mutex_unlock(&stream->lock);
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return drop;
 }
 
@@ -148,14 +148,14 @@ uint32_t wn_stream_waiting(wn_stream *stream)
 
 /* ---- receiving -------------------------------------------------------------------------------- */
 
-/* Add up to `most` datagrams from these bytes to the batch, and keep an incomplete one at their end. Return the number
- * of bytes taken; WN_ERR_RANGE at a datagram that is not the neighbour's. */
-static int split(const wn_forwarder *from, wn_batch *batch, uint8_t *data, uint32_t len, uint32_t most)
+/* Add up to `max_datagrams` datagrams from these bytes to the batch, and keep an incomplete one at their end. Return
+ * the number of bytes taken; WN_ERR_RANGE at a datagram that is not the neighbour's. */
+static int split(const wn_forwarder *from, wn_batch *batch, uint8_t *data, uint32_t len, uint32_t max_datagrams)
 {
     wn_stream *stream = from->stream;
     uint32_t at = 0;
     stream->partial_len = 0;
-    for (; most > 0; most--) {
+    for (; max_datagrams > 0; max_datagrams--) {
         const uint32_t left = len - at;
         if (left < PREFIX_LEN || left - PREFIX_LEN < wn_get16(data + at)) {
             memcpy(stream->partial, data + at, left);
@@ -173,7 +173,8 @@ static int split(const wn_forwarder *from, wn_batch *batch, uint8_t *data, uint3
 
 /* The bytes may hold more datagrams than the batch takes. So they are peeked at, and those that are not taken stay in
  * the socket, which epoll then reports again. With MSG_TRUNC, TCP discards bytes without a second copy. */
-static void receive(const wn_datapath *dp, const wn_forwarder *from, wn_batch *batch, uint8_t *into, uint32_t most)
+static void receive(const wn_datapath *dp, const wn_forwarder *from, wn_batch *batch, uint8_t *into,
+                    uint32_t max_datagrams)
 {
     wn_stream *stream = from->stream;
     const uint32_t had = stream->partial_len;
@@ -184,7 +185,7 @@ static void receive(const wn_datapath *dp, const wn_forwarder *from, wn_batch *b
         return;
     }
     memcpy(into, stream->partial, had);
-    const int taken = split(from, batch, into, had + (uint32_t)got, most) - (int)had;
+    const int taken = split(from, batch, into, had + (uint32_t)got, max_datagrams) - (int)had;
     if (taken <= 0 || recv(stream->fd, into + had, (size_t)taken, MSG_DONTWAIT | MSG_TRUNC) != taken)
         end_stream(dp, stream, EPROTO);
 }
@@ -193,7 +194,7 @@ int wn_streams_recv(wn_datapath *dp, wn_batch *batch)
 {
     struct epoll_event ready[STREAMS_PER_BATCH];
     wn_batch_reset(batch);
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const int n = epoll_wait(dp->streams.epoll, ready, STREAMS_PER_BATCH, 0);
     for (int i = 0; i < n; i++) {
         const wn_forwarder *from = &dp->forwarders[ready[i].data.u32];
@@ -205,7 +206,7 @@ int wn_streams_recv(wn_datapath *dp, wn_batch *batch)
         if (ready[i].events != EPOLLOUT)
             receive(dp, from, batch, batch->arena + (size_t)i * SHARE_BYTES, WN_DGRAMS / (uint32_t)n);
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return (int)batch->n_dgrams;
 }
 
@@ -220,9 +221,9 @@ int wn_streams_fd(wn_datapath *dp)
 
 void wn_streams_watch(wn_datapath *dp, int fd)
 {
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     dp->streams.ended_fd = fd;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
 }
 
 void wn_stream_free(wn_forwarder *of)
@@ -243,7 +244,7 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
     struct epoll_event readable = {.events = EPOLLIN, .data.u32 = forwarder};
     wn_stream *stream = calloc(1, sizeof *stream);
     int result = WN_OK;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     if (forwarder >= WN_NEIGHBOURS_MAX || !dp->forwarders[forwarder].in_use) {
         result = WN_ERR_RANGE;
     } else if (!stream || epoll_ctl(wn_streams_fd(dp), EPOLL_CTL_ADD, fd, &readable) != 0) {
@@ -259,7 +260,7 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
         of->stream_use = WN_STREAM_RECEIVES;
         of->stream_number = dp->streams.last_number = dp->streams.last_number % UINT32_MAX + 1;
     }
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     if (result != WN_OK) {
         free(stream);
         close(fd);
@@ -269,25 +270,25 @@ int wn_stream_open(wn_datapath *dp, uint16_t forwarder, int fd)
 
 void wn_stream_use(wn_datapath *dp, uint16_t forwarder, uint8_t use)
 {
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     if (forwarder < WN_NEIGHBOURS_MAX && dp->forwarders[forwarder].stream)
         dp->forwarders[forwarder].stream_use = use;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
 }
 
 void wn_stream_close(wn_datapath *dp, uint16_t forwarder)
 {
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     if (forwarder < WN_NEIGHBOURS_MAX)
         wn_stream_free(&dp->forwarders[forwarder]);
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
 }
 
 int wn_stream_error(wn_datapath *dp, uint16_t forwarder)
 {
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const wn_stream *stream = forwarder < WN_NEIGHBOURS_MAX ? dp->forwarders[forwarder].stream : NULL;
     const int err = stream ? error_of(stream) : ENOTCONN;
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return err;
 }

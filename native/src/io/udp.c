@@ -187,9 +187,9 @@ static int receive(wn_datapath *dp, wn_batch *batch, int fd, uint32_t vlen, uint
     return (int)batch->n_dgrams;
 }
 
-int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t most)
+int wn_udp_recv(wn_datapath *dp, wn_batch *batch, int fd, uint32_t max_slots)
 {
-    return receive(dp, batch, fd, most < batch->rx_vlen ? most : batch->rx_vlen, WN_FRAME_MAX);
+    return receive(dp, batch, fd, max_slots < batch->rx_vlen ? max_slots : batch->rx_vlen, WN_FRAME_MAX);
 }
 
 int wn_udp_recv_short(wn_datapath *dp, wn_batch *batch, int fd, uint32_t longest)

@@ -2,7 +2,7 @@
  *
  * The kernel may refuse a GSO batch (UDP_SEGMENT) although it accepts the single datagrams: there is IPsec on the path,
  * the interface has no checksum offload, the kernel is too old, or the path's MTU has changed. Then the datagrams are
- * sent one by one, and so are those of further GSO batches for this neighbour for a while (refusal.c).
+ * sent one by one, and so are those of further GSO batches for this neighbour for a while (offload_backoff.c).
  */
 #define _GNU_SOURCE 1
 #include <errno.h>
@@ -63,44 +63,44 @@ typedef struct ancillary {
     _Alignas(struct cmsghdr) uint8_t bytes[CMSG_SPACE(sizeof(struct in6_pktinfo)) + CMSG_SPACE(sizeof(int))];
 } ancillary;
 
-static void add_note(struct msghdr *msg, ancillary *notes, int level, int type, const void *value, size_t len)
+static void add_cmsg(struct msghdr *msg, ancillary *control, int level, int type, const void *value, size_t len)
 {
-    struct cmsghdr *c = (struct cmsghdr *)(void *)(notes->bytes + msg->msg_controllen);
+    struct cmsghdr *c = (struct cmsghdr *)(void *)(control->bytes + msg->msg_controllen);
     c->cmsg_level = level;
     c->cmsg_type = type;
     c->cmsg_len = (socklen_t)CMSG_LEN(len);
     memcpy(CMSG_DATA(c), value, len);
-    msg->msg_control = notes->bytes;
+    msg->msg_control = control->bytes;
     msg->msg_controllen += (socklen_t)CMSG_SPACE(len);
 }
 
 /* Set the source address. A neighbour that dialled one of our addresses has to get its datagrams from there, since
  * firewalls and NAT on the path may let nothing else through. */
-static void add_source(const wn_msg *msg, struct msghdr *to, ancillary *notes)
+static void add_source(const wn_msg *msg, struct msghdr *to, ancillary *control)
 {
     if (!wn_addr_is_set(&msg->from))
         return;
     if (wn_endpoint_family(&msg->to) == WN_IPV4) {
         struct in_pktinfo info = {.ipi_spec_dst.s_addr = wn_addr_ipv4(&msg->from)};
-        add_note(to, notes, IPPROTO_IP, IP_PKTINFO, &info, sizeof info);
+        add_cmsg(to, control, IPPROTO_IP, IP_PKTINFO, &info, sizeof info);
     } else {
         struct in6_pktinfo info = {0};
         memcpy(&info.ipi6_addr, &msg->from, sizeof msg->from);
-        add_note(to, notes, IPPROTO_IPV6, IPV6_PKTINFO, &info, sizeof info);
+        add_cmsg(to, control, IPPROTO_IPV6, IPV6_PKTINFO, &info, sizeof info);
     }
 }
 
-static void add_ttl(const wn_msg *msg, struct msghdr *to, ancillary *notes)
+static void add_ttl(const wn_msg *msg, struct msghdr *to, ancillary *control)
 {
     const int ttl = msg->ttl;
     if (wn_endpoint_family(&msg->to) == WN_IPV4)
-        add_note(to, notes, IPPROTO_IP, IP_TTL, &ttl, sizeof ttl);
+        add_cmsg(to, control, IPPROTO_IP, IP_TTL, &ttl, sizeof ttl);
     else
-        add_note(to, notes, IPPROTO_IPV6, IPV6_HOPLIMIT, &ttl, sizeof ttl);
+        add_cmsg(to, control, IPPROTO_IPV6, IPV6_HOPLIMIT, &ttl, sizeof ttl);
 }
 
 /* Return true if the host seems to have lost the source address: the message is to be sent again, from any other. */
-static bool from_another(wn_msg *msg, int err)
+static bool retry_without_source(wn_msg *msg, int err)
 {
     if (!wn_addr_is_set(&msg->from) || msg->from_only || (err != EINVAL && err != ENETUNREACH && err != EADDRNOTAVAIL))
         return false;
@@ -121,7 +121,7 @@ static int send_run(const wn_batch *batch, wn_msg *msgs, uint32_t n, int fd)
                                          .msg_iovlen = (uint16_t)msg->n_iov};
         add_source(msg, &out[i].msg_hdr, &control[i]);
         if (msg->datagrams > 1)
-            add_note(&out[i].msg_hdr, &control[i], IPPROTO_UDP, UDP_SEGMENT, &msg->gso_size, sizeof msg->gso_size);
+            add_cmsg(&out[i].msg_hdr, &control[i], IPPROTO_UDP, UDP_SEGMENT, &msg->gso_size, sizeof msg->gso_size);
         else if (msg->ttl)
             add_ttl(msg, &out[i].msg_hdr, &control[i]);
     }
@@ -216,11 +216,14 @@ static int send_singly(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, ui
 /* Return true for a message to an encrypted neighbour that was not sealed: a caller has skipped the sealing stage. */
 static bool unsealed(const wn_msg *msg) { return msg->key && !msg->sealed; }
 
-static wn_refusal *refusal_of(wn_datapath *dp, const wn_msg *msg) { return &dp->forwarders[msg->forwarder].segments; }
+static wn_offload_backoff *backoff_of(wn_datapath *dp, const wn_msg *msg)
+{
+    return &dp->forwarders[msg->forwarder].gso_backoff;
+}
 
 static bool goes_singly(wn_datapath *dp, const wn_msg *msg)
 {
-    return msg->datagrams > 1 && !wn_refusal_over(refusal_of(dp, msg));
+    return msg->datagrams > 1 && !wn_offload_backoff_expired(backoff_of(dp, msg));
 }
 
 /* Return how many messages, from the next one on, can be sent in one call. */
@@ -239,7 +242,7 @@ static void note_sent(wn_datapath *dp, const wn_msg *msgs, uint32_t n)
     account(dp, msgs, n);
     for (uint32_t i = 0; i < n; i++)
         if (msgs[i].datagrams > 1)
-            wn_refusal_clear(refusal_of(dp, &msgs[i]));
+            wn_offload_backoff_reset(backoff_of(dp, &msgs[i]));
 }
 
 /* Return true for errors with which the kernel refuses GSO batches whose datagrams are too long. */
@@ -258,7 +261,7 @@ static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, i
         /* ECONNABORTED was pending on the socket and has nothing to do with the message */
         int done = send_singly(dp, batch, msg, fd, &went);
         int why = done == WN_ERR_SYSCALL ? errno : 0;
-        if (from_another(msg, why))
+        if (retry_without_source(msg, why))
             continue;
         if (went > 0 && gso && !known && !(reported && too_long(reason))) {
             known = true;
@@ -269,7 +272,7 @@ static int send_refused(wn_datapath *dp, wn_batch *batch, wn_msg *msg, int fd, i
                               .port = wn_endpoint_port(&msg->to),
                               .frame_len = msg->gso_size,
                               .err = reason};
-            if (wn_refusal_note(refusal_of(dp, msg), reason))
+            if (wn_offload_backoff_start(backoff_of(dp, msg), reason))
                 wn_batch_add_event(batch, &event);
         }
         if (done == WN_OK || done == WN_ERR_AGAIN)
@@ -336,7 +339,7 @@ int wn_udp_send(wn_datapath *dp, wn_batch *batch, const wn_sockets *sockets)
                 continue;
             }
             err = errno;
-            if (first->datagrams < 2 && from_another(first, err))
+            if (first->datagrams < 2 && retry_without_source(first, err))
                 continue;
         }
         batch->err = err;

@@ -129,7 +129,7 @@ int wn_fast_read(wn_datapath *dp, wn_fast *fast, wn_batch *batch, int fd, uint32
     static const uint8_t zeros[WN_ETH_LEN];
     uint32_t reads = 0;
     wn_batch_reset(batch);
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     while (batch->n_dgrams < WN_DGRAMS && reads++ < WN_DGRAMS) {
         uint8_t *data = batch->arena + (size_t)batch->n_dgrams * WN_DGRAM_SLOT + HEADER - UPCALL;
         ssize_t got = read(fd, data, WN_DGRAM_SLOT - HEADER);
@@ -152,7 +152,7 @@ int wn_fast_read(wn_datapath *dp, wn_fast *fast, wn_batch *batch, int fd, uint32
         else
             wn_count(dp, WN_C_DROP_UNKNOWN_SENDER, 1);
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     if (batch->err && !batch->n_dgrams && !batch->n_events)
         return WN_ERR_SYSCALL;
     return (int)(batch->n_dgrams + batch->n_events);

@@ -76,9 +76,9 @@ static wn_run *remove_run(wn_queues *queues, wn_flow_queue *flow, wn_run **at)
 
 static uint32_t job_bytes(const wn_queues *queues, const wn_flow_queue *flow)
 {
-    const uint32_t most = queues->is_interactive ? WN_JOB_MIN : queues->job_bytes;
+    const uint32_t max_bytes = queues->is_interactive ? WN_JOB_MIN : queues->job_bytes;
     const uint32_t limit = queues->links[flow->link].job_bytes;
-    return queues->links[flow->link].is_limited && limit < most ? limit : most;
+    return queues->links[flow->link].is_limited && limit < max_bytes ? limit : max_bytes;
 }
 
 /* Give a flow its list and its credit for the next turn. */

@@ -265,7 +265,7 @@ static wn_run *runs_of(wn_queues *queues, const wn_batch *batch, wn_frame *frame
         }
         /* A frame that continues a run is likely to be coalesced. It is in the cache now, and not when its turn comes.
          */
-        if (d.n_frames && frame->deliver && !frame->is_verified && wn_is_joinable(frame, &view))
+        if (d.n_frames && frame->deliver && !frame->is_verified && wn_can_coalesce(frame, &view))
             frame->is_verified = wn_checksums_right(frame->data, &view);
         frame->is_predicted = 0; /* if it was, it begins a run */
         add(&d, frame, &view, flow);

@@ -67,7 +67,7 @@ void wn_moves_take(wn_datapath *dp, wn_batch *batch)
 void wn_moves_confirm(wn_datapath *dp, wn_batch *batch, uint32_t taken_s, uint32_t now_s)
 {
     uint32_t confirmed = 0;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     pthread_mutex_lock(&dp->fdb_lock);
     for (uint32_t i = 0; dp->tables && i < batch->n_frames; i++) {
         const wn_frame *frame = &batch->frames[i];
@@ -79,6 +79,6 @@ void wn_moves_confirm(wn_datapath *dp, wn_batch *batch, uint32_t taken_s, uint32
         batch->frames[confirmed++].origin = WN_ORIGIN_MOVED;
     }
     pthread_mutex_unlock(&dp->fdb_lock);
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     batch->n_frames = confirmed;
 }

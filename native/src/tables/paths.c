@@ -64,9 +64,9 @@ const wn_forwarder *wn_path_by_vni(const wn_datapath *dp, const wn_addr *addr, u
 
 void wn_paths_watch(wn_datapath *dp, int fd)
 {
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     dp->wanted.fd = fd;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
 }
 
 size_t wn_paths_take_wanted(wn_datapath *dp, uint16_t *out)
@@ -90,12 +90,12 @@ int wn_path_set(wn_datapath *dp, uint16_t peer, int up, uint32_t vni)
 {
     if (peer >= WN_PEERS_MAX)
         return WN_ERR_RANGE;
-    wn_gate_close(&dp->lock);
+    wn_wrlock(&dp->lock);
     wn_forwarder *f = &dp->forwarders[wn_path_of(peer)];
     const bool in_use = f->in_use;
     f->path.up = in_use && up;
     f->path.vni = in_use ? vni : 0;
-    wn_gate_open(&dp->lock);
+    wn_wrunlock(&dp->lock);
     return in_use ? WN_OK : WN_ERR_RANGE;
 }
 
@@ -116,7 +116,7 @@ static uint8_t use_in_kernel(const wn_fast *fast, uint16_t peer, wn_path *path)
 size_t wn_paths_poll(wn_datapath *dp, wn_path_use *out)
 {
     size_t n = 0;
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     for (uint16_t peer = 0; dp->tables && peer < dp->tables->n_peers; peer++) {
         wn_forwarder *f = &dp->forwarders[wn_path_of(peer)];
         if (!f->in_use)
@@ -126,6 +126,6 @@ size_t wn_paths_poll(wn_datapath *dp, wn_path_use *out)
         if (use)
             out[n++] = (wn_path_use){peer, use};
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     return n;
 }

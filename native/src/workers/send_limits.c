@@ -27,13 +27,13 @@ static bool measure(wn_workers *workers, uint16_t link, uint64_t now_ns)
     wn_datapath *dp = workers->dp;
     wn_send_limit *limit = &workers->limits.links[link];
     const wn_forwarder *to = &dp->forwarders[link - 1];
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     const bool is_stream = to->stream_use == WN_STREAM_SENDS;
     const uint16_t pair = __atomic_load_n(&to->own_pair, __ATOMIC_ACQUIRE);
     limit->waiting = is_stream ? wn_stream_waiting(to->stream) : pair ? wn_peer_socket_waiting(dp, pair) : 0;
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
     limit->checked_ns = now_ns;
-    limit->most = is_stream ? WN_STREAM_QUEUE_BYTES / 2 : LIMIT_MAX;
+    limit->max_bytes = is_stream ? WN_STREAM_QUEUE_BYTES / 2 : LIMIT_MAX;
     return is_stream || now_ns >= workers->limits.off_until_ns;
 }
 
@@ -98,7 +98,7 @@ static void adapt(wn_send_limit *limit, uint32_t waiting_before, uint64_t elapse
     const uint64_t sent = waiting_before > limit->waiting ? waiting_before - limit->waiting : 0;
     const uint64_t enough = sent * TARGET_NS / elapsed_ns;
     const uint64_t bytes = limit->waiting ? (7ull * limit->bytes + enough) / 8 : 2ull * limit->bytes;
-    limit->bytes = bytes < LIMIT_MIN ? LIMIT_MIN : bytes > limit->most ? limit->most : (uint32_t)bytes;
+    limit->bytes = bytes < LIMIT_MIN ? LIMIT_MIN : bytes > limit->max_bytes ? limit->max_bytes : (uint32_t)bytes;
     if (sent)
         limit->drained_ns = limit->checked_ns;
 }

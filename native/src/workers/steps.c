@@ -12,15 +12,15 @@
 #define READ_MAX 256u
 /* A port that is readable again within this time is read in whole batches. Otherwise one frame is read, since a
  * second read would delay it by a system call. */
-#define BURST_NS 100000u
+#define BATCH_READ_NS 100000u
 /* So many small UDP frames in one read are a flood; see wait_for_work in workers.c. */
-#define FLOOD_FRAMES 8u
-#define FLOOD_LEN 400u
+#define UDP_BURST_FRAMES 8u
+#define UDP_BURST_LEN 400u
 /* A socket that is half full after so much time of reading gets more than the workers can open. Flows are not known
  * before that, so its long datagrams are discarded until it is empty, and from then on whenever it stands for
- * STANDING_NS. Heartbeats, requests and acknowledgements are short, and pass. */
+ * BACKLOG_NS. Heartbeats, requests and acknowledgements are short, and pass. */
 #define OVERLOAD_NS 100000000u
-#define STANDING_NS 5000000u
+#define BACKLOG_NS 5000000u
 #define SHORT_LEN 512u
 /* Fragments count as suspect for so long after shedding, which goes on and off many times a second. */
 #define SUSPECT_NS 1000000000u
@@ -30,13 +30,13 @@
 
 static uint32_t seconds(uint64_t now_ns) { return (uint32_t)(now_ns / 1000000000u); }
 
-static bool is_flood(const wn_batch *batch)
+static bool is_udp_burst(const wn_batch *batch)
 {
     wn_view view;
-    if (batch->n_frames < FLOOD_FRAMES || !batch->is_drained)
+    if (batch->n_frames < UDP_BURST_FRAMES || !batch->is_drained)
         return false;
     const wn_frame *last = &batch->frames[batch->n_frames - 1];
-    return last->len < FLOOD_LEN && wn_frame_parse(last->data, last->len, &view) == WN_OK &&
+    return last->len < UDP_BURST_LEN && wn_frame_parse(last->data, last->len, &view) == WN_OK &&
            view.l4_proto == IPPROTO_UDP;
 }
 
@@ -44,26 +44,26 @@ static int read_port(wn_worker *self, const wn_reader *from, uint64_t pause_ns)
 {
     wn_datapath *dp = self->all->dp;
     const int kind = from->number == WN_SOURCE_PORT ? self->all->set.kind : WN_PORT_TAP;
-    const uint32_t most = pause_ns < BURST_NS || from->standing_ns ? from->most : 1;
+    const uint32_t max_frames = pause_ns < BATCH_READ_NS || from->backlog_ns ? from->max_frames : 1;
     if (kind == WN_PORT_TAP && from->long_reads)
-        wn_runs_lend(self->all->queues, self->batch, most);
-    int got = wn_port_read(dp, self->batch, from->fd, kind, most);
+        wn_runs_lend(self->all->queues, self->batch, max_frames);
+    int got = wn_port_read(dp, self->batch, from->fd, kind, max_frames);
     if (got < 0) /* a packet socket reports once that its interface was down */
-        got = wn_port_read(dp, self->batch, from->fd, kind, most);
-    self->saw_flood = is_flood(self->batch);
+        got = wn_port_read(dp, self->batch, from->fd, kind, max_frames);
+    self->saw_udp_burst = is_udp_burst(self->batch);
     return got;
 }
 
 static int read_socket(wn_worker *self, wn_reader *from, uint64_t now_ns)
 {
-    if (now_ns < from->shed_until_ns ? from->standing_ns > STANDING_NS
-                                     : from->standing_ns > OVERLOAD_NS && wn_udp_is_half_full(from->fd)) {
+    if (now_ns < from->shed_until_ns ? from->backlog_ns > BACKLOG_NS
+                                     : from->backlog_ns > OVERLOAD_NS && wn_udp_is_half_full(from->fd)) {
         from->shed_until_ns = now_ns + OVERLOAD_NS;
         return wn_udp_recv_short(self->all->dp, self->batch, from->fd, SHORT_LEN);
     }
     if (from->long_reads)
-        wn_runs_lend(self->all->queues, self->batch, from->most);
-    return wn_udp_recv(self->all->dp, self->batch, from->fd, from->most);
+        wn_runs_lend(self->all->queues, self->batch, from->max_frames);
+    return wn_udp_recv(self->all->dp, self->batch, from->fd, from->max_frames);
 }
 
 static int read_streams(wn_worker *self, const wn_reader *from)
@@ -82,11 +82,11 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
                                                         : read_port(self, from, pause_ns);
     from->last_ns = now_ns;
     /* a long pause is not the workers' load: the process was stopped, or throttled */
-    from->standing_ns = batch->is_drained ? 0 : from->standing_ns + (pause_ns < STANDING_NS ? pause_ns : STANDING_NS);
-    from->standing_frames += batch->n_frames;
+    from->backlog_ns = batch->is_drained ? 0 : from->backlog_ns + (pause_ns < BACKLOG_NS ? pause_ns : BACKLOG_NS);
+    from->backlog_frames += batch->n_frames;
     self->may_have_gaps =
-        from->standing_frames >= SUSPECT_FRAMES || (from->shed_until_ns && now_ns < from->shed_until_ns + SUSPECT_NS);
-    from->standing_frames = batch->is_drained ? 0 : from->standing_frames;
+        from->backlog_frames >= SUSPECT_FRAMES || (from->shed_until_ns && now_ns < from->shed_until_ns + SUSPECT_NS);
+    from->backlog_frames = batch->is_drained ? 0 : from->backlog_frames;
     if (got <= 0)
         return got;
     uint32_t bytes = 0, longest = 0;
@@ -96,12 +96,12 @@ int wn_step_read(wn_worker *self, wn_reader *from, uint64_t now_ns)
         longest = len > longest ? len : longest;
     }
     from->long_reads = (uint8_t)(from->long_reads << 1 | (longest >= WN_KEEP_BYTES));
-    uint32_t most = READ_BYTES / (bytes / (uint32_t)got + 1);
-    if (bytes / (uint32_t)got >= WN_KEEP_BYTES && most > WN_BUFFERS)
-        most = WN_BUFFERS;
+    uint32_t max_frames = READ_BYTES / (bytes / (uint32_t)got + 1);
+    if (bytes / (uint32_t)got >= WN_KEEP_BYTES && max_frames > WN_BUFFERS)
+        max_frames = WN_BUFFERS;
     if (got == 1 && batch->is_drained) /* each slot that is offered delays a lone datagram */
-        most = READ_MIN;
-    from->most = most < READ_MIN ? READ_MIN : most > READ_MAX ? READ_MAX : most;
+        max_frames = READ_MIN;
+    from->max_frames = max_frames < READ_MIN ? READ_MIN : max_frames > READ_MAX ? READ_MAX : max_frames;
     wn_count(self->all->dp, WN_C_DIRECT_BATCHES, 1);
     return (int)bytes;
 }
@@ -117,14 +117,14 @@ static wn_run **append(wn_run **end, wn_run *runs)
 static wn_run *unpack(wn_workers *workers, wn_batch *batch, uint32_t now_s)
 {
     wn_run *runs = NULL, **end = &runs;
-    wn_gate_enter(&workers->dp->gate);
+    wn_rdlock(&workers->dp->step_lock);
     wn_open(workers->dp, batch);
     for (int got = WN_MORE; got & WN_MORE;) {
         got = wn_decap(workers->dp, batch, now_s);
         wn_events_add(workers, batch);
         end = append(end, wn_runs_copy(workers->queues, batch));
     }
-    wn_gate_leave(&workers->dp->gate);
+    wn_rdunlock(&workers->dp->step_lock);
     return runs;
 }
 
@@ -161,7 +161,7 @@ static wn_run **transmit(wn_workers *workers, wn_batch *batch, wn_run **end, uin
 /* Note the neighbour to which each run went. A flow with several does not wait for any; its copies do. */
 static void note_forwarders(wn_datapath *dp, wn_run *job, const wn_batch *batch, bool received)
 {
-    wn_gate_enter(&dp->lock);
+    wn_rdlock(&dp->lock);
     for (wn_run *run = job; run; run = run->next) {
         const wn_frame *frame = &batch->frames[run->loaded_at];
         if (run->is_received != received || frame->to == WN_FORWARDER_NONE)
@@ -174,7 +174,7 @@ static void note_forwarders(wn_datapath *dp, wn_run *job, const wn_batch *batch,
         run->link = has_link ? (uint16_t)(frame->to + 1) : 0;
         run->family = (uint8_t)wn_addr_family(&to->addr);
     }
-    wn_gate_leave(&dp->lock);
+    wn_rdunlock(&dp->lock);
 }
 
 wn_run *wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns)
@@ -186,7 +186,7 @@ wn_run *wn_step_forward(wn_worker *self, wn_run *job, uint64_t now_ns)
     for (int received = 1; received >= 0; received--) {
         if (!wn_runs_load(job, batch, received) || (!received && !wn_lookup(dp, batch, seconds(now_ns))))
             continue;
-        if (received && wn_coalesce(dp, batch, workers->set.joins))
+        if (received && wn_coalesce(dp, batch, workers->set.gso_types))
             wn_port_write(dp, batch, workers->set.port_fd);
         end = transmit(workers, batch, end, seconds(now_ns));
         if (batch->n_msgs)

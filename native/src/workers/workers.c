@@ -27,7 +27,7 @@
 /* A step with so many bytes takes longer than it takes to wake another worker. */
 #define LONG_STEP_BYTES (32u * 1024u)
 /* Workers park when none has needed help for so long. */
-#define HELP_NS 5000000u
+#define PARK_AFTER_NS 5000000u
 /* Busy workers check the descriptors at most so often. */
 #define POLL_NS 30000u
 /* While the queues are full, a worker reads at most so much longer than it forwards. Opening datagrams is most of
@@ -40,7 +40,7 @@
 #define ADAPT_NS 20000000u
 /* A job takes about so much CPU time. Longer ones cost less for each byte, but a sparse flow may wait for one. */
 #define JOB_NS 700000u
-#define FLOOD_PAUSE_NS 50000
+#define UDP_BURST_PAUSE_NS 50000
 #define SEND_LIMIT_TICK_MS 1
 /* The memory of a burst is freed when there was no frame for so long. */
 #define POOL_KEPT_BYTES (512u * 1024u)
@@ -119,7 +119,7 @@ static void adapt_jobs(wn_workers *workers, uint32_t cost, uint64_t elapsed_ns, 
     *jobs = (wn_long_jobs){.running = jobs->running, .peak = jobs->running, .allowed = jobs->allowed};
 }
 
-static void wake_one(wn_workers *workers)
+static void wake_poller(wn_workers *workers)
 {
     if (workers->n_waiting && !workers->is_waking) {
         workers->is_waking = true;
@@ -130,16 +130,16 @@ static void wake_one(wn_workers *workers)
 static bool start_thread(wn_workers *workers);
 
 /* Get another worker for what waits, before a long step. */
-static void call_for_help(wn_workers *workers, uint64_t now_ns)
+static void wake_worker(wn_workers *workers, uint64_t now_ns)
 {
     if (workers->is_stopping || (!has_job(workers) && !next_source(workers)))
         return;
-    workers->helped_ns = now_ns;
+    workers->woken_ns = now_ns;
     if (workers->n_waiting || workers->n_awake >= workers->limit) {
-        wake_one(workers);
+        wake_poller(workers);
     } else if (workers->n_awake < workers->n_threads) {
         workers->n_awake++;
-        workers->n_calls++;
+        workers->n_wakeups++;
         pthread_cond_signal(&workers->unparked);
     } else if (start_thread(workers)) {
         eventfd_write(workers->events.fd, 1);
@@ -186,7 +186,7 @@ static void read_source(wn_worker *self, wn_source *source, uint64_t now_ns)
     if (bytes < 0)
         fail(workers, source, self->batch->err);
     if (bytes >= (int)LONG_STEP_BYTES)
-        call_for_help(workers, now_ns);
+        wake_worker(workers, now_ns);
     wn_run *runs = NULL;
     if (self->batch->n_frames || self->batch->n_dgrams) {
         pthread_mutex_unlock(&workers->lock);
@@ -211,13 +211,13 @@ static void forward_job(wn_worker *self, uint64_t now_ns)
     jobs->running += is_long;
     jobs->peak = jobs->running > jobs->peak ? jobs->running : jobs->peak;
     if (is_long)
-        call_for_help(workers, now_ns);
+        wake_worker(workers, now_ns);
     pthread_mutex_unlock(&workers->lock);
-    wn_gate_enter(&workers->dp->gate); /* first, since a hold says nothing about free CPUs */
+    wn_rdlock(&workers->dp->step_lock); /* first, since a hold says nothing about free CPUs */
     const uint64_t start_ns = clock_ns();
     uint64_t cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) : 0;
     wn_run *copies = wn_step_forward(self, job, start_ns);
-    wn_gate_leave(&workers->dp->gate);
+    wn_rdunlock(&workers->dp->step_lock);
     cpu_ns = is_long ? read_clock(CLOCK_THREAD_CPUTIME_ID) - cpu_ns : 0;
     const uint64_t end_ns = clock_ns();
     pthread_mutex_lock(&workers->lock);
@@ -253,11 +253,11 @@ static void park(wn_workers *workers)
 {
     /* a worker that waits without a timeout has to take over what is left */
     if (workers->limits.n_full || workers->n_awake > workers->limit)
-        wake_one(workers);
+        wake_poller(workers);
     workers->n_awake--;
-    while (!workers->n_calls && !workers->is_stopping)
+    while (!workers->n_wakeups && !workers->is_stopping)
         pthread_cond_wait(&workers->unparked, &workers->lock);
-    workers->n_calls -= workers->n_calls > 0;
+    workers->n_wakeups -= workers->n_wakeups > 0;
 }
 
 static void wait_for_work(wn_worker *self)
@@ -265,10 +265,10 @@ static void wait_for_work(wn_worker *self)
     wn_workers *workers = self->all;
     wn_pool *pool = &workers->queues->pool;
     /* the sender of a flood pays for each wake-up, so the worker pauses, and finds more frames at once */
-    if (self->saw_flood) {
-        self->saw_flood = false;
+    if (self->saw_udp_burst) {
+        self->saw_udp_burst = false;
         pthread_mutex_unlock(&workers->lock);
-        nanosleep(&(struct timespec){.tv_nsec = FLOOD_PAUSE_NS}, NULL);
+        nanosleep(&(struct timespec){.tv_nsec = UDP_BURST_PAUSE_NS}, NULL);
         pthread_mutex_lock(&workers->lock);
     } else if (workers->limits.n_full) {
         poll_sources(workers, SEND_LIMIT_TICK_MS);
@@ -283,12 +283,12 @@ static bool must_poll(const wn_workers *workers, const wn_source *next, uint64_t
 {
     const wn_queues *queues = workers->queues;
     return !wn_queues_have_sparse(queues) && !workers->n_waiting && now_ns > workers->polled_ns + POLL_NS &&
-           (wn_queues_have_bulk(queues) || next->reader.standing_ns > POLL_NS);
+           (wn_queues_have_bulk(queues) || next->reader.backlog_ns > POLL_NS);
 }
 
 static bool must_park(const wn_workers *workers, bool has_step, uint64_t now_ns)
 {
-    const bool is_surplus = workers->n_awake > 1 && !has_step && now_ns > workers->helped_ns + HELP_NS;
+    const bool is_surplus = workers->n_awake > 1 && !has_step && now_ns > workers->woken_ns + PARK_AFTER_NS;
     return !workers->is_stopping && (is_surplus || workers->n_awake > workers->limit);
 }
 
@@ -328,7 +328,7 @@ static void *work(void *argument)
         if (reading_parts)
             add_reading(self, (int64_t)(now_ns - start_ns) / reading_parts);
     }
-    wake_one(workers);
+    wake_poller(workers);
     pthread_mutex_unlock(&workers->lock);
     return NULL;
 }
@@ -374,7 +374,7 @@ static void add_source(wn_workers *workers, int fd)
 {
     const uint32_t number = workers->n_sources++;
     wn_source *source = &workers->sources[number];
-    source->reader = (wn_reader){.number = (int)number, .fd = fd, .most = WN_DGRAMS};
+    source->reader = (wn_reader){.number = (int)number, .fd = fd, .max_frames = WN_DGRAMS};
     source->is_ready = number >= WN_SOURCE_PORT;
     if (fd < 0 && number < WN_FAMILIES) /* the family is not in use */
         return;
@@ -464,7 +464,7 @@ void wn_workers_stop(wn_workers *workers)
     for (uint32_t i = WN_SOURCE_TAP_QUEUES; i < workers->n_sources; i++)
         workers->sources[i].is_ready = true;
     workers->was_port_empty = true;
-    wake_one(workers);
+    wake_poller(workers);
     pthread_cond_broadcast(&workers->unparked);
     pthread_mutex_unlock(&workers->lock);
     for (; workers->n_joined < workers->n_threads; workers->n_joined++) {
@@ -487,6 +487,6 @@ void wn_workers_free(wn_workers *workers)
     free(workers);
 }
 
-void wn_workers_hold(wn_datapath *dp) { wn_gate_close(&dp->gate); }
+void wn_workers_hold(wn_datapath *dp) { wn_wrlock(&dp->step_lock); }
 
-void wn_workers_release(wn_datapath *dp) { wn_gate_open(&dp->gate); }
+void wn_workers_release(wn_datapath *dp) { wn_wrunlock(&dp->step_lock); }

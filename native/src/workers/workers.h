@@ -14,15 +14,15 @@ _Static_assert(WN_TICKETS * WN_DGRAMS * WN_GRO_MAX <= 1u << (WN_WINDOW_BITS - 1)
 typedef struct wn_reader {
     int number; /* WN_SOURCE_ */
     int fd;
-    uint32_t most; /* frames or receive slots of the next read */
+    uint32_t max_frames; /* frames or receive slots of the next read */
     /* A bit for each of the last reads that had a long frame or GRO batch. While there is one, the next reads go into
      * buffers that their runs can keep: the short rest of a super-frame, or an acknowledgement, does not end a stream.
      */
     uint8_t long_reads;
-    uint64_t last_ns;         /* of the last read */
-    uint64_t standing_ns;     /* time of reading since the descriptor was last empty */
-    uint64_t shed_until_ns;   /* it was overloaded lately */
-    uint64_t standing_frames; /* of a port, since it was last empty */
+    uint64_t last_ns;        /* of the last read */
+    uint64_t backlog_ns;     /* time of reading since the descriptor was last empty */
+    uint64_t shed_until_ns;  /* it was overloaded lately */
+    uint64_t backlog_frames; /* of a port, since it was last empty */
 } wn_reader;
 
 typedef struct wn_source {
@@ -41,7 +41,7 @@ typedef struct wn_source {
 /* The limit on the bytes that wait in a stream or in per-peer sockets; send_limits.c. */
 typedef struct wn_send_limit {
     uint32_t bytes;
-    uint32_t most;      /* that `bytes` may become */
+    uint32_t max_bytes; /* that `bytes` may become */
     uint32_t unchecked; /* sent since the last check */
     uint32_t waiting;   /* at the last check */
     uint64_t checked_ns;
@@ -80,7 +80,7 @@ typedef struct wn_worker {
     pthread_t thread;
     wn_batch *batch;
     int64_t reading_ns; /* how much longer it has read than forwarded, lately */
-    bool saw_flood;
+    bool saw_udp_burst;
     bool may_have_gaps; /* frames between those of its last read may have been lost */
 } wn_worker;
 
@@ -102,9 +102,9 @@ struct wn_workers {
     uint32_t n_joined;
     uint32_t n_awake;   /* not parked */
     uint32_t n_waiting; /* awake, and in epoll_wait */
-    uint32_t n_calls;   /* parked workers that may go on */
+    uint32_t n_wakeups; /* parked workers that may go on */
     uint64_t polled_ns;
-    uint64_t helped_ns;
+    uint64_t woken_ns;
     uint64_t forwarded_ns; /* when the last job ended */
     bool is_waking;        /* wake_fd was written, and no worker has noticed yet */
     bool was_port_empty;

@@ -66,7 +66,7 @@ def test_frames_arrive_and_nothing_is_readable_on_the_way(cipher: int, size: int
 
 
 @pytest.mark.parametrize("cipher", CIPHERS)
-def test_datagrams_keep_their_limit_and_their_gso_batchs(cipher: int) -> None:
+def test_datagrams_keep_their_limit_and_their_gso_batches(cipher: int) -> None:
     dialler, acceptor = pair(cipher)
     frames = some_frames(200, 1428)  # the largest that the MTU admits
     messages = dialler.egress(frames)

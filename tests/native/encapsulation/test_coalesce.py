@@ -1,4 +1,4 @@
-"""Tests of the joining of received frames: which may join, and that splitting restores them."""
+"""Tests of which received frames are coalesced, and that segmenting restores them."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def world_with(*macs: bytes, peers: int = 2) -> World:
     return world
 
 
-def joined(frames: list[bytes], *, join: bool = True) -> list[Inject]:
+def coalesced(frames: list[bytes], *, coalesce: bool = True) -> list[Inject]:
     """Return what is written to the bridge when these frames arrive in one batch."""
     world = world_with(*{frame[:6] for frame in frames if not frame[0] & 1})
     parts: list[bytes] = []
@@ -51,7 +51,7 @@ def joined(frames: list[bytes], *, join: bool = True) -> list[Inject]:
             end += 1
         parts.append(datagram(1, *(record(1, 0, frame) for frame in frames[at:end])))
         at = end
-    outcome = world.receive(*parts, join=join)
+    outcome = world.receive(*parts, coalesce=coalesce)
     count = world.counted().get("coalesced_frames", 0)
     assert count == len(frames) - sum(header == NO_VNET for header, _ in outcome.injects)
     return outcome.injects
@@ -77,7 +77,7 @@ def frames_of(segments: list[Segment]) -> list[bytes]:
 def assert_groups(segments: list[Segment], *sizes: int) -> list[Inject]:
     """Check that the frames form groups of these sizes, and that splitting restores them."""
     frames = frames_of(segments)
-    injects = joined(frames)
+    injects = coalesced(frames)
     pieces = [cut_again(inject) for inject in injects]
     assert [len(some) for some in pieces] == list(sizes)
     assert [piece for some in pieces for piece in some] == frames
@@ -104,11 +104,11 @@ KINDS = {
 }
 
 
-# ---- what joins ----
+# ---- what is coalesced ----
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_equal_segments_join(kind: str) -> None:
+def test_equal_segments_are_coalesced(kind: str) -> None:
     assert_groups(series(KINDS[kind], *[1000] * 10), 10)
 
 
@@ -138,16 +138,16 @@ def test_the_virtio_header_says_all(kind: str) -> None:
     assert frame == whole.super_frame(1000)[1]
 
 
-def test_two_flows_interleaved_join_each_for_itself() -> None:
+def test_two_flows_interleaved_are_coalesced_separately() -> None:
     one, other = series(TCP4, *[900] * 6), series(Segment(sport=50_000, version=6), *[900] * 6)
     mixed = [segment for pair in zip(one, other, strict=True) for segment in pair]
-    injects = joined(frames_of(mixed))
+    injects = coalesced(frames_of(mixed))
     assert sorted(map(len, map(cut_again, injects))) == [6, 6]
     assert cut_again(injects[0]) == frames_of(one)
     assert cut_again(injects[1]) == frames_of(other)
 
 
-def test_psh_joins_as_the_last_and_is_kept() -> None:
+def test_psh_ends_a_super_frame_and_is_kept() -> None:
     segments = series(TCP4, *[1000] * 6)
     segments[2] = segments[2].changed(flags=ACK | PSH)
     segments[5] = segments[5].changed(flags=ACK | PSH)
@@ -171,7 +171,7 @@ def test_groups_of_very_small_segments_can_still_be_written() -> None:
     """A group stays below the 1024 pieces of memory that one writev accepts."""
     segments = series(TCP4, *[1] * 2000)
     frames = frames_of(segments)
-    injects = joined(frames)
+    injects = coalesced(frames)
     pieces = [cut_again(inject) for inject in injects]
     assert [piece for some in pieces for piece in some] == frames
     assert max(map(len, pieces)) <= 1022
@@ -190,12 +190,12 @@ def test_gro_batches_with_more_segments_than_the_frame_table_holds_all_arrive() 
     assert world.counted()["coalesced_frames"] == len(segments)
 
 
-def test_joining_can_be_off() -> None:
+def test_coalescing_can_be_off() -> None:
     frames = frames_of(series(TCP4, *[1000] * 5))
-    assert joined(frames, join=False) == [(NO_VNET, frame) for frame in frames]
+    assert coalesced(frames, coalesce=False) == [(NO_VNET, frame) for frame in frames]
 
 
-# ---- what must not join: frames stay as they came, in order ----
+# ---- what must not be coalesced: frames stay as they came, in order ----
 
 EXT6 = b"\x06\0\x01\x04\0\0\0\0"
 UNLIKE: dict[str, tuple[Segment, dict[str, object]]] = {
@@ -232,12 +232,12 @@ UNLIKE: dict[str, tuple[Segment, dict[str, object]]] = {
 
 
 @pytest.mark.parametrize("what", UNLIKE)
-def test_one_that_differs_joins_neither_side(what: str) -> None:
+def test_a_frame_that_differs_is_coalesced_with_neither_side(what: str) -> None:
     segment, change = UNLIKE[what]
     segments = series(segment, *[1000] * 5)
     segments[2] = segments[2].changed(**change)
     frames = frames_of(segments)
-    injects = joined(frames)
+    injects = coalesced(frames)
     pieces = [cut_again(inject) for inject in injects]
     assert (NO_VNET, frames[2]) in injects
     assert in_order(pieces, segments) == in_order([frames], segments)
@@ -245,7 +245,7 @@ def test_one_that_differs_joins_neither_side(what: str) -> None:
 
 @pytest.mark.parametrize("vlans", [(5,), (5, 6)], ids=["802.1Q", "QinQ"])
 @pytest.mark.parametrize("version", [4, 6])
-def test_tcp_in_a_vlan_is_joined(version: int, vlans: tuple[int, ...]) -> None:
+def test_tcp_in_a_vlan_is_coalesced(version: int, vlans: tuple[int, ...]) -> None:
     assert_groups(series(Segment(version=version, vlans=vlans), *[1000] * 5), 5)
 
 
@@ -276,7 +276,7 @@ NEVER: dict[str, Segment] = {
 @pytest.mark.parametrize("what", NEVER)
 def test_such_frames_pass_through_unchanged(what: str) -> None:
     frames = frames_of(series(NEVER[what], *[1000] * 5))
-    assert joined(frames) == [(NO_VNET, frame) for frame in frames]
+    assert coalesced(frames) == [(NO_VNET, frame) for frame in frames]
 
 
 def test_no_checksum_is_none_even_where_zero_would_be_right() -> None:
@@ -286,7 +286,7 @@ def test_no_checksum_is_none_even_where_zero_would_be_right() -> None:
     right = UDP4.changed(payload=missing + payload[2:])
     assert right.frame()[at : at + 2] == b"\xff\xff"
     frames = [right.changed(no_checksum=True, ip_id=n).frame() for n in range(3)]
-    assert joined(frames) == [(NO_VNET, frame) for frame in frames]
+    assert coalesced(frames) == [(NO_VNET, frame) for frame in frames]
 
 
 @pytest.mark.parametrize("what", NEVER)
@@ -309,7 +309,7 @@ def test_such_a_frame_amid_a_flow_interrupts_it(what: str) -> None:
         vlans=odd.vlans, **{name: getattr(odd, name) for name in fields}
     )
     frames = frames_of(segments)
-    injects = joined(frames)
+    injects = coalesced(frames)
     pieces = [cut_again(inject) for inject in injects]
     assert (NO_VNET, frames[2]) in injects
     assert in_order(pieces, segments) == in_order([frames], segments)
@@ -320,7 +320,7 @@ def test_a_wrong_ip_header_checksum_is_not_repaired() -> None:
     bad = bytearray(frames[2])
     bad[24] ^= 0xFF
     frames[2] = bytes(bad)
-    injects = joined(frames)
+    injects = coalesced(frames)
     assert injects[1] == (NO_VNET, frames[2])
     assert [piece for inject in injects for piece in cut_again(inject)] == frames
 
@@ -333,10 +333,10 @@ def test_a_wrong_checksum_anywhere_in_a_flow(at: int) -> None:
     assert_groups(segments, *sizes)
 
 
-def test_pure_acknowledgements_do_not_join() -> None:
+def test_pure_acknowledgements_are_not_coalesced() -> None:
     frames = frames_of([TCP4.changed(ack=n) for n in range(5)])
     frames += frames_of([TCP4] * 2)
-    assert joined(frames) == [(NO_VNET, frame) for frame in frames]
+    assert coalesced(frames) == [(NO_VNET, frame) for frame in frames]
 
 
 def test_a_pure_acknowledgement_within_a_flow_keeps_its_place() -> None:
@@ -350,7 +350,7 @@ def test_ip_fragments_pass_and_keep_their_place() -> None:
     first = UDP4.changed(ip_flags=wire.MF, payload=PAYLOAD[:1000]).frame()
     later = wire.eth(wire.ip4(PAYLOAD[:500], flags=126))
     frames = [*flow[:2], first, later, *flow[2:]]
-    injects = joined(frames)
+    injects = coalesced(frames)
     assert [piece for inject in injects for piece in cut_again(inject)] == frames
     assert (NO_VNET, first) in injects
     assert (NO_VNET, later) in injects
@@ -362,7 +362,7 @@ def test_udp_whose_length_disagrees_with_ip() -> None:
         frame = bytearray(UDP4.changed(payload=PAYLOAD[:1000], ip_id=number).frame())
         frame[38:40] = (900).to_bytes(2, "big")
         frames.append(bytes(frame))
-    assert joined(frames) == [(NO_VNET, frame) for frame in frames]
+    assert coalesced(frames) == [(NO_VNET, frame) for frame in frames]
 
 
 def test_flooded_frames_are_left_as_they_are_for_those_behind_us() -> None:
@@ -387,7 +387,7 @@ def test_hundreds_of_flows_in_one_batch() -> None:
     flows = [Segment(sport=1000 + n, host=n % 100, version=4 + 2 * (n % 2)) for n in range(300)]
     segments = [series(flow, 200, 200, 200)[turn] for turn in range(3) for flow in flows]
     frames = frames_of(segments)
-    pieces = [cut_again(inject) for inject in joined(frames)]
+    pieces = [cut_again(inject) for inject in coalesced(frames)]
     assert in_order(pieces, segments) == in_order([frames], segments)
 
 
@@ -456,7 +456,7 @@ FAULTS: list[Callable[[Segment], dict[str, object]]] = [
 @pytest.mark.slow
 @settings(max_examples=80, deadline=None)
 @given(data=st.data())
-def test_any_traffic_survives_joining_and_segmenting(data: st.DataObject) -> None:
+def test_any_traffic_survives_coalescing_and_segmenting(data: st.DataObject) -> None:
     flows = [data.draw(flow_of_segments(number)) for number in range(data.draw(st.integers(1, 5)))]
     queues = [list(flow) for flow in flows if flow]
     mixed: list[Segment] = []
@@ -465,6 +465,6 @@ def test_any_traffic_survives_joining_and_segmenting(data: st.DataObject) -> Non
         mixed.append(queue.pop(0))
         queues = [queue for queue in queues if queue]
     frames = frames_of(mixed)
-    injects = joined(frames)
+    injects = coalesced(frames)
     pieces = [cut_again(inject) for inject in injects]
     assert in_order(pieces, mixed) == in_order([frames], mixed)

@@ -340,8 +340,8 @@ def test_frames_without_an_ethernet_header(length: int) -> None:
     assert world.drops() == {"drop_short_frame": 2}
 
 
-def test_flooded_and_delivered_copies_are_the_same_though_neighbours_join() -> None:
-    # a frame that goes on must not be changed by joining it for the bridge
+def test_flooded_and_delivered_copies_are_the_same_despite_coalescing() -> None:
+    # Coalescing a frame for the bridge must not change the copy that is relayed.
     world = triangle()
     frames = [frame_of(THEIRS, BROADCAST, bytes([n]) * 100) for n in range(30)]
     outcome = world.receive(datagram(1, *(record(1, 0, frame) for frame in frames)))
@@ -366,8 +366,8 @@ def test_a_datagram_decides_as_its_records_one_by_one(
         record(src, dst, frame_of(from_, to, bytes([at])))
         for at, (src, dst, from_, to) in enumerate(specs)
     ]
-    outcome = together.receive(datagram(1, *records), join=False)
-    singles = [alone.receive(datagram(1, one), join=False) for one in records]
+    outcome = together.receive(datagram(1, *records), coalesce=False)
+    singles = [alone.receive(datagram(1, one), coalesce=False) for one in records]
     assert outcome.frames == [frame for single in singles for frame in single.frames]
     by_hop = sorted(outcome.sent, key=lambda sent: sent.to)
     assert by_hop == sorted(

@@ -242,7 +242,7 @@ def test_order_within_a_flow_and_room() -> None:
 def test_nothing_longer_ever_comes_out(sizes: list[int], mtu: int, df: bool) -> None:
     world = world_of(mtu)
     frames = [ip4(size, df=df, identity=number) for number, size in enumerate(sizes)]
-    outcome = world.receive(*(arriving(frame) for frame in frames), join=False)
+    outcome = world.receive(*(arriving(frame) for frame in frames), coalesce=False)
     assert all(len(frame) <= mtu + 14 for frame in outcome.frames)
     if not df:
         assert sum(len(frame) - 34 for frame in outcome.frames) == sum(sizes) - 20 * len(sizes)

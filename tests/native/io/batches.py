@@ -19,7 +19,7 @@ def delivering(world: World, *frames: bytes) -> Batch:
     batch = Batch()
     assert put_datagram(batch, datagram(1, *(record(1, 0, frame) for frame in frames))) == lib.WN_OK
     lib.wn_decap(world.datapath.c, batch.c, world.now_s)
-    lib.wn_coalesce(world.datapath.c, batch.c, lib.WN_JOIN_ALL)
+    lib.wn_coalesce(world.datapath.c, batch.c, lib.WN_COALESCE_ALL)
     world.counted()
     return batch
 

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.native
 
 OURS, THEIRS = 1, 11
 NO_VNET = bytes(10)
-MOST = 1 << 20
+MAX_FRAMES = 1 << 20
 SO_SNDBUFFORCE = 32
 
 Ends = tuple[socket.socket, socket.socket]
@@ -48,8 +48,8 @@ def ends() -> Iterator[Ends]:
         yield port, bridge
 
 
-def read(batch: Batch, port: socket.socket, most: int = MOST) -> int:
-    return int(lib.wn_port_read(Datapath().c, batch.c, port.fileno(), lib.WN_PORT_TAP, most))
+def read(batch: Batch, port: socket.socket, max_frames: int = MAX_FRAMES) -> int:
+    return int(lib.wn_port_read(Datapath().c, batch.c, port.fileno(), lib.WN_PORT_TAP, max_frames))
 
 
 def write(world: World, batch: Batch, port: socket.socket) -> int:
@@ -116,9 +116,9 @@ def test_a_port_that_is_gone_says_why(ends: Ends) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as gone:
         fd = os.dup(gone.fileno())
     os.close(fd)
-    code = lib.wn_port_read(Datapath().c, batch.c, fd, lib.WN_PORT_TAP, MOST)
+    code = lib.wn_port_read(Datapath().c, batch.c, fd, lib.WN_PORT_TAP, MAX_FRAMES)
     assert (code, batch.errno) == (lib.WN_ERR_SYSCALL, errno.EBADF)
-    code = lib.wn_port_read(Datapath().c, batch.c, fd, lib.WN_PORT_PACKET, MOST)
+    code = lib.wn_port_read(Datapath().c, batch.c, fd, lib.WN_PORT_PACKET, MAX_FRAMES)
     assert (code, batch.errno) == (lib.WN_ERR_SYSCALL, errno.EBADF)
 
 
@@ -233,22 +233,22 @@ def test_frames_of_a_refused_super_frame_are_written_one_by_one(
     counted = world.counted()
     assert counted.pop("delivered_bytes") == sum(map(len, frames))
     assert counted == {"delivered_frames": len(frames), "refused_joins": 1}
-    # from now on they are not joined
+    # from now on they are not coalesced
     assert len(injects_of(delivering(world, *frames))) == len(frames)
     others = Segment(tcp=not tcp, version=version, payload=bytes(3000), dst=mac_of(OURS)).cut(900)
     assert len(injects_of(delivering(world, *[piece.frame() for piece in others]))) == 1
 
 
-def test_joining_is_tried_again(narrow: tuple[socket.socket, Reader]) -> None:
+def test_coalescing_is_tried_again(narrow: tuple[socket.socket, Reader]) -> None:
     port, _ = narrow
     world = World(2)
     segments = Segment(payload=bytes(9000), dst=mac_of(OURS)).cut(900)
     frames = [piece.frame() for piece in segments]
     write(world, delivering(world, *frames), port)
-    assert lib.wn_datapath_joins_refused(world.datapath.c) == lib.WN_JOIN_TCP4
+    assert lib.wn_datapath_refused_gso_types(world.datapath.c) == lib.WN_COALESCE_TCP4
     port.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
     deadline = time.monotonic() + 10
-    while lib.wn_datapath_joins_refused(world.datapath.c):
+    while lib.wn_datapath_refused_gso_types(world.datapath.c):
         assert time.monotonic() < deadline, "never tried again"
         time.sleep(0.05)
         write(world, delivering(world, *frames), port)

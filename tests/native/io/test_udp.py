@@ -74,7 +74,7 @@ def receive_all(pair: Pair, world: World) -> list[bytes]:
     batch, frames = Batch(), []
     while select.select([pair.frag], [], [], 0.05)[0]:
         assert lib.wn_udp_recv(world.datapath.c, batch.c, pair.frag, 64) > 0
-        frames += world.ingress(batch, join=False).frames
+        frames += world.ingress(batch, coalesce=False).frames
     return frames
 
 
@@ -186,7 +186,7 @@ def test_the_kernels_drops_are_known() -> None:
 # ---- sending ----
 
 
-def test_gso_batchs_of_both_channels_arrive_whole() -> None:
+def test_gso_batches_of_both_channels_arrive_whole() -> None:
     with sleeve() as here, sleeve() as there:
         world, other = towards(there), World(2, us=1)
         with_df = [ip4_frame(1400 - n // 30, df=True, tos=n % 256) for n in range(90)]
@@ -219,7 +219,7 @@ def test_a_received_gso_batch_says_the_size_of_its_datagrams() -> None:
         batch = Batch()
         # on the loopback the kernel keeps a GSO batch in one piece: fewer slots than datagrams
         assert receive(there, other, batch) < 40
-        assert other.ingress(batch, join=False).frames == frames
+        assert other.ingress(batch, coalesce=False).frames == frames
         assert other.counted()["received_datagrams"] == 40
 
 
@@ -353,7 +353,7 @@ def test_datagrams_of_a_refused_gso_batch_go_one_by_one(cipher: Cipher) -> None:
         while select.select([there.frag], [], [], 0.05)[0]:
             assert lib.wn_udp_recv(other.datapath.c, received.c, there.frag, 64) > 0
             lib.wn_open(other.datapath.c, received.c)
-            frames += other.ingress(received, join=False).frames
+            frames += other.ingress(received, coalesce=False).frames
         assert sorted(frames) == sorted(with_df + without)
         (event,) = batch.events()  # once for a neighbour
         assert (event.kind, event.forwarder) == (lib.WN_EVENT_SEGMENTS, forwarder_of(1))
@@ -364,7 +364,7 @@ def test_datagrams_of_a_refused_gso_batch_go_one_by_one(cipher: Cipher) -> None:
         assert world.datapath.forwarder_stats(forwarder_of(1)).segments_err == errno.EINVAL
 
 
-def test_gso_batchs_are_tried_again_and_the_refusal_is_forgotten() -> None:
+def test_gso_batches_are_tried_again_and_the_refusal_is_forgotten() -> None:
     with sleeve() as here, sleeve() as there:
         world, other = towards(there), World(2, us=1)
         frames = [ip4_frame(1400, df=True, tos=n) for n in range(40)]
@@ -396,7 +396,7 @@ def test_a_gso_batch_for_a_narrower_path_is_no_refusal() -> None:
         assert not world.datapath.forwarder_stats(forwarder_of(1)).segments_err
 
 
-def test_one_neighbours_refusal_is_not_anothers() -> None:
+def test_a_gso_refusal_affects_only_one_neighbour() -> None:
     """After a refusal on the path to one neighbour, others still get GSO batches."""
     with sleeve() as here, sleeve() as there:
         world = World(3)

@@ -67,7 +67,7 @@ def received(sleeve: SleeveSocket, family: Family, world: World) -> list[bytes]:
     batch, frames, receiver = Batch(), [], sleeve.receivers[family]
     while select.select([receiver], [], [], 0.05)[0]:
         assert receiver.receive(world.datapath, batch) >= 0
-        frames += world.ingress(batch, join=False).frames
+        frames += world.ingress(batch, coalesce=False).frames
     return frames
 
 
@@ -140,7 +140,7 @@ def test_gso_batches_of_both_channels_stay_whole_over_ipv6() -> None:
         assert send(here, world_at("::1"), *with_df, *without).events() == []
         batch = Batch()
         assert there.receivers[Family.IPV6].receive(other.datapath, batch) == 2
-        assert other.ingress(batch, join=False).frames == with_df + without
+        assert other.ingress(batch, coalesce=False).frames == with_df + without
 
 
 @in_new_netns

@@ -208,7 +208,7 @@ def test_a_replaced_port_is_used_at_once(rig: Rig) -> None:
 
 
 def test_a_port_without_offloads_gets_single_frames(rig: Rig) -> None:
-    port = FakePort(joins=0)
+    port = FakePort(gso_types=0)
     rig.port_ref.port = port
     pieces = [piece.frame() for piece in Segment(payload=bytes(3000)).cut(1000)]
     arrival = Arrival(datagram(1, *(record(1, 0, frame) for frame in pieces)))

@@ -37,7 +37,7 @@ class PairPort:
 
     kind = "tap"
     interface = "pair"
-    joins = lib.WN_JOIN_ALL
+    gso_types = lib.WN_COALESCE_ALL
 
     def __init__(self) -> None:
         self._ours, self.bridge = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)

@@ -68,7 +68,7 @@ class Node:
         self.datapath = Datapath()
         self.table = PeerTable(self.datapath)
         self.errors: list[int] = []
-        self.port = FakePort(joins=lib.WN_JOIN_ALL if offloads else 0)
+        self.port = FakePort(gso_types=lib.WN_COALESCE_ALL if offloads else 0)
         self.events: list[Event] = []
         port_ref = PortRef(self.port)
         self.socket = FakeSocket(lambda message: mesh.forward(self, message))

@@ -1,30 +1,14 @@
-/* echoes.c - sends and answers echo requests, and feeds the detector of each link with what has happened on it.
+/* tick.c - the periodic check of all watched links.
  *
- *   14 zeros | UID (8) | kind | flags | witness (4) | the requester's time in microseconds (4)
+ * A tick collects what has happened on each link since the previous tick, and passes it to the link's silence
+ * detector (detector.c) and loss estimate (loss.c). It then sends the echo requests that are due (messages.c).
  *
- * The thread that receives a request answers it, and that which receives the response reads the clock. So the round
- * trip is that of frames, and Python has no part in it. On VXLAN the kernel does both (native/bpf/fast.bpf.c).
- *
- * Source of truth: docs/protocol/echoes.md.
+ * Ref: docs/protocol/echoes.md.
  */
 #include "echoes.h"
-
-#include <netpacket/packet.h>
-#include <time.h>
-
 #include "fast_path/fast.h"
 #include "fast_path/fast_maps.h"
-#include "packets/bytes.h"
 #include "tables/tables.h"
-
-#define KIND_AT 22u
-#define FLAGS_AT 23u
-#define WITNESS_AT 24u
-#define STAMP_AT 28u
-/* Further flags, next to WN_ECHO_HEARD. The first is shifted by the overlay that it is about. */
-#define FLAG_MISSED 2u
-#define FLAG_PAUSE 8u
-#define FLAG_IDLE 16u
 
 /* So many frames in one tick may be a part of bulk traffic. */
 #define BULK_FRAMES 2u
@@ -56,131 +40,12 @@
 /* How long a reason to leave a lossy link holds. Requests that renew it are lost too. */
 #define DETOUR_MS 30000u
 
-typedef struct ticker {
-    wn_datapath *dp;
-    wn_batch *batch;
-    const wn_fast *fast;
-    int vxlan_fd;
-    uint64_t now_ms;
-    uint64_t before_ms; /* the previous tick */
-    uint32_t overload_ms;
-    bool retries;
-    bool needs_witnesses;
-} ticker;
-
 /* What has happened on a link since the last tick. */
 typedef struct activity {
     uint8_t signs;
     uint32_t responses;
     uint64_t frames;
 } activity;
-
-static uint64_t clock_us(const wn_datapath *dp)
-{
-    struct timespec now;
-    if (dp->echoes.clock_us)
-        return dp->echoes.clock_us;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return (uint64_t)now.tv_sec * 1000000u + (uint64_t)now.tv_nsec / 1000u;
-}
-
-void wn_echoes_set_clock(wn_datapath *dp, uint64_t now_us) { dp->echoes.clock_us = now_us; }
-
-/* ---- receiving, on any thread ------------------------------------------------------------------- */
-
-bool wn_is_echo(const uint8_t *frame, uint32_t len)
-{
-    return len == WN_ECHO_LEN && (frame[KIND_AT] == WN_ECHO_REQUEST || frame[KIND_AT] == WN_ECHO_RESPONSE);
-}
-
-static void take_flags(wn_liveness *live, uint8_t flags)
-{
-    __atomic_store_n(&live->peer_says_idle, (flags & FLAG_IDLE) != 0, __ATOMIC_RELAXED);
-    if (flags & WN_ECHO_HEARD)
-        wn_link_note(&live->links[WN_BY_SLEEVE], WN_SIGN_HEARD);
-    if (flags & FLAG_PAUSE)
-        wn_link_note(&live->links[WN_BY_SLEEVE], WN_SIGN_PAUSE);
-    for (int overlay = 0; overlay < WN_OVERLAYS; overlay++)
-        if (flags & FLAG_MISSED << overlay)
-            wn_link_note(&live->links[overlay], WN_SIGN_MISSED | WN_SIGN_SUSPECT);
-}
-
-bool wn_echo_take(wn_datapath *dp, uint16_t forwarder, uint8_t *frame)
-{
-    wn_liveness *live = &dp->forwarders[forwarder].liveness;
-    const uint64_t uid = (uint64_t)wn_get32(frame + WN_ETH_LEN) << 32 | wn_get32(frame + WN_ETH_LEN + 4);
-    const bool is_ours = uid == __atomic_load_n(&live->uid, __ATOMIC_RELAXED);
-    if (frame[KIND_AT] == WN_ECHO_REQUEST) {
-        /* Any UID gets a response: while a control restarts, the two ends may have different connections. */
-        if (is_ours)
-            take_flags(live, frame[FLAGS_AT]);
-        if (is_ours && wn_get32(frame + WITNESS_AT))
-            __atomic_store_n(&live->witness, wn_get32(frame + WITNESS_AT), __ATOMIC_RELAXED);
-        frame[KIND_AT] = WN_ECHO_RESPONSE;
-        return true;
-    }
-    if (is_ours) {
-        const uint32_t rtt_us = (uint32_t)clock_us(dp) - wn_get32(frame + STAMP_AT);
-        __atomic_store_n(&live->last_us, rtt_us, __ATOMIC_RELAXED);
-        if (rtt_us > __atomic_load_n(&live->longest_us, __ATOMIC_RELAXED))
-            __atomic_store_n(&live->longest_us, rtt_us, __ATOMIC_RELAXED);
-        __atomic_fetch_add(&live->responses, 1, __ATOMIC_RELEASE);
-    }
-    return false;
-}
-
-/* ---- requests ------------------------------------------------------------------------------------ */
-
-static void put_request(uint8_t *frame, uint64_t uid, uint32_t flags)
-{
-    memset(frame, 0, WN_ECHO_LEN);
-    wn_put32(frame + WN_ETH_LEN, (uint32_t)(uid >> 32));
-    wn_put32(frame + WN_ETH_LEN + 4, (uint32_t)uid);
-    frame[KIND_AT] = WN_ECHO_REQUEST;
-    frame[FLAGS_AT] = (uint8_t)flags;
-}
-
-static void request_by_sleeve(wn_datapath *dp, wn_batch *batch, uint16_t forwarder, uint32_t flags)
-{
-    wn_forwarder *f = &dp->forwarders[forwarder];
-    uint8_t record[WN_RECORD_LEN + WN_ECHO_LEN];
-    if (!wn_can_send(f))
-        return;
-    wn_sleeve_put_record(record, dp->tables->peers[dp->tables->ourself].name, f->name, WN_ECHO_LEN);
-    put_request(record + WN_RECORD_LEN, f->liveness.uid, flags);
-    if (f->liveness.links[WN_BY_SLEEVE].loss.is_lossy)
-        wn_put32(record + WN_RECORD_LEN + WITNESS_AT, wn_witness_next(dp, &f->liveness));
-    wn_put32(record + WN_RECORD_LEN + STAMP_AT, (uint32_t)clock_us(dp));
-    wn_batch_put_message(dp, batch, forwarder, 1, record, sizeof record);
-}
-
-/* It leaves by the router's port like a heartbeat. If the kernel refuses it, it counts as lost. */
-static void request_by_vxlan(const ticker *t, const wn_forwarder *f, uint32_t flags)
-{
-    const struct sockaddr_ll port = {.sll_family = AF_PACKET, .sll_ifindex = (int)t->fast->port};
-    const uint32_t peer = f->peer;
-    uint8_t frame[WN_ECHO_LEN];
-    put_request(frame, f->liveness.uid, flags);
-    memcpy(frame + WN_FAST_PEER_AT, &peer, sizeof peer);
-    sendto(t->vxlan_fd, frame, sizeof frame, MSG_DONTWAIT, (const struct sockaddr *)&port, sizeof port);
-}
-
-static void request(const ticker *t, uint16_t forwarder, int overlay)
-{
-    wn_forwarder *f = &t->dp->forwarders[forwarder];
-    wn_link *links = f->liveness.links;
-    uint32_t flags = t->now_ms < links[overlay].receiving_until_ms ? WN_ECHO_HEARD : 0;
-    for (int each = 0; each < WN_OVERLAYS; each++)
-        if (wn_detector_misses(&links[each].detector))
-            flags |= FLAG_MISSED << each;
-    wn_loss_asked(&links[overlay].loss, t->now_ms);
-    if (overlay == WN_BY_SLEEVE)
-        request_by_sleeve(t->dp, t->batch, forwarder, flags | (f->liveness.says_idle ? FLAG_IDLE : 0));
-    else if (t->fast)
-        request_by_vxlan(t, f, flags);
-}
-
-/* ---- ticks --------------------------------------------------------------------------------------- */
 
 static uint64_t increase(uint64_t *kept, uint64_t count)
 {
@@ -189,7 +54,7 @@ static uint64_t increase(uint64_t *kept, uint64_t count)
     return count - before;
 }
 
-static bool is_new_interval(const ticker *t, uint32_t interval_ms)
+static bool is_new_interval(const wn_tick *t, uint32_t interval_ms)
 {
     return t->before_ms / interval_ms != t->now_ms / interval_ms;
 }
@@ -242,14 +107,16 @@ static activity take_kernel_activity(const wn_fast *fast, wn_forwarder *f, uint6
     return found;
 }
 
+void wn_skip_kernel_counts(const wn_fast *fast, wn_forwarder *f) { take_kernel_activity(fast, f, 0); }
+
 /* The kernel does not count frames by their length, so any of them may have been long. */
-static bool has_sent_long(const wn_fast *fast, const wn_forwarder *f)
+bool wn_has_sent_long(const wn_fast *fast, const wn_forwarder *f)
 {
     return __atomic_load_n(&f->liveness.has_sent_long, __ATOMIC_RELAXED) ||
            (fast && fast->counts[f->peer].tx_frames != f->liveness.taken_kernel_frames);
 }
 
-static uint32_t median_us(const wn_liveness *live)
+uint32_t wn_median_rtt_us(const wn_liveness *live)
 {
     const uint32_t n = live->n_samples < WN_RTT_SAMPLES ? live->n_samples : WN_RTT_SAMPLES;
     uint32_t sorted[WN_RTT_SAMPLES] = {0};
@@ -277,7 +144,7 @@ static bool measure(wn_liveness *live)
     const uint32_t last_us = __atomic_load_n(&live->last_us, __ATOMIC_RELAXED);
     const uint32_t longest_us = __atomic_exchange_n(&live->longest_us, 0, __ATOMIC_RELAXED);
     live->samples_us[live->n_samples++ % WN_RTT_SAMPLES] = last_us;
-    const uint32_t usual_us = median_us(live);
+    const uint32_t usual_us = wn_median_rtt_us(live);
     live->is_rtt_settled =
         live->n_samples >= WN_RTT_SAMPLES && last_us / 2 <= usual_us + JITTER_US && usual_us / 2 <= last_us + JITTER_US;
     if (wn_loss_permille(&live->links[WN_BY_SLEEVE].loss) == 0)
@@ -304,7 +171,7 @@ static bool is_saturated(const wn_liveness *live)
 }
 
 /* Count a forwarder's frames. Return true if it has become idle or is used again, which the peer has to learn. */
-static bool note_use(const ticker *t, wn_liveness *live, uint64_t frames)
+static bool note_use(const wn_tick *t, wn_liveness *live, uint64_t frames)
 {
     const bool said_idle = live->says_idle;
     if (is_new_interval(t, 1000)) {
@@ -319,7 +186,7 @@ static bool note_use(const ticker *t, wn_liveness *live, uint64_t frames)
 }
 
 /* Add the signs that follow from the state of a forwarder and of its other link. */
-static void add_signs(const ticker *t, wn_liveness *live, activity *sleeve, activity *vxlan)
+static void add_signs(const wn_tick *t, wn_liveness *live, activity *sleeve, activity *vxlan)
 {
     const wn_link *links = live->links;
     const bool is_router_used = t->now_ms < t->dp->echoes.used_ms + UNUSED_MS;
@@ -341,7 +208,7 @@ static void add_signs(const ticker *t, wn_liveness *live, activity *sleeve, acti
 }
 
 /* Count a link's lost echoes, and ask for more echoes while the verdict is open. */
-static void count_loss(const ticker *t, const wn_liveness *live, wn_link *link, activity *seen, bool is_late)
+static void count_loss(const wn_tick *t, const wn_liveness *live, wn_link *link, activity *seen, bool is_late)
 {
     wn_loss *loss = &link->loss;
     wn_blame blame = is_saturated(live) ? WN_BLAME_LOAD : WN_BLAME_LINK;
@@ -391,7 +258,7 @@ static bool is_witness(const wn_echoes *echoes, uint16_t forwarder)
 }
 
 /* Judge the loss of a forwarder's links. The kernel uses VXLAN whatever the routes, so that is left with its sleeve. */
-static void judge_loss(ticker *t, uint16_t forwarder, activity seen[WN_OVERLAYS], bool is_late)
+static void judge_loss(wn_tick *t, uint16_t forwarder, activity seen[WN_OVERLAYS], bool is_late)
 {
     wn_liveness *live = &t->dp->forwarders[forwarder].liveness;
     wn_link *sleeve = &live->links[WN_BY_SLEEVE], *vxlan = &live->links[WN_BY_VXLAN];
@@ -408,29 +275,24 @@ static void judge_loss(ticker *t, uint16_t forwarder, activity seen[WN_OVERLAYS]
     t->needs_witnesses |= sleeve->loss.is_suspect;
 }
 
-static uint32_t state_of(const wn_link *link)
-{
-    return link->is_left && link->detector.state == WN_LINK_ALIVE ? WN_LINK_HELD : link->detector.state;
-}
-
 /* Return a number that changes with all that a link's owner acts on. */
 static uint32_t summary(const wn_link *link)
 {
-    return state_of(link) << 2 | (uint32_t)link->is_left << 1 | link->loss.is_lossy;
+    return wn_link_state(link) << 2 | (uint32_t)link->is_left << 1 | link->loss.is_lossy;
 }
 
 /* Return true if a forwarder's owner has to learn of a change in its use. */
-static bool has_new_use(const ticker *t, wn_forwarder *f)
+static bool has_new_use(const wn_tick *t, wn_forwarder *f)
 {
     wn_liveness *live = &f->liveness;
     const bool was_idle = live->is_idle, was_reported = live->is_long_reported;
     live->is_idle = live->says_idle && __atomic_load_n(&live->peer_says_idle, __ATOMIC_RELAXED);
-    live->is_long_reported = was_reported || has_sent_long(t->fast, f);
+    live->is_long_reported = was_reported || wn_has_sent_long(t->fast, f);
     return live->is_idle != was_idle || live->is_long_reported != was_reported;
 }
 
 /* Return true if the state of one of the forwarder's links has changed. */
-static bool tick_forwarder(ticker *t, uint16_t forwarder)
+static bool tick_forwarder(wn_tick *t, uint16_t forwarder)
 {
     wn_forwarder *f = &t->dp->forwarders[forwarder];
     wn_liveness *live = &f->liveness;
@@ -444,10 +306,10 @@ static bool tick_forwarder(ticker *t, uint16_t forwarder)
     for (int overlay = WN_OVERLAYS; overlay-- > 0;) {
         wn_link *link = &live->links[overlay];
         if (link->watched && wn_detector_tick(&link->detector, seen[overlay].signs, t->overload_ms, t->now_ms))
-            request(t, forwarder, overlay);
+            wn_echo_request(t, forwarder, overlay);
         t->retries |= wn_detector_is_overdue(&link->detector) || (seen[overlay].signs & WN_SIGN_MEASURE);
         if (summary(link) != before[overlay]) {
-            __atomic_store_n(&link->given_up, state_of(link) >= WN_LINK_SILENT, __ATOMIC_RELAXED);
+            __atomic_store_n(&link->given_up, wn_link_state(link) >= WN_LINK_SILENT, __ATOMIC_RELAXED);
             changed = true;
         }
     }
@@ -475,8 +337,8 @@ static uint16_t next_watched(wn_datapath *dp, uint32_t from)
 /* This thread alone changes tables and forwarders, so it reads them without the lock. */
 int wn_echoes_tick(wn_datapath *dp, wn_batch *batch, int vxlan_fd, uint16_t *changed)
 {
-    const uint64_t now_ms = clock_us(dp) / 1000;
-    ticker t = {.dp = dp, .batch = batch, .fast = wn_fdb_fast(dp->fdb), .vxlan_fd = vxlan_fd, .now_ms = now_ms};
+    const uint64_t now_ms = wn_echoes_clock_us(dp) / 1000;
+    wn_tick t = {.dp = dp, .batch = batch, .fast = wn_fdb_fast(dp->fdb), .vxlan_fd = vxlan_fd, .now_ms = now_ms};
     t.before_ms = dp->echoes.overload.ticked_ms;
     t.overload_ms = wn_overload_tick(&dp->echoes.overload, now_ms);
     int n = 0;
@@ -495,113 +357,5 @@ void wn_echoes_announce_pause(wn_datapath *dp, wn_batch *batch)
 {
     wn_batch_reset(batch);
     for (uint16_t each = next_watched(dp, 0); each < WN_FORWARDERS_MAX; each = next_watched(dp, each + 1u))
-        request_by_sleeve(dp, batch, each, FLAG_PAUSE);
-}
-
-/* ---- settings and status ------------------------------------------------------------------------- */
-
-static bool is_link(uint16_t forwarder, int overlay)
-{
-    return forwarder < WN_FORWARDERS_MAX && overlay >= 0 && overlay < WN_OVERLAYS;
-}
-
-int wn_link_unwatch(wn_datapath *dp, uint16_t forwarder, int overlay)
-{
-    if (!is_link(forwarder, overlay))
-        return WN_ERR_RANGE;
-    wn_liveness *live = &dp->forwarders[forwarder].liveness;
-    wn_link *link = &live->links[overlay];
-    link->watched = link->is_left = false;
-    link->responded_ms = 0;
-    link->loss = (wn_loss){0};
-    link->detector = (wn_detector){.silences = link->detector.silences};
-    __atomic_store_n(&link->given_up, false, __ATOMIC_RELAXED);
-    if (overlay == WN_BY_SLEEVE) {
-        live->n_samples = 0;
-        live->is_idle = false;
-        __atomic_store_n(&live->responses, 0, __ATOMIC_RELAXED);
-    }
-    return WN_OK;
-}
-
-int wn_link_watch(wn_datapath *dp, uint16_t forwarder, int overlay, uint64_t uid)
-{
-    if (wn_link_unwatch(dp, forwarder, overlay) != WN_OK || !dp->forwarders[forwarder].in_use)
-        return WN_ERR_RANGE;
-    wn_forwarder *f = &dp->forwarders[forwarder];
-    __atomic_store_n(&f->liveness.uid, uid, __ATOMIC_RELAXED);
-    __atomic_store_n(&f->liveness.links[overlay].signs, 0, __ATOMIC_RELAXED);
-    f->liveness.links[overlay].watched = true;
-    f->liveness.used_ms = dp->echoes.used_ms = clock_us(dp) / 1000; /* it may be about to get frames */
-    dp->echoes.watched[forwarder / 64] |= 1ull << forwarder % 64;
-    if (overlay == WN_BY_VXLAN) /* the kernel's counts include those of earlier links */
-        take_kernel_activity(wn_fdb_fast(dp->fdb), f, 0);
-    return WN_OK;
-}
-
-int wn_link_hold(wn_datapath *dp, uint16_t forwarder, uint32_t hold_ms)
-{
-    if (forwarder >= WN_NEIGHBOURS_MAX || !dp->forwarders[forwarder].liveness.links[WN_BY_SLEEVE].watched)
-        return WN_ERR_RANGE;
-    wn_link *link = &dp->forwarders[forwarder].liveness.links[WN_BY_SLEEVE];
-    link->is_left = false;
-    link->loss = (wn_loss){0};
-    link->detector = (wn_detector){.state = WN_LINK_HELD,
-                                   .silences = link->detector.silences,
-                                   .flaps = 1,
-                                   .held_until_ms = clock_us(dp) / 1000 + hold_ms};
-    __atomic_store_n(&link->given_up, true, __ATOMIC_RELAXED);
-    return WN_OK;
-}
-
-int wn_link_set_transit(wn_datapath *dp, uint16_t forwarder, int is_transit)
-{
-    if (forwarder >= WN_FORWARDERS_MAX)
-        return WN_ERR_RANGE;
-    dp->forwarders[forwarder].liveness.is_transit = is_transit != 0;
-    return WN_OK;
-}
-
-int wn_link_suspect(wn_datapath *dp, uint16_t forwarder)
-{
-    if (forwarder >= WN_FORWARDERS_MAX)
-        return WN_ERR_RANGE;
-    for (int overlay = 0; overlay < WN_OVERLAYS; overlay++)
-        wn_link_note(&dp->forwarders[forwarder].liveness.links[overlay], WN_SIGN_SUSPECT);
-    return WN_OK;
-}
-
-int wn_link_get_status(const wn_datapath *dp, uint16_t forwarder, int overlay, wn_link_status *out)
-{
-    if (!is_link(forwarder, overlay))
-        return WN_ERR_RANGE;
-    const wn_liveness *live = &dp->forwarders[forwarder].liveness;
-    const wn_link *link = &live->links[overlay];
-    const wn_detector *d = &link->detector;
-    const bool is_down = d->state == WN_LINK_SILENT && !link->loss.is_lossy;
-    const uint64_t quiet_ms = clock_us(dp) / 1000 - link->responded_ms;
-    *out = (wn_link_status){.state = state_of(link),
-                            .silences = d->silences,
-                            .flaps = d->flaps,
-                            .rtt_us = median_us(live),
-                            .loss_permille = is_down ? 1000 : wn_loss_permille(&link->loss),
-                            .quiet_ms = link->responded_ms && quiet_ms <= INT32_MAX ? (int32_t)quiet_ms : -1,
-                            .is_lossy = link->loss.is_lossy,
-                            .is_left = state_of(link) != d->state,
-                            .is_idle = live->is_idle};
-    return WN_OK;
-}
-
-int wn_link_take_long(wn_datapath *dp, uint16_t forwarder)
-{
-    if (forwarder >= WN_FORWARDERS_MAX || !dp->forwarders[forwarder].in_use)
-        return 0;
-    const wn_fast *fast = wn_fdb_fast(dp->fdb);
-    wn_forwarder *f = &dp->forwarders[forwarder];
-    if (!has_sent_long(fast, f))
-        return 0;
-    __atomic_store_n(&f->liveness.has_sent_long, false, __ATOMIC_RELAXED);
-    f->liveness.taken_kernel_frames = fast ? fast->counts[f->peer].tx_frames : 0;
-    f->liveness.is_long_reported = false;
-    return 1;
+        wn_echo_send_pause(dp, batch, each);
 }
