@@ -27,6 +27,7 @@ from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.containers.liveness.service import Liveness
 from weftnet.control.names import watch_unmanaged
 from weftnet.host.files import HostFiles
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain
@@ -94,7 +95,7 @@ async def served(
             async with served(Path(fresh), listen) as api:
                 yield api
         return
-    mesh = MeshNode(MeshOptions(US, "host1", 1))
+    mesh = MeshNode(MeshOptions(US, "host1", 1), is_recursive=never_recursive)
     containers = Containers()
     resolvers = directory / "resolv.conf"
     wanted = NameSettings(

@@ -23,6 +23,7 @@ from weftnet.members.joining import Newcomer
 from weftnet.members.records import Admit
 from weftnet.members.service import MemberService, Node, open_list
 from weftnet.members.tokens import Token
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.state.key_files import KeyFiles
@@ -54,7 +55,9 @@ class Host:
             discovery=False,
             **self.options,
         )
-        mesh = self.mesh = MeshNode(options, host="127.0.0.1", handler=self._handle)
+        mesh = self.mesh = MeshNode(
+            options, is_recursive=never_recursive, host="127.0.0.1", handler=self._handle
+        )
         enforcing = mesh.set_roster, lambda: self.router_runs.wait()
         node = Node(mesh, *enforcing, tuple, self, self._addresses, self.settings, self._check)
         self.service = None

@@ -11,6 +11,7 @@ import anyio
 
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 
@@ -41,6 +42,7 @@ class Recorder:
         options = MeshOptions(name, f"host{number}", 1000 + number, port=port, password=password)
         self.node = MeshNode(
             options,
+            is_recursive=never_recursive,
             host=HOST.format(number),
             handler=self.handle,
             rng=random.Random(number),

@@ -80,7 +80,7 @@ def _sent(queue: SendQueue) -> list[tuple[int, str, PeerName, bytes]]:
 
 def test_a_slow_link_gets_merged_gossip_made_when_it_is_sent() -> None:
     peers = Peers(Peer(US, uid=1), random.Random(1))
-    queue = SendQueue(US)
+    queue = SendQueue(US, on_queued=lambda: None)
     for number in (2, 3):
         name = PeerName.from_int(number)
         queue.add_gossip("topology", TopologyData(peers, frozenset({name})))
@@ -108,7 +108,7 @@ def test_names_that_went_are_left_out() -> None:
 
 
 def test_a_queue_is_bounded() -> None:
-    queue = SendQueue(US)
+    queue = SendQueue(US, on_queued=lambda: None)
     assert all(queue.add_message(5, b"x") for _ in range(UNMERGED_MESSAGES_MAX))
     assert not queue.add_message(5, b"x")
     assert len(list(queue.next_messages())) == UNMERGED_MESSAGES_MAX
@@ -122,7 +122,8 @@ def _router(others: int) -> tuple[Peers, GossipRouter]:
         peers.acquire_or_add(Peer(PeerName.from_int(number), f"host{number}", number, 1))
         record = ConnectionRecord(PeerName.from_int(number), "192.0.2.1:6783", True, True)
         peers.set_own_connection(record)
-    return peers, GossipRouter(peers, LocalPeer(peers, 0), RouteTable(peers), random.Random(1))
+    local, routes = LocalPeer(peers, 0), RouteTable(peers)
+    return peers, GossipRouter(peers, local, routes, random.Random(1), divert=lambda *_: False)
 
 
 def test_topology_unicast_and_damaged_gossip_are_the_senders_fault() -> None:

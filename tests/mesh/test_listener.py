@@ -109,13 +109,15 @@ def test_a_host_that_has_no_ipv4_address_yet() -> None:
 import anyio, subprocess
 from weftnet.base.names import PeerName
 from weftnet.mesh.options import MeshOptions
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 for line in ("link set lo up", "link add one type veth peer name two", "link set one up",
              "addr add fe80::1/64 dev one nodad"):
     subprocess.run(["ip", *line.split()], check=True)
 async def main():
     async with anyio.create_task_group() as tasks:
-        await tasks.start(MeshNode(MeshOptions(PeerName.from_int(1), "one", 1)).run)
+        options = MeshOptions(PeerName.from_int(1), "one", 1)
+        await tasks.start(MeshNode(options, is_recursive=never_recursive).run)
         tasks.cancel_scope.cancel()
 anyio.run(main)
 """

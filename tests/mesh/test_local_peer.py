@@ -28,6 +28,7 @@ def _connection(ident: int, peer: Peer, uid: int) -> Connection:
         accept_new=True,
         conn_id=ident,
         trusts=False,
+        on_queued=lambda: None,
     )
     connection.peer = peer
     connection.uid = uid

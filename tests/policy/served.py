@@ -15,6 +15,7 @@ from tests.cluster.server import NAMESPACES, PODS, POLICIES, ApiServer, listen
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.base.names import PeerName
 from weftnet.kube_api.api import Api, Server
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.policy.knowledge.announcements import Kind, encode
@@ -68,7 +69,7 @@ async def running(
     api: ApiServer, own=(("192.0.2.9",), ["10.32.0.9"]), local: Attached = LOCAL
 ) -> AsyncIterator[Node]:
     """Run the enforcement for the pod x/a."""
-    mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1))
+    mesh = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1), is_recursive=never_recursive)
     client = Api(Server.of(api.environ))
     lookup = PodLookup(client, "10.32.0.0/12", IPV4_ONLY)
     state = api.account.parent

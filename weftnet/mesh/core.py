@@ -28,6 +28,7 @@ from typing import Any, Final
 
 from weftnet.base.errors import CryptoError, NotAMemberError, PasswordMismatchError, ProtocolError
 from weftnet.base.ip import Family, join_host_port
+from weftnet.base.late import Late
 from weftnet.base.names import PeerName
 from weftnet.mesh import events
 from weftnet.mesh.address_cache import AddressCache
@@ -56,7 +57,7 @@ from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
 from weftnet.mesh.gossip.gossip_router import GossipRouter
 from weftnet.mesh.gossip.topology_gossip import BACKUP_DELAY_S
 from weftnet.mesh.host_keys import HostKeys
-from weftnet.mesh.newcomers import CoreConnections, Newcomers
+from weftnet.mesh.newcomers import CoreConnections, IsRecursive, Newcomers, never_recursive
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.outgoing import OutgoingConnections
 from weftnet.mesh.targets import SILENT_S
@@ -78,10 +79,17 @@ _OTHER_LIST: Final = "the host has changed its root key or its own key"
 class MeshCore:
     """The state of the mesh at this router.
 
-    ``rng`` gives short IDs, connection IDs, jitter and choices of neighbours.
+    ``rng`` gives short IDs, connection IDs, jitter and choices of neighbours. ``is_recursive``
+    detects connections that would run through the overlay; a core without sockets needs none.
     """
 
-    def __init__(self, options: MeshOptions, now: float, rng: random.Random) -> None:
+    def __init__(
+        self,
+        options: MeshOptions,
+        now: float,
+        rng: random.Random,
+        is_recursive: IsRecursive = never_recursive,
+    ) -> None:
         self.options = options
         ourself = Peer(shared_name(options.name.octets), options.nick, options.uid)
         drawn = rng.getrandbits(SHORT_ID_BITS)
@@ -89,7 +97,15 @@ class MeshCore:
         self.peers = Peers(ourself, rng)
         self.local = LocalPeer(self.peers, options.conn_limit)
         self.routes = RouteTable(self.peers)
-        self.gossip = GossipRouter(self.peers, self.local, self.routes, rng)
+        # The gossip router needs the detours, which need the directory, which needs the router.
+        detours = Late[Detours]("the detours of gossip")
+        self.gossip = GossipRouter(
+            self.peers,
+            self.local,
+            self.routes,
+            rng,
+            divert=lambda connection, message: detours.get().divert(connection, message),
+        )
         self._timers = CoreTimers()
         self.directory = Directory(
             self.peers, self.local, self.routes, self.gossip, self._timers, self._directory_changed
@@ -105,8 +121,12 @@ class MeshCore:
         #: Addresses of neighbours, also those of the previous run.
         self.address_cache = AddressCache()
         self.keys = HostKeys(options)
+        #: Connections that may have bytes to send; asking all after each input would cost O(n).
+        self._ready: set[int] = set()
         #: Makes connections, and knows the overlays to offer.
-        self.factory = ConnectionFactory(self.keys, ourself, self.address_cache, rng)
+        self.factory = ConnectionFactory(
+            self.keys, ourself, self.address_cache, rng, self._ready.add
+        )
         #: Number of messages with unknown tags, and of malformed overlay control messages.
         self.messages_ignored = 0
         #: Number of connections, of either direction, whose other end had another password.
@@ -118,15 +138,13 @@ class MeshCore:
         self._timers.set(Due.DIAL, now)
         self._numbers = itertools.count(options.first_conn)
         self._connections: dict[int, Connection] = {}
-        #: Connections that may have bytes to send; asking all after each input would cost O(n).
-        self._ready: set[int] = set()
         self._changes = TopologyChanges(
             self.peers, self.routes, self.gossip, self._timers, self._events
         )
         self._silent = SilentLinks(self.peers, self.local, self.routes, self._changes, self._events)
         self._detours = Detours(self.peers, self.local, self.directory.records, self._timers)
         self.gossip.register(DETOURS, self._detours)
-        self.gossip.divert = self._detours.divert
+        detours.set(self._detours)
         self.thin = ThinMesh(
             options,
             self.peers,
@@ -165,6 +183,7 @@ class MeshCore:
             self._changes,
             self._timers,
             self._events,
+            is_recursive,
         )
         self._close_notices = CloseNotices()
         self.gossip.register(CLOSE_NOTICES, self._close_notices)
@@ -430,7 +449,6 @@ class MeshCore:
     ) -> None:
         connection = self._connections[ident] = self.factory.make(ident, addr, attempt, now)
         connection.source = source
-        connection.queue.on_add = functools.partial(self._ready.add, ident)
         self._ready.add(ident)
         self._timers.set(ident, connection.deadline)
 

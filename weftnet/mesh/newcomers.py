@@ -34,6 +34,15 @@ from weftnet.mesh.topology.topology import CHANNEL, shared_name
 #: Most failures of inbound handshakes that are remembered.
 _FAILURES_MAX: Final = 256
 
+#: A function of a remote and a local IP address. It returns whether the host's route between them
+#: leads into the overlay, in which case a connection would be tunnelled through itself.
+IsRecursive = Callable[[str, str], bool]
+
+
+def never_recursive(_remote: str, _local: str) -> bool:
+    """Return False; this is the :data:`IsRecursive` of a mesh that has no overlay device."""
+    return False
+
 
 class CoreConnections(NamedTuple):
     """The core's connections by number, and its operations on them."""
@@ -59,9 +68,8 @@ class Newcomers:
         changes: TopologyChanges,
         timers: CoreTimers,
         out: list[events.Event],
+        is_recursive: IsRecursive,
     ) -> None:
-        #: Returns whether the route to an address, from one of ours, leads into the overlay.
-        self.is_recursive: Callable[[str, str], bool] = lambda _addr, _source: False
         self._core = core
         self._keys = keys
         self._options = keys.options
@@ -73,6 +81,7 @@ class Newcomers:
         self._changes = changes
         self._timers = timers
         self._out = out
+        self._is_recursive = is_recursive
         #: Inbound connections that are not added (handshaking, undecided, guests) → their host.
         self._unadmitted: dict[int, str] = {}
         #: New connections that wait until an old one responds or closes: new number → old number.
@@ -194,7 +203,7 @@ class Newcomers:
         ours = self._peers.ourself
         if connection.family is Family.IPV6 and Feature.IPV6 not in features.extra:
             return Closure(CloseReason.NO_IPV6)
-        if self.is_recursive(host_of(connection.addr), connection.source):
+        if self._is_recursive(host_of(connection.addr), connection.source):
             return Closure(CloseReason.RECURSIVE)
         if features.name != ours.name:
             if (refused := self._keys.refusal(connection, features.name)) is not None:

@@ -43,6 +43,7 @@ from weftnet.mesh.endpoints import host_of, split_addr
 from weftnet.mesh.interface import Mesh
 from weftnet.mesh.listener import Gate, Listener, listen, new_socket
 from weftnet.mesh.lookup import resolve, resolve_all
+from weftnet.mesh.newcomers import IsRecursive
 from weftnet.mesh.options import MeshOptions
 from weftnet.mesh.stream_handshake import TicketReader, present_ticket
 from weftnet.mesh.timers import RateLimits
@@ -70,18 +71,19 @@ class MeshNode(Mesh):
     """The mesh on sockets. Register channels before :meth:`run`.
 
     ``host`` is the address to listen on and to dial from, "" or "::" for all. "0.0.0.0" is all of
-    IPv4.
+    IPv4. The node neither dials nor keeps a connection for which ``is_recursive`` returns True.
     """
 
     def __init__(
         self,
         options: MeshOptions,
         *,
+        is_recursive: IsRecursive,
         host: str = "",
         handler: Handler | None = None,
         rng: random.Random | None = None,
     ) -> None:
-        core = MeshCore(options, time.monotonic(), rng or random.SystemRandom())
+        core = MeshCore(options, time.monotonic(), rng or random.SystemRandom(), is_recursive)
         super().__init__(core, time.monotonic, self._process_events)
         #: The port to listen on; differs from the option only when that is 0.
         self.port = options.port
@@ -91,6 +93,7 @@ class MeshNode(Mesh):
         #: An inbound connection has presented a ticket. The socket is closed after the call.
         self.stream_arrived = Signal[[bytes, socket.socket]]()
         self._handler = handler
+        self._is_recursive = is_recursive
         self._gate: Gate | None = None
         self._divert: Callable[[socket.socket], None] | None = None
         #: Number of connections closed at once because their address had opened too many.
@@ -125,10 +128,6 @@ class MeshNode(Mesh):
             await anyio.sleep_forever()
         finally:
             self._divert = None
-
-    def refuse_recursion(self, is_recursive: Callable[[str, str], bool]) -> None:
-        """Keep no connection whose remote and own address ``is_recursive`` holds for."""
-        self._core.newcomers.is_recursive = is_recursive
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Listen, dial and gossip until cancelled; ``task_status`` reports when the port is open.
@@ -282,7 +281,7 @@ class MeshNode(Mesh):
         sources = [self.host]
         if self._host and Family.of(ip) not in self.families:
             sources, reason = [], f"--host {self._host} is not an {Family.of(ip)} address"
-        elif self._core.newcomers.is_recursive(ip, self.host):
+        elif self._is_recursive(ip, self.host):
             sources, reason = [], CloseReason.RECURSIVE
         elif (gate := self._gate) is not None:
             if not gate.admits(ip):

@@ -15,13 +15,15 @@ _SCRIPT = """
 import anyio, subprocess, sys
 from weftnet.base.names import PeerName
 from weftnet.control.membership import own_addresses
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 
 own_addresses._PAUSE_S = 0.01
 
 async def main():
-    node = MeshNode(MeshOptions(PeerName.from_int(1), "one", 1), host=sys.argv[1])
+    options = MeshOptions(PeerName.from_int(1), "one", 1)
+    node = MeshNode(options, is_recursive=never_recursive, host=sys.argv[1])
     own = own_addresses.OwnAddresses(node, "weave")
     async with anyio.create_task_group() as tasks:
         await tasks.start(node.run)

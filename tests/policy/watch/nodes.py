@@ -27,6 +27,7 @@ from weftnet.api.server import ApiServer
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.node_cache import NodeCache
 from weftnet.kube_api.own_node import Facts, OwnNode
+from weftnet.mesh.newcomers import never_recursive
 from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.policy.denials import Denials
@@ -50,7 +51,9 @@ def _in_a_row(number: int, port: int) -> MeshNode:
     recorder = Recorder(number, port, None)
     known = recorder.node.options
     options = MeshOptions(known.name, known.nick, known.uid, port=port, discovery=False)
-    recorder.node = MeshNode(options, host=HOST.format(number), handler=recorder.handle)
+    recorder.node = MeshNode(
+        options, is_recursive=never_recursive, host=HOST.format(number), handler=recorder.handle
+    )
     return recorder.node
 
 

@@ -112,8 +112,12 @@ class MeshService:
         self.signals = MeshSignals()
         self._peers_known = False
         options = mesh_options(settings, name, password, ciphers)
-        self.node = MeshNode(options, host=parse_host(settings.host), handler=self._handle)
-        self.node.refuse_recursion(partial(is_recursive, settings.bridge))
+        self.node = MeshNode(
+            options,
+            is_recursive=partial(is_recursive, settings.bridge),
+            host=parse_host(settings.host),
+            handler=self._handle,
+        )
         self.configured = ConfiguredPeers(self.node, settings, store, self._emit_topology)
         self.connect, self.forget = self.configured.connect, self.configured.forget
         self.own_addresses = OwnAddresses(self.node, settings.bridge)

@@ -17,7 +17,7 @@ from __future__ import annotations
 import enum
 import hmac
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final, NamedTuple
@@ -91,7 +91,8 @@ class Connection:
     ``target`` is the address that was dialled, None for inbound. ``accept_new``: the peer may be
     one that we do not know yet. ``trusts``: ``addr`` lies in a trusted subnet. ``is_second``: it
     is to replace an open connection; with ``is_upgrade``, one without host keys. ``expected``
-    is the neighbour that was dialled at another of its addresses.
+    is the neighbour that was dialled at another of its addresses. ``on_queued`` is called whenever
+    a message or gossip is added to :attr:`queue`.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class Connection:
         accept_new: bool,
         conn_id: int,
         trusts: bool,
+        on_queued: Callable[[], None],
         is_upgrade: bool = False,
         is_second: bool = False,
         expected: PeerName | None = None,
@@ -121,7 +123,7 @@ class Connection:
         self.expected = expected
         self.opened_at = now
         self.state = ConnectionState.HANDSHAKING
-        self.queue = SendQueue(ourself)
+        self.queue = SendQueue(ourself, on_queued)
         self.peer: Peer | None = None
         self.features: Features | None = None
         self.uid = 0

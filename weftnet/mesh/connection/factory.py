@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -19,15 +21,24 @@ from weftnet.mesh.topology.peer import Peer
 
 
 class ConnectionFactory:
-    """The factory of a router's connections. ``ourself`` has the current short ID."""
+    """The factory of a router's connections. ``ourself`` has the current short ID.
+
+    ``on_queued`` is called with the number of a connection whenever something is queued for it.
+    """
 
     def __init__(
-        self, keys: HostKeys, ourself: Peer, address_cache: AddressCache, rng: random.Random
+        self,
+        keys: HostKeys,
+        ourself: Peer,
+        address_cache: AddressCache,
+        rng: random.Random,
+        on_queued: Callable[[int], None],
     ) -> None:
         self._keys = keys
         self._ourself = ourself
         self._address_cache = address_cache
         self._rng = rng
+        self._on_queued = on_queued
         #: Further overlays, offered before the others: on unencrypted connections, and encrypted
         #: ones.
         self.unencrypted_overlays: tuple[str, ...] = ()
@@ -77,6 +88,7 @@ class ConnectionFactory:
             or attempt.addr in self._address_cache.referrals,
             conn_id=conn_id,
             trusts=trusts,
+            on_queued=partial(self._on_queued, ident),
             is_upgrade=attempt is not None and attempt.is_upgrade,
             is_second=attempt is not None and attempt.is_second,
             expected=None if attempt is None else attempt.expected,

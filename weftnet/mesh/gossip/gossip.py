@@ -201,12 +201,12 @@ class SendQueue:
 
     Complete messages go first, in order. Gossip follows: each channel has one slot for neighbours'
     gossip and one for each source of broadcasts, and later data is merged into the slot.
+    ``on_queued`` is called whenever something is queued.
     """
 
-    def __init__(self, ourself: PeerName) -> None:
-        #: Called whenever something is queued.
-        self.on_add: Callable[[], None] = lambda: None
+    def __init__(self, ourself: PeerName, on_queued: Callable[[], None]) -> None:
         self._ourself = ourself
+        self._on_queued = on_queued
         self._unmerged: deque[bytes] = deque()
         self._unmerged_bytes = 0
         self._gossip: dict[str, GossipData] = {}
@@ -224,14 +224,14 @@ class SendQueue:
             return False
         self._unmerged.append(bytes((tag,)) + payload)
         self._unmerged_bytes += 1 + len(payload)
-        self.on_add()
+        self._on_queued()
         return True
 
     def add_gossip(self, channel: str, data: GossipData) -> None:
         """Queue neighbours' gossip, merged with the data that waits already."""
         waiting = self._gossip.get(channel)
         self._gossip[channel] = data if waiting is None else waiting.merge(data)
-        self.on_add()
+        self._on_queued()
 
     def add_broadcast(self, channel: str, source: PeerName, data: GossipData) -> None:
         """Queue a broadcast of ``source``, or drop it if too many sources wait already."""
@@ -241,7 +241,7 @@ class SendQueue:
             self._broadcast[key] = waiting.merge(data)
         elif len(self._broadcast) < BROADCAST_SLOTS_MAX:
             self._broadcast[key] = data
-        self.on_add()
+        self._on_queued()
 
     def next_messages(self) -> Iterator[bytes]:
         """Encode and yield everything that is queued; the queue is empty afterwards."""

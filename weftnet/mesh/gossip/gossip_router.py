@@ -99,18 +99,26 @@ class LoopGuard:
 
 
 class GossipRouter:
-    """The channels of this router, and their traffic over its connections."""
+    """The channels of this router, and their traffic over its connections.
+
+    ``divert`` gets each unicast and broadcast that is about to go to a neighbour; see
+    :meth:`weftnet.mesh.gossip.detours.Detours.divert`.
+    """
 
     def __init__(
-        self, peers: Peers, local: LocalPeer, routes: RouteTable, rng: random.Random
+        self,
+        peers: Peers,
+        local: LocalPeer,
+        routes: RouteTable,
+        rng: random.Random,
+        divert: Callable[[Connection, Unicast | Broadcast], bool],
     ) -> None:
         self.topology = TopologyGossiper(peers, self._updates_all)
         #: While True, gossip waits for :meth:`send_waiting`.
         self.routes_pending = False
-        #: Number of unicasts that could not be forwarded.
+        #: Number of unicasts, sent or relayed, that were dropped for lack of a loop-free route.
         self.unicasts_lost = 0
-        #: See :meth:`weftnet.mesh.gossip.detours.Detours.divert`.
-        self.divert: Callable[[Connection, Unicast | Broadcast], bool] = lambda *_: False
+        self._divert = divert
         self._ourself = peers.ourself.name
         self._peers = peers
         self._local = local
@@ -281,7 +289,7 @@ class GossipRouter:
             for name in self._routes.gossip_broadcast(source):
                 if (connection := self._local.get(name)) is not None:
                     connection.queue.add_broadcast(channel, source, data)
-                    self.divert(connection, Broadcast(channel, source, data))
+                    self._divert(connection, Broadcast(channel, source, data))
             return
         excluded = () if exclude is None else (exclude,)
         self._queue(channel, data, self._routes.random_neighbours(self._rng, excluded))
@@ -302,7 +310,7 @@ class GossipRouter:
             ):
                 self.unicasts_lost += 1
                 return False
-        if self.divert(connection, Unicast(destination, payload)):
+        if self._divert(connection, Unicast(destination, payload)):
             return True
         if not connection.queue.add_message(Tag.GOSSIP_UNICAST, payload):
             self._overflowed.append(connection)
