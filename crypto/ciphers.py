@@ -1,14 +1,17 @@
-"""Choice of the cipher that protects the datagrams of two nodes, and derivation of its key.
+"""Choice of the cipher that protects the datagrams between two nodes, and derivation of its key.
 
-Weave peers and Weftnet nodes both support secretbox under the session key. Two Weftnet nodes that
-both run on CPUs with AES instructions agree on AES-256-GCM: each sends the list of its ciphers in
-the feature map, under a key that Weave ignores, and the connection uses the first cipher of the
-dialler's list that the acceptor also lists.
+Weave Net peers and Weftnet nodes both support NaCl's secretbox (XSalsa20-Poly1305) under the
+session key. Two Weftnet nodes whose CPUs both have AES instructions agree on AES-256-GCM instead.
 
-The feature maps are sealed under the session key, which cannot be made without the password. A
-third party can therefore neither remove an offer nor insert one. In addition, the key of every
-cipher but secretbox is derived from the whole handshake: ends that saw different handshakes have
-different keys and cannot open each other's datagrams.
+During the handshake, each end sends a *feature map*: a map of strings that describes the sender.
+A Weftnet node puts the list of its ciphers, its *offer*, into the entry ``WeftCiphers``, which
+Weave Net ignores. The connection uses the first cipher in the dialler's offer that is also in the
+acceptor's offer.
+
+The feature maps are encrypted and authenticated with the session key, which cannot be computed
+without the password. A third party can therefore neither remove an offer nor insert one. In
+addition, the key of every cipher except secretbox is derived from the whole handshake. Two ends
+that saw different handshakes have different keys, and cannot decrypt each other's datagrams.
 
 Ref: docs/protocol/sleeve.md#ciphers; RFC 5869 (HKDF).
 """
@@ -29,7 +32,7 @@ _TRANSCRIPT_HEAD: Final = b"weftnet transcript 1"
 
 
 class Cipher(IntEnum):
-    """The protection of a connection's datagrams; the values are those of the C code."""
+    """The cipher of a connection's datagrams. The values are the same as in the C code."""
 
     NONE = lib.WN_CIPHER_NONE
     SECRETBOX = lib.WN_CIPHER_SECRETBOX
@@ -54,7 +57,9 @@ class Cipher(IntEnum):
 
     @property
     def overhead(self) -> int:
-        """The bytes around an inner IP packet over IPv4: outer IP to inner Ethernet header.
+        """The number of bytes that encapsulation adds to an IP packet on an IPv4 underlay.
+
+        It counts everything from the outer IP header up to and including the inner Ethernet header.
 
         Ref: docs/protocol/sleeve.md#overhead.
         """
@@ -70,7 +75,7 @@ _BY_LABEL: Final = {cipher.label: cipher for cipher in Cipher if cipher is not C
 
 
 def offer() -> str:
-    """Return this node's value of the feature: the ciphers worth using on this CPU, best first."""
+    """Return this node's offer: the ciphers that are worth using on this CPU, the best first."""
     return " ".join(
         cipher.label for cipher in (Cipher.GCM, Cipher.SECRETBOX) if lib.wn_cipher_offered(cipher)
     )
@@ -79,8 +84,8 @@ def offer() -> str:
 def choose(dialler_offer: str | None, acceptor_offer: str | None) -> Cipher:
     """Choose the cipher of a connection from the offers of both ends.
 
-    An offer is None if the feature map lacks the key, as that of a Weave peer does. Unknown names
-    are ignored. Secretbox needs no offer.
+    An offer is None if that end's feature map has no ``WeftCiphers``, as with a Weave Net peer.
+    Unknown cipher names are ignored. If the offers have no cipher in common, secretbox is used.
 
     Raises:
         RemoteProtocolError: an offer is longer than 256 bytes.
@@ -98,10 +103,10 @@ def choose(dialler_offer: str | None, acceptor_offer: str | None) -> Cipher:
 def transcript(
     dialler_public: bytes, acceptor_public: bytes, dialler_features: bytes, acceptor_features: bytes
 ) -> bytes:
-    """Digest the handshake: both public keys and both feature messages.
+    """Return the SHA-256 digest of the handshake: both public keys and both feature maps.
 
-    The feature messages are the plaintexts of message 0 of each direction, byte for byte as sent,
-    because each sender chooses the order of its map.
+    Each feature map is the plaintext of the first message in its direction. Pass these bytes
+    exactly as they were sent, because each sender chooses the order of the entries in its map.
     """
     digest = hashlib.sha256(_TRANSCRIPT_HEAD)
     for part in (dialler_public, acceptor_public, dialler_features, acceptor_features):
@@ -113,7 +118,7 @@ def transcript(
 def datagram_key(cipher: Cipher, session_key: bytes, transcript_digest: bytes) -> bytes:
     """Return the key that protects the datagrams of a connection.
 
-    Secretbox uses the session key itself, as Weave does. Every other cipher uses
+    Secretbox uses the session key itself, as in Weave Net. Every other cipher uses
     HKDF-SHA256(session key, salt = transcript, info = a fixed text and the cipher's name).
     """
     if cipher is Cipher.SECRETBOX:

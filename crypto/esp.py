@@ -1,18 +1,22 @@
-"""Keys of the IPsec security associations (SAs) for VXLAN, derived as in Weave Net.
+"""Derivation of the IPsec keys that encrypt VXLAN traffic, compatible with Weave Net.
 
-Each direction has its own SA (ESP, transport mode). The receiver chooses the SA's index (SPI) and a
-nonce, and sends both in a sealed message over TCP:
+Each direction has its own security association (SA), which uses ESP in transport mode. The
+receiving end chooses the SA's security parameter index (SPI) and a nonce. It sends both to its peer
+over the encrypted TCP connection, in a message that is called an *offer*:
 
      0                    32       36                          64
     +--------------------+--------+---------------------------+
     | nonce              | SPI    | zeros                     |
     +--------------------+--------+---------------------------+
 
-Key and salt are HKDF-SHA256(session key, salt = nonce, info = the receiver's name in 8 bytes). The
-nonce is random and the session key belongs to one connection, so no key is ever derived twice.
-A renewed key needs no message: both ends derive SPI and nonce from it.
+The SA's key and salt are HKDF-SHA256(session key, salt = nonce, info = the receiver's peer name,
+padded to 8 bytes). The nonce is random and the session key belongs to one connection, so no key is
+ever derived twice.
 
-Source of truth: docs/protocol/sleeve.md#esp; RFC 4106, RFC 5869.
+After a key renewal (:mod:`weftnet.crypto.renewal`), no offer is sent. Both ends derive the SPI and
+the nonce from the renewed key.
+
+Ref: docs/protocol/sleeve.md#esp; RFC 4106, RFC 5869.
 """
 
 from __future__ import annotations
@@ -27,16 +31,16 @@ from weftnet.base.errors import RemoteProtocolError
 
 NONCE_LEN: Final = 32
 OFFER_LEN: Final = 64
-#: Length of an AES-256 key (32) and the salt of its nonces (4).
+#: Length of an SA's key material: an AES-256 key (32 bytes), then the salt for its nonces (4).
 KEY_LEN: Final = 36
-#: Lower indexes are reserved (RFC 4303, 2.1).
+#: The lowest usable SPI. Lower values are reserved (RFC 4303, 2.1).
 SPI_MIN: Final = 256
 _SPI_END: Final = 1 << 32
 
 
 @dataclass(slots=True, frozen=True)
 class Offer:
-    """The SPI and nonce of one direction, chosen by its receiver."""
+    """The SPI and nonce for one direction of traffic, chosen by the end that receives it."""
 
     spi: int
     nonce: bytes = field(repr=False)
@@ -54,15 +58,15 @@ class Offer:
         return cls(SPI_MIN + int.from_bytes(nonce[:8], "big") % (_SPI_END - SPI_MIN), nonce)
 
     def encode(self) -> bytes:
-        """Return the offer as the message that the receiver sends to the sender."""
+        """Encode the offer as a message for the peer that will send with this SA."""
         return (self.nonce + self.spi.to_bytes(4, "big")).ljust(OFFER_LEN, b"\0")
 
     @classmethod
     def decode(cls, data: bytes) -> Offer:
-        """Read an offer from the receiver's message.
+        """Decode the message in which the peer has sent its offer.
 
         Raises:
-            RemoteProtocolError: the message has another length, or a reserved SPI.
+            RemoteProtocolError: the message has the wrong length, or its SPI is reserved.
         """
         spi = int.from_bytes(data[NONCE_LEN : NONCE_LEN + 4], "big")
         if len(data) != OFFER_LEN or spi < SPI_MIN:
@@ -70,9 +74,9 @@ class Offer:
         return cls(spi, data[:NONCE_LEN])
 
     def key(self, session_key: bytes | bytearray, receiver: bytes) -> bytearray:
-        """Derive the key and salt of an association, which the caller has to wipe.
+        """Derive the key and salt of this offer's SA. The caller must wipe the result after use.
 
-        ``receiver`` is the receiving peer's name, 6 bytes.
+        ``receiver`` is the 6-byte name of the peer that receives with this SA.
         """
         extracted = hmac.digest(self.nonce, session_key, hashlib.sha256)
         info = receiver.rjust(8, b"\0")

@@ -1,11 +1,14 @@
-"""The session key of a mesh connection, made by X25519, HSalsa20 and SHA-256 with the password.
+"""Derivation of a mesh connection's session key from an X25519 exchange and the password.
 
     shared  = HSalsa20(X25519(our private, their public), 16 zero bytes)
     session = SHA-256(shared | password)
 
-Each connection has a new key pair. An end knows that the other has the same password once the first
-sealed message opens, and not before. One session key serves both TCP messages and sleeve datagrams:
-their nonces are never equal (:mod:`weftnet.crypto.tcp`, ``native/src/crypto/seal.c``).
+Each end generates a new key pair for each connection. The exchange itself does not show whether
+the peer has the same password. An end learns that only when it decrypts the peer's first message.
+
+The same session key can encrypt both the TCP messages and the UDP (sleeve) datagrams of a
+connection. This is safe because the two never use the same nonce (:mod:`weftnet.crypto.tcp`,
+``native/src/crypto/seal.c``).
 
 Ref: docs/protocol/mesh.md#session-key; Weave Net 2.8.1 mesh/crypto.go, formSessionKey.
 """
@@ -26,14 +29,14 @@ KEY_LEN: Final = 32
 
 @dataclass(slots=True, frozen=True)
 class KeyPair:
-    """An ephemeral Curve25519 key pair: ``private`` stays here, ``public`` goes to the peer."""
+    """An ephemeral Curve25519 key pair. Only ``public`` is sent to the peer."""
 
     private: bytes = field(repr=False)
     public: bytes
 
     @classmethod
     def generate(cls) -> Self:
-        """Make a key pair from the system's random numbers."""
+        """Generate a key pair from the system's random number generator."""
         public, private = nacl.bindings.crypto_box_keypair()
         return cls(private=private, public=public)
 
@@ -42,9 +45,9 @@ def session_key(private: bytes, their_public: bytes, password: bytes) -> bytes:
     """Compute the 32-byte key that both ends of a connection share.
 
     Raises:
-        RemoteProtocolError: the peer's public key has another length, or is one of the few points
-            that lead to the same secret with every private key.
-        ValueError: the password is empty, which stands for "no encryption".
+        RemoteProtocolError: the peer's public key has the wrong length, or is a point of low
+            order. Such a point gives the same shared secret with every private key.
+        ValueError: the password is empty. An empty password means "no encryption".
     """
     if not password:
         raise ValueError("a session key needs a password, which is empty")

@@ -1,7 +1,11 @@
-"""Long-term Ed25519 keys (RFC 8032): the key of a host, and the root key of a network.
+"""Long-term Ed25519 keys (RFC 8032): generation, key files, signatures and fingerprints.
 
-This module uses libsodium, which every node has loaded. Only :mod:`weftnet.crypto.tls` loads the
-TLS library. A key's file has the PEM form of RFC 8410, which ``openssl pkey`` reads.
+There are two kinds of such keys. With its *host key*, a host proves that it is a member of a
+network. The *root key* of a network appoints the admins, who may invite and revoke hosts.
+
+This module uses libsodium, which every node loads anyway. It avoids the large TLS library, which
+only :mod:`weftnet.crypto.tls` loads. A key file has the PEM format of RFC 8410, so that
+``openssl pkey`` can read it.
 """
 
 from __future__ import annotations
@@ -19,9 +23,10 @@ from weftnet.base.text import decode_text
 
 KEY_LEN: Final = 32
 SIGNATURE_LEN: Final = 64
-#: The bytes of a key that listings show. Nobody can make another key that begins with the same.
+#: Number of leading bytes of a public key that form its fingerprint. This is long enough that
+#: nobody can generate another key with the same fingerprint.
 _SHOWN_LEN: Final = 10
-#: The DER of an Ed25519 private key in PKCS #8, up to its seed.
+#: The fixed bytes that precede the seed in the DER encoding of an Ed25519 private key (PKCS #8).
 _PKCS8_HEAD: Final = bytes.fromhex("302e020100300506032b657004220420")
 _LABEL: Final = "PRIVATE KEY"
 _PEM: Final = re.compile(f"-----BEGIN {_LABEL}-----([^-]*)-----END {_LABEL}-----")
@@ -38,15 +43,15 @@ class PrivateKey:
 
     @classmethod
     def generate(cls) -> Self:
-        """Make a key from the system's random numbers."""
+        """Generate a key from the system's random number generator."""
         return cls(secrets.token_bytes(KEY_LEN))
 
     @classmethod
     def from_pem(cls, content: bytes) -> Self:
-        """Read a key's file.
+        """Parse the content of a key file.
 
         Raises:
-            ValueError: the file holds no such key; the message names the cause.
+            ValueError: the content is not an Ed25519 private key. The message says what is wrong.
         """
         if (found := _PEM.search(decode_text(content))) is None:
             raise ValueError(f'it has no complete block "{_LABEL}"')
@@ -59,7 +64,7 @@ class PrivateKey:
         return cls(der[-KEY_LEN:])
 
     def to_pem(self) -> bytes:
-        """Return the content of the key's file."""
+        """Return the key in PEM format, as the content of a key file."""
         text = base64.b64encode(_PKCS8_HEAD + self.seed).decode()
         return f"-----BEGIN {_LABEL}-----\n{text}\n-----END {_LABEL}-----\n".encode()
 
@@ -69,7 +74,7 @@ class PrivateKey:
 
 
 def verify(public: bytes, message: bytes, signature: bytes) -> bool:
-    """Return whether the owner of a public key has signed a message."""
+    """Return whether ``signature`` is a valid signature of ``message`` for this public key."""
     if (len(public), len(signature)) != (KEY_LEN, SIGNATURE_LEN):
         return False
     try:
@@ -80,5 +85,5 @@ def verify(public: bytes, message: bytes, signature: bytes) -> bool:
 
 
 def fingerprint(public: bytes) -> str:
-    """Return the beginning of a public key in hex, by which people compare keys."""
+    """Return the first bytes of a public key in hex. People compare keys by this short form."""
     return public[:_SHOWN_LEN].hex()

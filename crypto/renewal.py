@@ -1,18 +1,25 @@
-"""The renewal of a key by a fresh X25519 exchange, inside the channel that it protects. Sans-IO.
+"""Periodic replacement of an encryption key by a new X25519 exchange (rekeying). Sans-IO.
 
-    initiator                               responder
-                    ──── request ────▶      accepts the new key too
-    sends with it   ◀─── response ────
-                    ──── confirm ────▶      sends with it
-                    ◀───── done ──────
-                both wipe the old key after GRACE_S
+A *channel* is the traffic that one key protects. There are three kinds: the TCP stream of a mesh
+connection, the datagrams of a mesh connection, and a direct path (UDP between two peers that have
+no connection). Each end of a channel has one :class:`Renewal`. The four messages of an exchange
+travel inside the channel, so the current key authenticates them.
 
-No end sends with a key before the other accepts it, so nothing is lost. Only the end that dialled
-initiates, so exchanges never cross, and only that end repeats messages.
+    initiator                                       responder
+                              ──── request ────▶    accepts the old and the new key
+    sends with the new key    ◀─── response ────
+                              ──── confirm ────▶    sends with the new key
+                              ◀───── done ──────
+                     both ends wipe the old key after GRACE_S
 
-The TCP stream of a connection, its datagrams, and a direct path each have a :class:`Renewal`. Its
-owner passes in authenticated messages and the time, installs the keys, and only then sends the
-returned message. Source of truth: docs/protocol/members.md#key-renewal.
+Neither end sends with the new key before its peer accepts that key, so no packet is lost. Only the
+end that dialled is the initiator, so two exchanges never run at the same time. The initiator alone
+retransmits messages.
+
+The caller passes in the authenticated messages that it receives, and the current time. After each
+call, it must first install the keys of the :class:`Renewal`, and then send the returned message.
+
+Ref: docs/protocol/members.md#key-renewal.
 """
 
 from __future__ import annotations
@@ -27,23 +34,25 @@ from typing import Any, Final, Self
 from weftnet.base.timer_scale import scaled
 from weftnet.native import ffi, lib
 
+#: Maximum interval between two renewals.
 INTERVAL_S: Final = scaled(3600.0, power=3)
-#: The handshake's key goes early: it has passed through memory that Python cannot wipe.
+#: Maximum delay of the first renewal. The key from the handshake is replaced early, because copies
+#: of it remain in memory that Python cannot wipe.
 FIRST_S: Final = min(60.0, INTERVAL_S)
-#: The age at which a key must be gone, or else its channel ends.
+#: Maximum age of a key. If a key of this age is still in use, its channel is closed.
 LIFETIME_S: Final = 12 * INTERVAL_S
-#: The time for which the old key still opens what was delayed.
+#: How long the old key is still accepted after an exchange, so that delayed packets are not lost.
 GRACE_S: Final = scaled(20.0)
 EXPIRED: Final = "the key has expired: its renewal did not complete"
 _RETRY_FIRST_S: Final = 0.5
 _RETRY_MAX_S: Final = scaled(30.0)
-#: Kind, the initiator's public key, and the responder's.
+#: The layout of all four messages: kind, the initiator's public key, the responder's public key.
 _MESSAGE: Final = struct.Struct("!B32s32s")
 _LABEL: Final = b"weftnet key renewal 1"
 
 
 class Kind(enum.IntEnum):
-    """The kinds of messages; lower numbers are those of direct paths."""
+    """The first byte of a renewal message. Direct paths use the lower values for their messages."""
 
     REQUEST = lib.WN_RENEWAL_KIND_MIN
     RESPONSE = enum.auto()
@@ -52,18 +61,25 @@ class Kind(enum.IntEnum):
 
 
 class Phase(enum.Enum):
-    """The progress of an exchange at one end."""
+    """The state of an exchange at one end."""
 
     IDLE = "idle"
+    #: The initiator has sent the request, and waits for the response.
     REQUESTED = "requested"
+    #: The responder has sent the response, and waits for the confirm message.
     RESPONDED = "responded"
+    #: The initiator has sent the confirm message, and waits for the done message.
     CONFIRMED = "confirmed"
+    #: The exchange is complete. The old key is still accepted until GRACE_S has passed.
     RETIRING = "retiring"
 
 
 @dataclass(slots=True, eq=False)
 class Key:
-    """A secret that is wiped with its last reference. The handshake's key has ``number`` 0."""
+    """A secret key, which is wiped when the last reference to this object is dropped.
+
+    ``number`` counts the renewals of a channel. The key from the handshake has the number 0.
+    """
 
     secret: bytearray = field(repr=False)
     number: int = 0
@@ -78,11 +94,11 @@ class Key:
 
     @property
     def c(self) -> Any:
-        """The secret for a call into C, without a copy."""
+        """The secret as a C array that shares its memory, so that no copy is left behind."""
         return ffi.from_buffer("uint8_t[32]", self.secret)
 
     def wipe(self) -> None:
-        """Overwrite the secret with random bytes, since zeros would be a key that all know."""
+        """Overwrite the secret with random bytes. Zeros would be a key that everybody knows."""
         lib.wn_key_random(self.c)
 
     def __del__(self) -> None:
@@ -90,16 +106,22 @@ class Key:
 
 
 def filler_key() -> bytes:
-    """Return random bytes for a record that has to name a key, but must not keep the real one."""
+    """Return a random placeholder for a field that needs a key but must not keep the real one."""
     return bytes(Key.generate().secret)
 
 
 @dataclass(slots=True)
 class Renewal:
-    """One end's keys of a channel. The fields are part of the format of a router's handover.
+    """The keys of one end of a channel, and the state of their renewal.
 
-    The end sends with ``current``, and also accepts ``spare``: the next key or the previous one.
-    ``agreed``: the peer is known to renew keys, so that they expire.
+    This end sends with ``current``. It accepts both ``current`` and ``spare``, which is the next
+    key before the switch and the previous key after it. ``agreed`` is true if the peer is known to
+    support renewal. Keys expire only in that case. ``due_at`` is the time of the next timed step.
+    ``private`` is the initiator's X25519 key during an exchange. ``publics`` are the public keys of
+    the initiator and of the responder in the latest exchange.
+
+    During an upgrade, a router hands these fields over to its successor. They are therefore part
+    of the handover format, and must stay compatible between releases.
     """
 
     current: Key
@@ -114,22 +136,22 @@ class Renewal:
 
     @classmethod
     def begin(cls, key: bytes, now: float, *, initiates: bool, agreed: bool) -> Self:
-        """Begin with the key of a handshake."""
+        """Return the initial state of a channel whose handshake has produced ``key``."""
         return cls(Key(bytearray(key), 0, now), initiates, agreed, now + _jittered(FIRST_S))
 
     @property
     def accepted(self) -> tuple[Key, ...]:
-        """The keys with which the peer may have sealed, the likelier one first."""
+        """The keys with which the peer may have encrypted a packet, the more likely one first."""
         return (self.current,) if self.spare is None else (self.current, self.spare)
 
     @property
     def expires_at(self) -> float:
-        """The time at which the owner has to end the channel."""
+        """The time at which the oldest accepted key expires. The caller must close the channel."""
         return min(key.made_at for key in self.accepted) + LIFETIME_S if self.agreed else math.inf
 
     @property
     def deadline(self) -> float:
-        """The time at which :meth:`timeout` has something to do, or a key expires."""
+        """The next time at which :meth:`timeout` must be called, or at which a key expires."""
         return min(self._acts_at, self.expires_at)
 
     @property
@@ -137,7 +159,10 @@ class Renewal:
         return self.due_at if self.initiates or self.phase is Phase.RETIRING else math.inf
 
     def timeout(self, now: float) -> bytes:
-        """Begin an exchange, repeat a message or drop the old key; return a message, or b""."""
+        """Take the step that is due: begin an exchange, retransmit a message or drop the old key.
+
+        Return the message to send, or b"" if there is none.
+        """
         if now < self._acts_at:
             return b""
         if self.phase is Phase.RETIRING:
@@ -151,7 +176,10 @@ class Renewal:
         return self._transmit(now)
 
     def receive(self, message: bytes, now: float) -> bytes:
-        """Handle a message; return the reply, or b"". A malformed or stale one changes nothing."""
+        """Handle a message from the peer, and return the reply, or b"" if there is none.
+
+        A message that is malformed or belongs to an earlier exchange is ignored.
+        """
         if len(message) != _MESSAGE.size:
             return b""
         kind, first, second = _MESSAGE.unpack(message)
@@ -184,13 +212,16 @@ class Renewal:
         return b""
 
     def _transmit(self, now: float) -> bytes:
-        """Return the initiator's message, and set the time to repeat it."""
+        """Return the initiator's request or confirm message, and schedule its retransmission."""
         self.due_at, self.retry_s = now + self.retry_s, min(2 * self.retry_s, _RETRY_MAX_S)
         kind = Kind.REQUEST if self.phase is Phase.REQUESTED else Kind.CONFIRM
         return _MESSAGE.pack(kind, *self.publics)
 
     def _derive(self, private: Key, publics: tuple[bytes, bytes], now: float) -> bool:
-        """Make the next key the spare one; return False if the peer's public key has low order."""
+        """Derive the next key and store it in ``spare``.
+
+        Return False, and change nothing, if the peer's public key is a point of low order.
+        """
         key, context = Key.generate(self.current.number + 1, now), b"".join((_LABEL, *publics))
         theirs = publics[1] if self.initiates else publics[0]
         code = lib.wn_key_derive(key.c, self.current.c, private.c, theirs, context, len(context))
@@ -211,5 +242,8 @@ def _public(private: Key) -> bytes:
 
 
 def _jittered(seconds: float) -> float:
-    """Shorten an interval at random, since a node's connections all begin at its start."""
+    """Shorten an interval by up to a quarter, at random.
+
+    A node opens all its connections when it starts. Without jitter, they would all renew at once.
+    """
     return seconds * random.uniform(0.75, 1.0)

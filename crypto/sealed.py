@@ -1,9 +1,14 @@
-"""Encryption and decryption of whole batches, each neighbour's datagrams under its own key.
+"""Encryption and decryption of the router's UDP datagrams: the Python interface to the C code.
 
-One :class:`SealedBox` serves all neighbours, whatever their ciphers, because the datapath's
-forwarders hold the keys (:func:`set_key`). Datagrams of a neighbour without a key stay unencrypted:
-there is no password, or both sides trust each other's subnet. Any number of threads may use the
-box, each on its own batches.
+To *seal* a datagram means to encrypt and authenticate it, and to *open* it means to verify and
+decrypt it. Both are done for a whole batch of datagrams at a time.
+
+The C datapath has one *forwarder* for each neighbour, identified by its index. The forwarder holds
+that neighbour's cipher and key (:func:`set_key`), so a single :class:`SealedBox` serves all
+neighbours. Several threads may use the box at once, provided that each has its own batches.
+
+If a forwarder has no key, the datagrams to and from its neighbour stay unencrypted. This is the
+case if the network does not use encryption, or if both ends trust each other's subnet.
 """
 
 from __future__ import annotations
@@ -24,17 +29,18 @@ class SealedBox:
         self._datapath = datapath
 
     def seal(self, batch: Batch) -> None:
-        """Seal the batch's messages for neighbours that have a key.
+        """Encrypt the batch's outgoing datagrams, except those for neighbours without a key.
 
-        A message that cannot be sealed is removed from the batch and counted by its reason. None
-        of these is sent unencrypted.
+        A datagram that cannot be encrypted is never sent unencrypted. It is removed from the batch,
+        and a counter records the reason.
         """
         lib.wn_seal(self._datapath.c, batch.c)
 
     def open(self, batch: Batch) -> None:
-        """Open the batch's sealed datagrams.
+        """Verify and decrypt the encrypted datagrams that the batch has received.
 
-        Datagrams that fail authentication, and replays, are counted; decapsulation skips them.
+        Replayed datagrams and those that fail authentication are counted. They are skipped when the
+        batch is decapsulated.
         """
         lib.wn_open(self._datapath.c, batch.c)
 
@@ -48,17 +54,19 @@ def set_key(
     outbound: bool,
     former: int | None = None,
 ) -> None:
-    """Protect a neighbour's datagrams with this key from now on.
+    """Encrypt the datagrams to and from a neighbour with this key from now on.
 
     ``outbound`` is true if this node dialled the neighbour. Setting the same key again changes
-    nothing. ``Cipher.NONE`` with an empty key leaves the datagrams unencrypted from now on.
+    nothing. To turn encryption off, pass ``Cipher.NONE`` and an empty key.
 
-    ``former`` is this forwarder, or that of the neighbour's direct path, which then ends. Its key
-    stays valid until :meth:`Datapath.forget_former`: the two ends never change at the same instant.
+    If the connection replaces an earlier connection or direct path to the same neighbour, pass the
+    forwarder that was used until now as ``former``. It is either ``forwarder`` itself, or the
+    forwarder of the direct path, which this call clears. The former key stays valid until
+    :meth:`Datapath.forget_former` is called, because the two ends never switch at the same instant.
 
     Raises:
-        CryptoError: the forwarder is not set, or some forwarder has used the key before. Nonces
-            would then repeat, so the connection has to be made again.
+        CryptoError: the forwarder is not configured, or any forwarder has used this key before.
+            Reusing a key would repeat nonces, so the caller must make a new connection.
     """
     if cipher is not Cipher.NONE and len(key) != lib.WN_KEY_LEN:
         raise ValueError(f"a key cannot have {len(key)} bytes")
@@ -73,7 +81,7 @@ def set_key(
 
 
 def set_spare_key(datapath: Datapath, forwarder: int, key: Key | None) -> None:
-    """Accept a neighbour's datagrams under a second key; None wipes that key.
+    """Accept a neighbour's datagrams under a second, *spare* key too. None wipes the spare key.
 
     Raises:
         CryptoError: the neighbour's datagrams are unencrypted.
@@ -96,7 +104,12 @@ def swap_keys(datapath: Datapath, forwarder: int) -> None:
 
 
 class Progress(msgspec.Struct, frozen=True):
-    """The state of a key's use: the next sequence number to send and to receive, by channel."""
+    """The sequence numbers that have been used with a key, so that another process can continue.
+
+    Datagrams with the "don't fragment" bit (``_df``) and without it (``_frag``) are numbered
+    separately. ``next_*`` is the next number to send. ``heard_*`` is one more than the highest
+    number that was received.
+    """
 
     next_df: int
     next_frag: int
@@ -113,11 +126,11 @@ def progress(datapath: Datapath, forwarder: int) -> Progress | None:
 
 
 def resume(datapath: Datapath, forwarder: int, at: Progress) -> None:
-    """Continue with a neighbour's key where another process has stopped using it.
+    """Continue with a neighbour's key at the sequence numbers where another process has stopped.
 
     Raises:
-        CryptoError: the neighbour has no key, or this process has already passed the numbers in
-            ``at``.
+        CryptoError: the neighbour has no key, or this process has already used higher sequence
+            numbers than those in ``at``.
     """
     info = ffi.new("wn_session_info *", msgspec.structs.asdict(at))
     if lib.wn_forwarder_resume(datapath.c, forwarder, info) != lib.WN_OK:
@@ -127,10 +140,11 @@ def resume(datapath: Datapath, forwarder: int, at: Progress) -> None:
 def put_records(
     datapath: Datapath, batch: Batch, forwarder: int, records: bytes, *, df: bool
 ) -> None:
-    """Add a datagram that this router itself sends (a heartbeat, a probe) to the batch's messages.
+    """Add one of this router's own datagrams, such as a heartbeat or a probe, to a batch.
 
-    ``records`` have their form on the wire (src peer, dst peer, length, frame, repeated), without
-    the sender's name. The batch then goes through ``seal`` and is sent like any other.
+    ``records`` is the datagram's content in wire format, without the leading name of the sender.
+    Each record has the source peer, the destination peer, the length and the frame. The caller then
+    seals and sends the batch as usual.
 
     Raises:
         ValueError: the forwarder does not exist, the records are too long, or the batch is full.

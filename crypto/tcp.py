@@ -1,17 +1,20 @@
-"""Encryption of a mesh connection's messages: XSalsa20-Poly1305 with a nonce that is never sent.
+"""Encryption of the messages on a mesh connection's TCP stream, with XSalsa20-Poly1305.
+
+The nonce is never sent. Both ends construct it from the direction and a message counter:
 
      0           1                    16                       24
     +-----------+--------------------+--------------------------+
     | D1000000b | zero (15)          | message counter (8)      |   nonce
     +-----------+--------------------+--------------------------+
-    D = 1 when the sender of the message dialled
+    D = 1 if the sender of the message is the end that dialled
 
-Each direction counts its messages from 0; in version 2 message 0 is the feature map. A sealed
-message, called box, has a 16-byte authenticator and then the ciphertext. The framing
-(:mod:`weftnet.mesh`) adds the length prefix and limits the size.
+Each direction counts its messages from 0. In version 2 of the mesh protocol, message 0 is the map
+of the sender's features. An encrypted message is called a *box*, as in NaCl. It consists of a
+16-byte authenticator followed by the ciphertext. The caller (:mod:`weftnet.mesh`) adds a length
+prefix to each box and limits its size.
 
-TCP keeps the order, so one box that fails to authenticate ends the connection: the counter would be
-wrong for every box after it. The counters go on when a renewal replaces the key.
+If a box fails authentication, the connection must be closed, because the counter would be wrong
+for every later box. The counters are not reset when :mod:`weftnet.crypto.renewal` replaces the key.
 
 Ref: docs/protocol/mesh.md#sealed-messages; Weave Net 2.8.1 mesh/crypto.go, encryptTCPMsg.
 """
@@ -31,7 +34,7 @@ _DIALER_BIT: Final = 0x80
 
 
 class _Counter:
-    """The source of one direction's nonces."""
+    """The message counter of one direction, from which the nonces are constructed."""
 
     __slots__ = ("_head", "next")
 
@@ -60,14 +63,14 @@ class TcpSealer:
 
     @property
     def counter(self) -> int:
-        """The counter of the next message to seal."""
+        """The counter of the next message to encrypt."""
         return self._counter.next
 
     def seal(self, message: bytes) -> bytes:
-        """Seal the next message; the returned box is 16 bytes longer than the message.
+        """Encrypt the next message. The returned box is 16 bytes longer than the message.
 
         Raises:
-            NonceExhaustedError: 2^64 messages were sealed.
+            NonceExhaustedError: 2^64 messages have been encrypted.
         """
         box, nonce = bytearray(TAG_LEN + len(message)), self._counter.nonce()
         lib.wn_message_seal(ffi.from_buffer(box), message, len(message), nonce, self.key.c)
@@ -84,21 +87,21 @@ class TcpOpener:
     __slots__ = ("_counter", "keys")
 
     def __init__(self, key: bytes, outbound: bool, *, start: int = 0) -> None:
-        #: The keys that are tried, in this order.
+        #: The keys that are tried, in this order. There are two during a key renewal.
         self.keys: tuple[Key, ...] = (Key(bytearray(key)),)
         self._counter = _Counter(dialer_sends=not outbound, start=start)
 
     @property
     def counter(self) -> int:
-        """The counter of the next message to open."""
+        """The counter of the next message to decrypt."""
         return self._counter.next
 
     def open(self, box: bytes) -> bytes:
-        """Open the next box and return its message.
+        """Verify and decrypt the next box, and return its message.
 
         Raises:
-            DecryptError: the box is not what the peer sealed next; the connection must be closed.
-            NonceExhaustedError: 2^64 messages were opened.
+            DecryptError: the box is not the peer's next message. The connection must be closed.
+            NonceExhaustedError: 2^64 messages have been decrypted.
         """
         nonce = self._counter.nonce()
         if len(box) < TAG_LEN:

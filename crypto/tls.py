@@ -1,15 +1,20 @@
-"""Mutual TLS 1.3 between host keys, by pyOpenSSL with memory BIOs. Sans-IO.
+"""Mutual authentication of two hosts by TLS 1.3 with their Ed25519 host keys. Sans-IO.
 
-Each end presents a self-signed certificate, of which only the public key counts: OpenSSL checks
-that the peer holds the private key, and the caller decides whether that key is a member. Names,
-dates and issuers are ignored, and no session is resumed.
+The module uses pyOpenSSL with memory BIOs, so the caller does all reading and writing.
 
-TLS only opens a channel. Members send one message each inside it, and then continue with the
-exporter's key (RFC 8446, section 7.5) and the ciphers of :mod:`weftnet.crypto`, which renew their
-keys. So a session is fed record by record, and leaves the bytes after a message unread.
+Each end presents a self-signed certificate. Only the public key in the certificate matters: names,
+dates and issuers are ignored. OpenSSL checks that the peer holds the matching private key. The
+caller then decides whether that key belongs to a member of the network. Sessions are never resumed.
 
-Import this module only once the node has a host key: the library takes about 18 MB.
-Source of truth: docs/protocol/members.md#handshake.
+Two members use TLS only to set up a connection. Each sends one message inside the TLS session. Then
+both export a key from the session (RFC 8446, section 7.5), and continue without TLS: they use the
+other ciphers of :mod:`weftnet.crypto`, whose keys can be renewed. The bytes that follow the peer's
+message may therefore not be TLS records. For this reason :class:`TlsSession` consumes its input
+one record at a time, and stops at the end of a message.
+
+Import this module only if the node has a host key, because the TLS library takes about 18 MB.
+
+Ref: docs/protocol/members.md#handshake.
 """
 
 from __future__ import annotations
@@ -26,11 +31,12 @@ from OpenSSL import SSL
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.crypto.host_key import KEY_LEN, PrivateKey
 
-#: Most bytes that a peer may send up to the end of its last message. A handshake has about 2,000.
+#: Maximum number of bytes that a peer may send in one TLS session, including its messages.
+#: A handshake takes about 2,000 bytes.
 RECEIVED_LEN_MAX: Final = 16 * 1024
 _RECORD_HEAD_LEN: Final = 5
 _LENGTH_LEN: Final = 2
-#: RFC 5280's dates for a certificate without a period of validity.
+#: Start and end of validity for a certificate that never expires (RFC 5280).
 _EVER: Final = (
     dt.datetime(1970, 1, 1, tzinfo=dt.UTC),
     dt.datetime(9999, 12, 31, 23, 59, 59, tzinfo=dt.UTC),
@@ -53,14 +59,14 @@ def _context(key: PrivateKey) -> SSL.Context:
 
 
 class TlsSession:
-    """One end of a session; the ``client`` has the first bytes to send."""
+    """One end of a TLS session. If ``client`` is true, this end sends first."""
 
     def __init__(self, key: PrivateKey, *, client: bool) -> None:
         self._tls = SSL.Connection(_context(key))
         self._received = 0
         self._plain = b""
         self._out = b""
-        #: The peer's public key, once it has proved that it holds the private one.
+        #: The peer's public key. It is empty until the peer has proved that it has the private key.
         self.peer_key = b""
         if client:
             self._tls.set_connect_state()
@@ -74,12 +80,14 @@ class TlsSession:
         return bool(self._out)
 
     def bytes_to_send(self) -> bytes:
-        """Return the bytes to write now; after an error they are the alert."""
+        """Return the bytes that must be sent to the peer now. After an error, this is the alert."""
         out, self._out = self._out, b""
         return out
 
     def receive(self, buffer: bytearray) -> bytes | None:
-        """Take whole records out of ``buffer``; return the peer's next message once it is whole.
+        """Consume complete TLS records from ``buffer``, up to the end of the peer's next message.
+
+        Return that message, or None if it is not complete yet.
 
         Raises:
             RemoteProtocolError: the handshake has failed, or the peer has sent too much.
@@ -101,12 +109,12 @@ class TlsSession:
         return None
 
     def send(self, message: bytes) -> None:
-        """Send a message; only once :attr:`peer_key` is known."""
+        """Encrypt a message for :meth:`bytes_to_send`. Call this only once ``peer_key`` is set."""
         self._tls.sendall(len(message).to_bytes(_LENGTH_LEN, "big") + message)
         self._collect()
 
     def export(self, purpose: str) -> bytes:
-        """Return 32 bytes that only the two ends know, and that differ for each purpose."""
+        """Derive a 32-byte secret that only the two ends know. It differs for each ``purpose``."""
         label = f"EXPORTER-weftnet-{purpose}".encode()
         return bytes(self._tls.export_keying_material(label, KEY_LEN))
 
@@ -143,7 +151,7 @@ class TlsSession:
 
 
 def _reason(err: SSL.Error) -> str:
-    """Return OpenSSL's last reason, out of a list of (library, function, reason)."""
+    """Return the last reason in OpenSSL's error queue, a list of (library, function, reason)."""
     details = err.args[0] if err.args else None
     return (
         str(details[-1][-1]) if isinstance(details, list) and details else "the session has ended"
