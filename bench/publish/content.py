@@ -304,7 +304,7 @@ def _add_system(content: Content, system: SystemResult, figures: Figures, record
     head = ["Unencrypted", "Weftnet", "Kernel VXLAN", "Ratio"]
     content.readme["unencrypted"] = (
         f"{_table(head, _headlines('weft', 'vxlan', plain))}\n\n"
-        "Without the NIC's tunnel offload, the ratio of TCP is"
+        "Without the NIC's tunnel offload, the ratio for TCP is"
         f" {figures.values['tcp1_over_vxlan_cut']:.2f}.\n{_measured_on(record)}"
     )
 
@@ -323,7 +323,7 @@ def _add_ciphers(content: Content, result: CipherResult, record: Run) -> None:
     rows = _headlines("gcm", "wireguard_go", series)
     loaded_us = result.under_load.loaded_us
     ours, theirs = (median(loaded_us[variant]) / 1000 for variant in ("gcm", "wireguard_go"))
-    label = f"Round trip beside {LOADED_STREAMS} TCP streams, ms"
+    label = f"Round-trip time during {LOADED_STREAMS} TCP streams, ms (**lower is better**)"
     rows.append([label, f"{ours:.1f}", f"{theirs:.1f}", f"{ours / theirs:.2f}"])
     head = ["Encrypted (default)", "Weftnet", labels["wireguard_go"], "Ratio"]
     content.readme["encrypted"] = f"{_table(head, rows)}\n\n{_measured_on(record)}"

@@ -80,12 +80,12 @@ def test_the_readme_gets_headlines_and_the_weakest_rows(tree: Tree) -> None:
         "| Encrypted (default) | Weftnet | wireguard-go | Ratio |",
         "| TCP, 1 stream, Gbit/s | 8.0 | 4.0 | 2.00 |",
         "| Requests/s | 800 | 500 | 1.60, the weakest |",
-        "| Round trip beside 16 TCP streams, ms | 1.5 | 30.0 | 0.05 |",
+        "| Round-trip time during 16 TCP streams, ms (**lower is better**) | 1.5 | 30.0 | 0.05 |",
         "| Unencrypted | Weftnet | Kernel VXLAN | Ratio |",
         "| TCP, 1 stream, Gbit/s | 8.0 | 20.0 | 0.40 |",
         "| TCP, 4 streams, Gbit/s | 6.0 | 20.0 | 0.30, the weakest |",
     ]
-    assert "Without the NIC's tunnel offload, the ratio of TCP is " in text
+    assert "Without the NIC's tunnel offload, the ratio for TCP is " in text
 
 
 def test_ipv6_is_published_next_to_kernel_vxlan_over_ipv6(tree: Tree) -> None:
