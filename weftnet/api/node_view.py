@@ -79,6 +79,10 @@ class Membership(msgspec.Struct, frozen=True):
     weave_fast: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
     #: What the other peers run, in words, as far as that is known.
     releases: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
+    #: The number of mesh messages that were ignored because they were unknown or malformed.
+    messages_ignored: int = 0
+    #: The number of gossip unicasts that were dropped because this node had no route for them.
+    unicasts_lost: int = 0
 
 
 class KnownNetworks(msgspec.Struct, frozen=True):

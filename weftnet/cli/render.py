@@ -32,6 +32,10 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
             f"loops {report['Loops']}, MTU {report['MTU']}, "
             f"bridge repairs {report['BridgeRepairs']}",
         )
+    # A node of an earlier release reports neither of these counters.
+    ignored, lost = router.get("MessagesIgnored", 0), router.get("UnicastsLost", 0)
+    if ignored or lost:
+        _print_line(out, f"mesh messages ignored {ignored}, gossip unicasts lost {lost}")
     if cache := report.get("FlowCache"):  # a node of an older release has none
         _print_line(out, f"flow cache {flow_cache.summary(cache | {'RefusedPorts': ()})}")
         for port in cache["RefusedPorts"]:

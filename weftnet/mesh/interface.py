@@ -328,6 +328,16 @@ class Mesh:
         return self._core.dialer.terminations
 
     @property
+    def messages_ignored(self) -> int:
+        """The number of messages with an unknown tag, and of malformed overlay control messages."""
+        return self._core.messages_ignored
+
+    @property
+    def unicasts_lost(self) -> int:
+        """The number of gossip unicasts, sent or relayed, for which this node had no route."""
+        return self._core.gossip.unicasts_lost
+
+    @property
     def password_mismatches(self) -> int:
         """The number of connections, of either direction, whose other end had another password."""
         return self._core.password_mismatches

@@ -4,8 +4,9 @@ A list without elements is null in JSON, as in Weave Net (Targets, Connections, 
 of IPAM); the endpoints below ``/status``, which take their records from here too, keep ``[]``.
 
 Added at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
-BridgeRepairs, Sequence, Counters, Forwarders, Restarts; in Router: MACsTotal; in each connection:
-the keys from Name on. Without a router these are empty or null.
+BridgeRepairs, Sequence, Counters, Forwarders, Restarts; in Router: MACsTotal, MessagesIgnored,
+UnicastsLost; in each connection: the keys from Name on. Without a router process, the values that
+it supplies are empty or null.
 
 Source of truth: docs/reference/scripting.md#report; where its keys and the vectors differ
 (``Dest``, null for ``Targets``), the vectors win.
@@ -251,6 +252,8 @@ def _router(view: NodeView) -> dict[str, Any]:
         "CaptureStats": _capture_stats(report.counters) if report else None,
         "MACs": _macs(view) or NIL,
         "MACsTotal": report.macs_total if report else 0,
+        "MessagesIgnored": member.messages_ignored,
+        "UnicastsLost": member.unicasts_lost,
     }
 
 

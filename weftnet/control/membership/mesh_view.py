@@ -78,6 +78,8 @@ def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) ->
         connections=(*map(_connection, own), *_targets(mesh)),
         trusted_subnets=tuple(str(subnet) for subnet in options.trusted_subnets),
         terminations=mesh.terminations,
+        messages_ignored=mesh.messages_ignored,
+        unicasts_lost=mesh.unicasts_lost,
         warnings=tuple(warnings),
         remembered=mesh.cached_addresses(),
         is_thin=mesh.is_thin,

@@ -1,0 +1,44 @@
+"""The counters of the mesh reach ``weft report``."""
+
+from __future__ import annotations
+
+import io
+
+import msgspec
+
+from tests.api.views import node
+from tests.sim.mesh.net import Net, name_of
+from weftnet.api.views import report
+from weftnet.api.views.printable import json_bytes
+from weftnet.base.console import literal_console
+from weftnet.cli.render import print_report
+from weftnet.control.membership.mesh_view import PeerViews, membership
+from weftnet.mesh.gossip.gossip import UnicastOnly
+from weftnet.mesh.interface import Mesh
+
+
+def report_of(mesh: Mesh) -> tuple[dict, str]:
+    """Return the part ``Router`` of the JSON report, and the text of the report."""
+    view = node(membership(mesh, (), PeerViews()))
+    decoded, out = msgspec.json.decode(json_bytes(report.build(view))), io.StringIO()
+    print_report(decoded, literal_console(out, pipe_width=200))
+    return decoded["Router"], out.getvalue()
+
+
+def test_the_report_counts_ignored_messages_and_lost_unicasts():
+    net = Net()
+    host = net.add(1)
+    channel = host.mesh.channel("Example", UnicastOnly())
+    net.add(2).connect(1)
+    net.run(5)
+    router, text = report_of(host.mesh)
+    assert (router["MessagesIgnored"], router["UnicastsLost"]) == (0, 0)
+    assert "unicasts lost" not in text
+
+    (conn,) = host.added
+    host.core.receive(conn, b"\0\0\0\1\x63", net.now)  # a message with the unknown tag 99
+    for _ in range(2):
+        assert not channel.send(name_of(7), b"no such peer")
+    router, text = report_of(host.mesh)
+    assert (router["MessagesIgnored"], router["UnicastsLost"]) == (1, 2)
+    assert "mesh messages ignored 1, gossip unicasts lost 2\n" in text
