@@ -51,7 +51,7 @@ from weftnet.containers.inventory import Overlap
 from weftnet.containers.local_networks import ATTACH, CNI, NetworkReferences
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
-from weftnet.ipam.mapping import numbers_of
+from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -166,14 +166,16 @@ class CniNetworks:
             check_outside(name, subnets, self._service.enforced())
             if network is not None and network.isolated:
                 timeout_s = allocation_timeout(ipam.timeout_s)
-                own = await self.references.join(network, None, timeout_s, numbers_of(static))
+                own = await self.references.join(
+                    network, None, timeout_s, ring_addresses_of(static)
+                )
                 ipam = with_gateway(ipam, network, own)
             yield ipam
 
     def is_harmless(self, overlap: Overlap) -> bool:
         """Return whether the narrower of two subnets is isolated, so that the wider avoids it."""
         wide, narrow = sorted((overlap.subnet, overlap.other), key=lambda one: one.prefixlen)
-        subnet = self._mapping.plan.number(narrow)
+        subnet = self._mapping.plan.ring_subnet(narrow)
         return (
             wide != narrow
             and subnet is not None

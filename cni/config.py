@@ -368,9 +368,13 @@ def gateways_of(config: WeaveIpamConfig, mapping: AddressMapping) -> dict[int, A
     if (gateway := config.gateway) is None:
         return {}
     found: dict[int, Address | None] = {4: None, 6: None}
-    number = mapping.plan.number(gateway)
-    if number is not None and mapping.serves(number) and mapping.plan.prefix is not None:
-        found = {4: number, 6: mapping.plan.mapped(number)}
+    ring_address = mapping.plan.ring_address(gateway)
+    if (
+        ring_address is not None
+        and mapping.serves(ring_address)
+        and mapping.plan.prefix is not None
+    ):
+        found = {4: ring_address, 6: mapping.plan.mapped(ring_address)}
     return found | {gateway.version: gateway}
 
 

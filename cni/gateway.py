@@ -183,7 +183,7 @@ class Gateways:
         await self.open(bridge, kept)
         return RoutePlan(gateways, kept)
 
-    async def take(self, number: IPv4Interface) -> bool:
+    async def take(self, ring_address: IPv4Interface) -> bool:
         """Give the node's bridge a number, unless it is in use elsewhere in the network.
 
         Return whether the bridge has it.
@@ -196,9 +196,9 @@ class Gateways:
             raise no_allocation()
         async with self._creating.hold(bridge):
             there = {one.ip for one in (await self._bridges.get(bridge)).addresses}
-            if any(one.ip not in there for one in self._mapping.addresses(number)):
+            if any(one.ip not in there for one in self._mapping.addresses(ring_address)):
                 try:
-                    await self._owner.claim(number)
+                    await self._owner.claim(ring_address)
                 except ClaimConflictError:
                     return False
                 await self._gateway_added(bridge)
@@ -253,7 +253,7 @@ class Gateways:
         addresses = self._addresses
         if addresses is None:
             raise no_allocation()
-        if (subnet := self._mapping.plan.number(network)) is None:
+        if (subnet := self._mapping.plan.ring_subnet(network)) is None:
             return None  # the ring has no addresses there
         if addresses.default_subnet.subnet_of(subnet) and not own:
             return None  # that route appears as soon as a container is on the node's own bridge

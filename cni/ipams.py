@@ -293,7 +293,7 @@ class AddressClaims:
         if self._addresses is None:
             return []
         mapping = AddressMapping.of(self._addresses)
-        found = (mapping.number(ip.address) for ip in given.ips)
+        found = (mapping.ring_address(ip.address) for ip in given.ips)
         return [one for one in found if one is not None and one.ip in mapping.universe]
 
     async def _claim(self, address: IPv4Interface) -> None:

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import WeaveIpamConfig, subnet_of
 from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
-from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
+from weftnet.ipam.mapping import AddressMapping, ring_address_of, ring_addresses_of
 
 
 class Configuration(NamedTuple):
@@ -49,7 +49,7 @@ class Configuration(NamedTuple):
         return NetworkRequest(
             self.name,
             subnet=None if self.ipam.subnet is None else self.subnet,
-            gateway=None if gateway is None else self.mapping.plan.number(gateway),
+            gateway=None if gateway is None else self.mapping.plan.ring_address(gateway),
             internal=self.internal,
         )
 
@@ -205,7 +205,7 @@ def check_outside(
 def with_gateway(ipam: WeaveIpamConfig, network: NamedNetwork, own: IPv4Address) -> WeaveIpamConfig:
     """Return ``ipam`` with the gateway of an isolated network, in which the host has ``own``."""
     gateway = ipam.gateway or network.gateway or own
-    if number_of(gateway) in numbers_of(ipam.static):  # this container is the gateway
+    if ring_address_of(gateway) in ring_addresses_of(ipam.static):  # this container is the gateway
         gateway = own
     routes = ipam.routes
     if network.internal:
@@ -235,9 +235,9 @@ def _misfit(config: Configuration, subnet: IPv4Network | None) -> str:
         if subnet is None:
             return f"the address {one} needs ipam.subnet"
         if isinstance(one, IPv4Interface | IPv6Interface):
-            fits = plan.number(one.network) == subnet
+            fits = plan.ring_subnet(one.network) == subnet
         else:
-            fits = (number := plan.number(one)) is not None and number in subnet
+            fits = (ring_address := plan.ring_address(one)) is not None and ring_address in subnet
         if not fits:
             return f"{one} is not an address of its subnet {subnet}"
     return ""

@@ -31,7 +31,7 @@ from weftnet.cni.ipams import AddressClaims
 from weftnet.cni.plugin import Call, Plugin
 from weftnet.cni.records import IpamRecord, IpamRecords, record_key
 from weftnet.cni.result import Ip, Result
-from weftnet.ipam.mapping import AddressMapping, numbers_of
+from weftnet.ipam.mapping import AddressMapping, ring_addresses_of
 from weftnet.ipam.service import IpamService
 
 #: The time limit for releasing the addresses of an ADD that failed.
@@ -117,8 +117,8 @@ class WeaveIpam:
         mapping = self._mapping
         wanted = parse_static(config, mapping)
         for address in wanted:
-            if (number := mapping.number(address)) is not None:
-                await self._addresses.claim(ident, number)
+            if (ring_address := mapping.ring_address(address)) is not None:
+                await self._addresses.claim(ident, ring_address)
             else:
                 self._check_unused(ident, address)
         if not wanted:
@@ -192,7 +192,7 @@ class WeaveIpam:
             raise CniError(
                 Code.GENERAL, f"no address of container {call.container_id} for {call.ifname}"
             )
-        held = numbers_of(await self._addresses.lookup(known.ident, _EVERYWHERE))
+        held = ring_addresses_of(await self._addresses.lookup(known.ident, _EVERYWHERE))
         missing = self._mapping.not_among(map(ip_interface, known.addresses), held)
         if missing:
             raise CniError(

@@ -222,7 +222,7 @@ class WeaveNet:
         specs: list[AddressSpec] = [FixedAddress(one) for one in static]
         if static:
             # a gateway needs an address of the ring, whatever IPv6 prefix length was requested
-            asked = mapping.of_all([mapping.number(one) or one for one in static])
+            asked = mapping.of_all([mapping.ring_address(one) or one for one in static])
             networks = [one.network for one in asked]
         else:
             networks = list(mapping.plan.networks(subnet))
@@ -352,9 +352,9 @@ class WeaveNet:
         """Return the subnet of the first address, in the ring's form."""
         match addresses:
             case (FromSubnet(subnet), *_) if subnet is not None:
-                return self._allocations.mapping.plan.number(subnet)
+                return self._allocations.mapping.plan.ring_subnet(subnet)
             case (FixedAddress(address), *_):
-                return self._allocations.mapping.plan.number(address.network)
+                return self._allocations.mapping.plan.ring_subnet(address.network)
         return None
 
     def _usual_dns(

@@ -56,7 +56,7 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
         nonlocal number
         while number < host_range.size:
             number += 1
-            found = await service.allocate_number(f"container-{number:016x}", is_container=True)
+            found = await service.allocate_in_ring(f"container-{number:016x}", is_container=True)
             assert not seen[found.addr - host_range.start], f"{found} twice"
             seen[found.addr - host_range.start] = 1
 
@@ -70,7 +70,7 @@ async def allocate_all(store: StateStore, range_text: str = DEFAULT_RANGE) -> Fu
         seconds = time.perf_counter() - start
         assert all(seen), "an address was never allocated"
         try:
-            await service.allocate_number("one too many", timeout_s=0.01)
+            await service.allocate_in_ring("one too many", timeout_s=0.01)
         except NoAddressError:
             pass
         else:

@@ -459,7 +459,7 @@ def _number_of(text: str, option: str, mapping: AddressMapping) -> IPv4Address:
     found = fields.address(text, "", option)
     if found.version == 6 and Family.IPV6 not in mapping.plan.families:
         raise invalid(_NO_IPV6, f"leave out {found}")
-    if (number := mapping.plan.number(found)) is None:
+    if (ring_address := mapping.plan.ring_address(found)) is None:
         mapped = mapping.plan.mapped(mapping.universe)
         raise invalid(f"{option}: {found} is outside the allocation range {mapped}")
-    return number
+    return ring_address

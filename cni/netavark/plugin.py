@@ -218,7 +218,7 @@ class PodmanNet(WeaveNet):
     ) -> RoutePlan:
         """Give the host its address in an isolated network; return the container's routes."""
         network, plan = setup.network, self._allocations.mapping.plan
-        fixed = [*setup.addresses, *filter(None, map(plan.number, setup.addresses6))]
+        fixed = [*setup.addresses, *filter(None, map(plan.ring_address, setup.addresses6))]
         timeout_s = allocation_timeout(network.timeout_s)
         own = await self._gateways.join(named, network.pool, timeout_s, fixed)
         hop = own if named.gateway is None or named.gateway in setup.addresses else named.gateway
@@ -299,7 +299,7 @@ def _specs(
     fixed = tuple(FixedAddress(IPv4Interface((one, subnet.prefixlen))) for one in setup.addresses)
     length6 = 0 if setup.network.subnet6 is None else setup.network.subnet6.prefixlen
     fixed6 = tuple(FixedAddress(IPv6Interface((one, length6))) for one in setup.addresses6)
-    if not fixed and not any(map(plan.number, setup.addresses6)):
+    if not fixed and not any(map(plan.ring_address, setup.addresses6)):
         return (automatic, *fixed6)
     return (*fixed, *fixed6)
 

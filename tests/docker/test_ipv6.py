@@ -61,7 +61,7 @@ async def test_a_custom_subnet_gets_the_last_bits_of_the_ipv4_address(driver, su
     assert await driver.create("a", *both) == ""
     number, mapped = [await driver.address(each) for each in both]
     assert (str(mapped.network), mapped.packed[-2:]) == (subnet6, number.packed[-2:])
-    assert driver.addresses.plan.number(mapped) == number
+    assert driver.addresses.plan.ring_address(mapped) == number
     assert driver.service.network_of(mapped) == driver.service.network_of(number) is not None
 
 

@@ -31,7 +31,7 @@ from weftnet.host.addresses.core import AddressCore
 from weftnet.host.bridge import BridgeState
 from weftnet.host.firewall.ports import Port
 from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT
-from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
+from weftnet.ipam.mapping import AddressMapping, ring_address_of, ring_addresses_of
 from weftnet.linux.errors import BridgeMissingError
 from weftnet.state.store import StateWriteError
 
@@ -90,7 +90,7 @@ class Host:
 
     def begin_attach(self) -> None:
         key, bridge = object(), self.rng.choice([OWN, OWN, OTHER])
-        found = numbers_of(self.bridges.get(bridge, ())) if self.rng.random() < 0.7 else ()
+        found = ring_addresses_of(self.bridges.get(bridge, ())) if self.rng.random() < 0.7 else ()
         self.core.attaches[key] = set()
         self.attaching[key] = bridge, min(found, default=None)
 
@@ -115,7 +115,7 @@ class Host:
     def detach(self) -> None:
         if self.ports and self.core.ports is not None:
             name = self.rng.choice(list(self.ports))
-            del self.records[number_of(self.ports.pop(name).addresses[0])]
+            del self.records[ring_address_of(self.ports.pop(name).addresses[0])]
             self.via.pop(name, None)
             self.unreadable.discard(name)
             self.recover()
@@ -266,7 +266,7 @@ class Host:
         needed += [(self.ports[name].bridge, each) for name, each in self.via.items()]
         needed += [(bridge, each) for bridge, each in self.attaching.values() if each]
         for bridge, address in needed:
-            assert self.records.get(number_of(address)) in IDENTS[bridge], "an address twice"
+            assert self.records.get(ring_address_of(address)) in IDENTS[bridge], "an address twice"
         assert self.core.ready <= self.rules[OWN], "a gateway without rules"
 
     def check_convergence(self) -> None:
@@ -282,12 +282,12 @@ class Host:
         self.restart()
         self.recover()
         self.finish(*self.round())
-        assert numbers_of(self.bridges[OWN]) == {*self.held(EXPOSE_IDENT)} >= recorded
+        assert ring_addresses_of(self.bridges[OWN]) == {*self.held(EXPOSE_IDENT)} >= recorded
         versions = {each.version for each in self.mapping.plan.families}
         for name, number in self.via.items():
             port = self.ports[name]
             if port.bridge == OTHER and port.addresses[0].version in versions:
-                assert number in numbers_of(self.bridges[OTHER]), "gateway not restored"
+                assert number in ring_addresses_of(self.bridges[OTHER]), "gateway not restored"
         assert all({*found} <= self.rules[name] for name, found in self.bridges.items())
         self.begin_attach()
         self.finish(self.core.hide([FromSubnet(None)]))

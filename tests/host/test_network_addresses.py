@@ -20,7 +20,7 @@ from weftnet.contract.networks import NamedNetwork
 from weftnet.control import reset
 from weftnet.host.address_spec import parse_specs
 from weftnet.host.firewall.ports import Port
-from weftnet.host.service import HostService, HostSettings, numbers_on_bridge
+from weftnet.host.service import HostService, HostSettings, ring_addresses_on_bridge
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.options import AllocatorOptions, Mode
 from weftnet.ipam.service import IpamService
@@ -37,7 +37,7 @@ async def node(
     plan, universe = parse_plan("fd00:32::/56", families), Cidr.parse("10.32.0.0/12")
     options = AllocatorOptions(name_of(1), "one", 1, universe, mode=Mode.SEED, seeds=(name_of(1),))
     ipam = IpamService(
-        options, store, (), numbers_on_bridge("weave", plan, universe.range), plan=plan
+        options, store, (), ring_addresses_on_bridge("weave", plan, universe.range), plan=plan
     )
     ipam.allocator.set_networks(networks)
     host = HostService(HostSettings(plan=plan), ipam)

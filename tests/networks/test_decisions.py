@@ -152,7 +152,7 @@ def test_an_open_network_is_remembered_until_the_last_node_is_updated():
     assert node.acquire("shop").isolated
 
 
-def test_outsiders_members_and_the_gateway_of_a_host_without_the_network():
+def test_foreign_addresses_members_and_the_gateway_of_a_host_without_the_network():
     net = Net()
     first, second = start(net, 2, RING)
     second.attach("10.40.0.200/12")
@@ -161,7 +161,10 @@ def test_outsiders_members_and_the_gateway_of_a_host_without_the_network():
     first.acquire("front", SUBNET, gateway=IPv4Address("10.40.0.254"))
     first.core.allocated((), [Allocation(int(GATEWAY), 28, "from an IP range", False)])
     net.run(0.1)
-    assert set(map(str, first.core.get("front").outsiders)) == {"10.40.0.200", "10.40.0.201"}
+    assert set(map(str, first.core.get("front").foreign_addresses)) == {
+        "10.40.0.200",
+        "10.40.0.201",
+    }
     assert first.is_member("front", "10.40.0.254")
     assert not first.is_member("front", "10.40.0.130")
     assert not first.core.get("front").gateway_held
@@ -256,13 +259,13 @@ def test_a_custom_subnet_has_one_slot_and_is_enforced_only_by_its_hosts():
     first, second, third = start(net, 3, RING)
     made = custom(first, "dns", "172.20.0.0/24")
     assert (made.slot.window, made.gateway) == (made.subnet, made.subnet[1])
-    assert made.slot.numbers.subnet_of(IPv4Network(RANGE))
+    assert made.slot.ring_subnet.subnet_of(IPv4Network(RANGE))
     net.run(1)
     assert second.acquire("dns").slot == made.slot
     net.run(1)
     assert [len(each.core.catalogue.enforced) for each in (first, second, third)] == [1, 1, 0]
     assert first.is_member("dns", "172.20.0.9")
-    for subnet in ("172.20.0.0/16", str(made.slot.numbers)):
+    for subnet in ("172.20.0.0/16", str(made.slot.ring_subnet)):
         with pytest.raises(ConfigError, match='of the network "dns" on host1, host2'):
             custom(third, "other", subnet)
 
@@ -271,7 +274,7 @@ def test_a_large_custom_subnet_allocates_around_its_ip_range():
     (node,) = start(Net(), 1, ring_of({"10.32.0.0": 1}))
     made = custom(node, "big", "172.28.0.0/16", ip_range=IPv4Network("172.28.85.0/24"))
     assert str(made.slot.window) == "172.28.80.0/20"
-    assert not made.foreign
+    assert not made.foreign_ranges
     with pytest.raises(ConfigError, match=r"allocates from 172\.28\.80\.0/20"):
         custom(node, "big", "172.28.0.0/16", ip_range=IPv4Network("172.28.5.0/24"))
 

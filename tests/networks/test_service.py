@@ -59,13 +59,13 @@ async def test_a_network_is_complete_at_construction_after_a_crash(state):
         await ipam.allocate("earlier")
         await networks.acquire(FRONT, "podman")
         made = await networks.acquire(FRONT, "cni")
-    assert set(map(str, made.outsiders)) == {"10.32.0.1"}
+    assert set(map(str, made.foreign_addresses)) == {"10.32.0.1"}
     assert load(state)[0].network_of(IPv4Interface("10.32.0.5/28")) == made
     assert not load(state, "10.99.0.0/24")[0].networks()
     async with running(state) as (networks, ipam):
         assert str(await ipam.allocate("later")) == "10.32.0.16/24"
         await ipam.delete("earlier")
-        assert not networks.get("front").outsiders
+        assert not networks.get("front").foreign_addresses
         await networks.drop("front", "cni")
         assert networks.users() == {"front": {"podman"}}
         await networks.drop("front", "podman")
@@ -183,7 +183,7 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
             with pytest.raises(ClaimConflictError, match=f"address {fixed} "):
                 await addresses.claim("other", fixed)
             await addresses.free(str(fixed), fixed.ip)
-        assert (await addresses.allocate("open")).ip not in slot.numbers
+        assert (await addresses.allocate("open")).ip not in slot.ring_subnet
         # Docker removes a network while its last endpoint is still being detached
         await networks.drop("home", "podman")
         await addresses.free("a", automatic.ip)
@@ -193,6 +193,6 @@ async def test_only_the_allocator_sees_the_slot_of_a_custom_subnet(state):
 
 async def test_a_custom_subnet_in_which_an_open_container_has_an_address_is_refused(state):
     async with running(state) as (networks, ipam):
-        await ipam.claim_number("attached", Cidr.parse("172.20.3.4/24"))
+        await ipam.claim_in_ring("attached", Cidr.parse("172.20.3.4/24"))
         with pytest.raises(ConfigError, match=r"has the address 172\.20\.3\.4"):
             await networks.acquire(HOME, "podman")

@@ -39,8 +39,10 @@ def test_a_record_is_what_each_address_gives_by_itself(seed: int) -> None:
     pods, others = rng.sample(texts, 8), rng.sample(texts, 5)
     allocated = rng.sample(range(first, first + 8), 3)
     owned = [(at, at + rng.randrange(2)) for at in rng.sample(range(first, first + 8), 2)]
-    found = {PLAN.number(ip_address(each)) or ip_address(each) for each in pods}
-    not_pods = {PLAN.number(ip_address(each)) for each in (*others, *allocated)} - found - {None}
+    found = {PLAN.ring_address(ip_address(each)) or ip_address(each) for each in pods}
+    not_pods = (
+        {PLAN.ring_address(ip_address(each)) for each in (*others, *allocated)} - found - {None}
+    )
     strays = (each for each in found if not any(low <= int(each) <= high for low, high in owned))
     assert NodeRecord.of(others, pods, (), owned, PLAN, allocated) == NodeRecord(
         b"".join(sorted(each.packed for each in not_pods)),

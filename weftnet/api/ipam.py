@@ -106,13 +106,13 @@ class _Handlers:
         show = self._notation(request, form)
         subnet, timeout_s = self._subnet(request), _timeout_s(form)
         if subnet is not None:
-            self._ipam.check_numbers(request.path_params["id"], subnet)
+            self._ipam.check_ring_subnet(request.path_params["id"], subnet)
         if bridge := self._bridge_of(request):
             await bridge.reclaim(
                 IPv4Network(tuple(subnet)) if subnet else self._ipam.default_subnet
             )
         with caller_of(request).while_present():
-            found = await self._ipam.allocate_number(
+            found = await self._ipam.allocate_in_ring(
                 request.path_params["id"],
                 subnet,
                 is_container=form.get("check-alive") == "true",
@@ -128,7 +128,7 @@ class _Handlers:
             if bridge := self._bridge_of(request):
                 await bridge.reclaim(IPv4Network(cidr.addr))
             with caller_of(request).while_present():
-                await self._ipam.claim_number(
+                await self._ipam.claim_in_ring(
                     request.path_params["id"],
                     cidr,
                     is_container=form.get("check-alive") == "true",
@@ -144,7 +144,7 @@ class _Handlers:
 
     async def lookup(self, request: Request) -> Response:
         show = self._notation(request, request.query_params)
-        found = await self._ipam.lookup_numbers(request.path_params["id"], self._subnet(request))
+        found = await self._ipam.lookup_in_ring(request.path_params["id"], self._subnet(request))
         return text_response(" ".join(map(show, found)))
 
     async def free(self, request: Request) -> Response:
@@ -154,7 +154,7 @@ class _Handlers:
             if bridge := self._bridge_of(request):
                 await bridge.release(IPv4Address(addr))
             else:
-                await self._ipam.free_number(request.path_params["id"], addr)
+                await self._ipam.free_in_ring(request.path_params["id"], addr)
         except NotStoredError:
             raise
         except AllocationError as err:
@@ -163,7 +163,7 @@ class _Handlers:
 
     async def delete(self, request: Request) -> Response:
         bridge = self._bridge_of(request)
-        if bridge and (held := await self._ipam.lookup_numbers(EXPOSE_IDENT, Cidr(0, 0))):
+        if bridge and (held := await self._ipam.lookup_in_ring(EXPOSE_IDENT, Cidr(0, 0))):
             for each in held:
                 await bridge.release(IPv4Address(each.addr))
         else:
@@ -227,10 +227,10 @@ class _Handlers:
     def _number(self, text: str) -> Cidr:
         if not self._is_ipv6(text):
             return Cidr.parse(text)
-        if (number := self._mapping.number(_parse_ipv6(text))) is None:
+        if (ring_address := self._mapping.ring_address(_parse_ipv6(text))) is None:
             mapping = self._mapping.plan.mapped(self._mapping.universe)
             raise AddressError(f"{text} is outside the allocation range {mapping}")
-        return Cidr(int(number.ip), number.network.prefixlen)
+        return Cidr(int(ring_address.ip), ring_address.network.prefixlen)
 
     def _subnet(self, request: Request) -> Cidr | None:
         if "ip" not in request.path_params:

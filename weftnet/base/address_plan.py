@@ -35,7 +35,7 @@ FAMILIES: Final = {
 }
 _RANGE6: Final = "--ipalloc-range6"
 _EXAMPLE: Final = "fd00:32::/56"
-_NUMBER: Final = 0xFFFFFFFF
+_LOW_32_BITS: Final = 0xFFFFFFFF
 #: Special, link-local and multicast addresses. The first block has ::1 and the IPv4-mapped ones.
 _UNUSABLE: Final = tuple(map(IPv6Network, ("::/8", "fe80::/10", "ff00::/8")))
 
@@ -47,30 +47,32 @@ class AddressPlan(msgspec.Struct, frozen=True):
     families: tuple[Family, ...] = (Family.IPV4,)
     custom: CustomSubnets = msgspec.field(default_factory=CustomSubnets)
 
-    def addresses(self, number: IPv4Interface) -> tuple[Interface, ...]:
+    def addresses(self, ring_address: IPv4Interface) -> tuple[Interface, ...]:
         """Return the addresses that an interface gets for a number, IPv4 first."""
         return tuple(
-            number if each is Family.IPV4 else self.mapped(number) for each in self.families
+            ring_address if each is Family.IPV4 else self.mapped(ring_address)
+            for each in self.families
         )
 
-    def networks(self, numbers: IPv4Network) -> tuple[Network, ...]:
+    def networks(self, ring_subnet: IPv4Network) -> tuple[Network, ...]:
         """Return the networks in which containers have addresses for a subnet of the ring."""
         return tuple(
-            numbers if each is Family.IPV4 else self.mapped(numbers) for each in self.families
+            ring_subnet if each is Family.IPV4 else self.mapped(ring_subnet)
+            for each in self.families
         )
 
-    def ranges(self, numbers: IPv4Network) -> tuple[Network, ...]:
+    def ranges(self, ring_subnet: IPv4Network) -> tuple[Network, ...]:
         """Return what no other network of a host may overlap: the range or the prefix, or both."""
-        found = {Family.IPV4: numbers, Family.IPV6: self.prefix}
+        found = {Family.IPV4: ring_subnet, Family.IPV6: self.prefix}
         return tuple(filter(None, map(found.get, self.families)))
 
     @overload
-    def mapped(self, number: IPv4Interface) -> IPv6Interface: ...
+    def mapped(self, ring_address: IPv4Interface) -> IPv6Interface: ...
     @overload
-    def mapped(self, number: IPv4Address) -> IPv6Address: ...
+    def mapped(self, ring_address: IPv4Address) -> IPv6Address: ...
     @overload
-    def mapped(self, number: IPv4Network) -> IPv6Network: ...
-    def mapped(self, number: IPv4Address | IPv4Network) -> IPv6Address | IPv6Network:
+    def mapped(self, ring_address: IPv4Network) -> IPv6Network: ...
+    def mapped(self, ring_address: IPv4Address | IPv4Network) -> IPv6Address | IPv6Network:
         """Return the IPv6 form of an address or a subnet.
 
         Raises:
@@ -78,58 +80,83 @@ class AddressPlan(msgspec.Struct, frozen=True):
         """
         if self.prefix is None:
             raise ValueError("the network has no IPv6 prefix")
-        if self.custom.ipv6 and (custom := self._in_custom_subnet(number)) is not None:
+        if self.custom.ipv6 and (custom := self._in_custom_subnet(ring_address)) is not None:
             return custom
         base = int(self.prefix.network_address)
-        if isinstance(number, IPv4Network):
-            return IPv6Network((base | int(number.network_address), PREFIX_BITS + number.prefixlen))
-        if isinstance(number, IPv4Interface):
-            return IPv6Interface((base | int(number.ip), PREFIX_BITS + number.network.prefixlen))
-        return IPv6Address(base | int(number))
+        if isinstance(ring_address, IPv4Network):
+            return IPv6Network(
+                (base | int(ring_address.network_address), PREFIX_BITS + ring_address.prefixlen)
+            )
+        if isinstance(ring_address, IPv4Interface):
+            return IPv6Interface(
+                (base | int(ring_address.ip), PREFIX_BITS + ring_address.network.prefixlen)
+            )
+        return IPv6Address(base | int(ring_address))
 
     def _in_custom_subnet(
-        self, number: IPv4Address | IPv4Network
+        self, ring_address: IPv4Address | IPv4Network
     ) -> IPv6Address | IPv6Network | None:
-        first, length = _first_and_length(number)
+        first, length = _first_and_length(ring_address)
         if (pair := self.custom.pair_of(first)) is None or length < pair[0].prefixlen:
             return None
         subnet, subnet6 = pair
         address = ipv6_in(subnet6, IPv4Address(int(first)))
         length = subnet6.prefixlen if length == subnet.prefixlen else PREFIX_BITS + length
-        if isinstance(number, IPv4Network):
+        if isinstance(ring_address, IPv4Network):
             return IPv6Network((int(address), length), strict=False)
-        return IPv6Interface((address, length)) if isinstance(number, IPv4Interface) else address
+        return (
+            IPv6Interface((address, length)) if isinstance(ring_address, IPv4Interface) else address
+        )
 
     @overload
-    def number(self, address: Interface) -> IPv4Interface | None: ...
+    def ring_address(self, address: Interface) -> IPv4Interface | None: ...
     @overload
-    def number(self, address: Address) -> IPv4Address | None: ...
-    @overload
-    def number(self, address: Network) -> IPv4Network | None: ...
-    def number(self, address: Address | Network) -> IPv4Address | IPv4Network | None:
-        """Return the ring's form of an address or a subnet; None for IPv6 that is not mapped.
+    def ring_address(self, address: Address) -> IPv4Address | None: ...
+    def ring_address(self, address: Address) -> IPv4Address | None:
+        """Return the IPv4 address from which an IPv6 address is mapped; None if it is not mapped.
 
-        An address whose subnet is wider than all mapped addresses, such as a /64, keeps its number,
-        as a /0.
+        An IPv4 address is returned unchanged. If the subnet of an IPv6 address is wider than all
+        mapped addresses, as a /64 is, the result has the prefix length 0.
         """
-        if isinstance(address, IPv4Address | IPv4Network):
+        if isinstance(address, IPv4Address):
             return address
         value = int(first := _first_and_length(address)[0])
         if (pair := self.custom.pair_of(first)) is not None:
-            if isinstance(address, IPv6Network):
-                return pair[0] if address == pair[1] else None
             found = ipv4_in(*pair, IPv6Address(value))
             if found is not None and isinstance(address, IPv6Interface):
                 return IPv4Interface((found, pair[0].prefixlen))
             return found
-        if self.prefix is None or value & ~_NUMBER != int(self.prefix.network_address):
+        if not self._is_in_prefix(value):
             return None
-        if isinstance(address, IPv6Network):
-            length = address.prefixlen - PREFIX_BITS
-            return IPv4Network((value & _NUMBER, length)) if length >= 0 else None
         if isinstance(address, IPv6Interface):
-            return IPv4Interface((value & _NUMBER, max(address.network.prefixlen - PREFIX_BITS, 0)))
-        return IPv4Address(value & _NUMBER)
+            length = max(address.network.prefixlen - PREFIX_BITS, 0)
+            return IPv4Interface((value & _LOW_32_BITS, length))
+        return IPv4Address(value & _LOW_32_BITS)
+
+    def ring_subnet(self, subnet: Network) -> IPv4Network | None:
+        """Return the IPv4 subnet from which an IPv6 subnet is mapped, or None if it is not mapped.
+
+        An IPv4 subnet is returned unchanged.
+        """
+        if isinstance(subnet, IPv4Network):
+            return subnet
+        if (pair := self.custom.pair_of(subnet.network_address)) is not None:
+            return pair[0] if subnet == pair[1] else None
+        value, length = int(subnet.network_address), subnet.prefixlen - PREFIX_BITS
+        if not self._is_in_prefix(value) or length < 0:
+            return None
+        return IPv4Network((value & _LOW_32_BITS, length))
+
+    def number(self, given: Address | Network) -> IPv4Address | IPv4Network | None:
+        """Return :meth:`ring_subnet` of a subnet, or :meth:`ring_address` of an address."""
+        if isinstance(given, IPv4Network | IPv6Network):
+            return self.ring_subnet(given)
+        return self.ring_address(given)
+
+    def _is_in_prefix(self, address: int) -> bool:
+        """Return whether an IPv6 address begins with the same 96 bits as the network's prefix."""
+        prefix = self.prefix
+        return prefix is not None and address & ~_LOW_32_BITS == int(prefix.network_address)
 
 
 def _first_and_length(given: Address | Network) -> tuple[Address, int]:

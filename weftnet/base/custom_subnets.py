@@ -37,7 +37,7 @@ _PRIVATE: Final = tuple(
 )
 #: Unique local addresses (RFC 4193), and global ones, which need no NAT.
 _USABLE6: Final = (IPv6Network("fc00::/7"), IPv6Network("2000::/3"))
-_NUMBER: Final = 0xFFFFFFFF
+_LOW_32_BITS: Final = 0xFFFFFFFF
 
 
 def may_be_custom(subnet: Network) -> bool:
@@ -48,16 +48,16 @@ def may_be_custom(subnet: Network) -> bool:
 
 
 class Slot(msgspec.Struct, frozen=True):
-    """The ``numbers`` of the range that stand for the ``window`` of a custom ``subnet``."""
+    """The ``ring_subnet`` of the range that stands for the ``window`` of a custom ``subnet``."""
 
     subnet: IPv4Network
     window: IPv4Network
-    numbers: IPv4Network
+    ring_subnet: IPv4Network
 
     @property
     def offset(self) -> int:
         """The distance from a number to its address."""
-        return int(self.window.network_address) - int(self.numbers.network_address)
+        return int(self.window.network_address) - int(self.ring_subnet.network_address)
 
 
 class _Index(Generic[_Value]):
@@ -97,7 +97,7 @@ class CustomSubnets:
         """Replace the whole table."""
         self.slots, self.ipv6 = tuple(slots), dict(ipv6)
         self._by_address = _Index({each.subnet: each for each in self.slots})
-        self._by_number = _Index({each.numbers: each for each in self.slots})
+        self._by_number = _Index({each.ring_subnet: each for each in self.slots})
         self._pairs = _Index({ipv4: (ipv4, six) for ipv4, six in ipv6.items()})
         self._pairs6 = _Index({six: (ipv4, six) for ipv4, six in ipv6.items()})
 
@@ -105,9 +105,9 @@ class CustomSubnets:
         """Return the slot of the subnet that has an address."""
         return self._by_address.at(address)
 
-    def slot_with(self, number: IPv4Address) -> Slot | None:
+    def slot_with(self, ring_address: IPv4Address) -> Slot | None:
         """Return the slot that has a number of the ring."""
-        return self._by_number.at(number)
+        return self._by_number.at(ring_address)
 
     def pair_of(self, address: Address) -> tuple[IPv4Network, IPv6Network] | None:
         """Return both subnets of the network with a custom IPv6 subnet that has an address."""
@@ -123,4 +123,4 @@ def ipv4_in(subnet: IPv4Network, subnet6: IPv6Network, address: IPv6Address) -> 
     """Return the IPv4 address for which :func:`ipv6_in` returns an address, if there is one."""
     mask = int(subnet6.hostmask)
     value = int(subnet.network_address) & ~mask | int(address) & mask
-    return IPv4Address(value) if value <= _NUMBER and IPv4Address(value) in subnet else None
+    return IPv4Address(value) if value <= _LOW_32_BITS and IPv4Address(value) in subnet else None

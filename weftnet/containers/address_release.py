@@ -24,7 +24,7 @@ from weftnet.containers.liveness import sources
 from weftnet.containers.liveness.service import Liveness, Verdict
 from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.watch import PortWatch
-from weftnet.ipam.mapping import numbers_of
+from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Change
 
@@ -63,7 +63,7 @@ class AttachmentReleases:
             return
         own = [record for record in records if record.container == container]
         if not any(map(has_link, own)):
-            attached = numbers_of(each for record in own for each in record.addresses)
+            attached = ring_addresses_of(each for record in own for each in record.addresses)
             for address in await self._allocations.held(container):
                 if address.ip not in attached:
                     await self._allocations.release(container, address)

@@ -15,7 +15,7 @@ from weftnet.base.ip import Interface
 from weftnet.containers.records import Attachment, Key
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.host.firewall.ports import Published
-from weftnet.ipam.mapping import AddressMapping, number_of, numbers_of
+from weftnet.ipam.mapping import AddressMapping, ring_address_of, ring_addresses_of
 
 if TYPE_CHECKING:
     from weftnet.ipam.service import IpamService
@@ -75,27 +75,31 @@ class Allocations:
         """Release the number of an address; do nothing if it is not allocated."""
         if self.allocator is not None:
             with contextlib.suppress(NotHeldError):
-                number = self.mapping.plan.number(address.ip) or number_of(address)
-                await self.allocator.free(ident, number)
+                ring_address = self.mapping.plan.ring_address(address.ip) or ring_address_of(
+                    address
+                )
+                await self.allocator.free(ident, ring_address)
 
     async def missing(self, record: Attachment) -> list[Interface]:
         """Return the addresses of an attachment whose numbers are not allocated to it."""
         # an address from a pool is allocated with the pool's prefix length
-        return self.mapping.not_among(record.addresses, numbers_of(await self.held(record.ident)))
+        return self.mapping.not_among(
+            record.addresses, ring_addresses_of(await self.held(record.ident))
+        )
 
     async def release_all(self, record: Attachment) -> None:
         """Release the addresses of an attachment, also those that an unfinished change left."""
         addresses = record.addresses
         if record.label and addresses:
             self._former.pop(key := (record.network, record.label), None)
-            self._former[key] = frozenset(numbers_of(addresses))
+            self._former[key] = frozenset(ring_addresses_of(addresses))
             if len(self._former) > _FORMER_MAX:
                 del self._former[next(iter(self._former))]
         if record.under_way is not None:
             other_ips = {each.ip for each in record.under_way}
             held = await self.held(record.ident)
             addresses = (*addresses, *(each for each in held if each.ip not in other_ips))
-        for address in {number_of(each): each for each in addresses}.values():
+        for address in {ring_address_of(each): each for each in addresses}.values():
             await self.release(record.ident, address)
 
     def fixed_ipv6(
@@ -107,7 +111,7 @@ class Allocations:
         """
 
         def is_fixed(address: Interface) -> TypeGuard[IPv6Interface]:
-            return self.mapping.number(address) is None
+            return self.mapping.ring_address(address) is None
 
         found = {address.ip: ident for ident, address in further if is_fixed(address)}
         for record in records:
@@ -123,16 +127,16 @@ class Allocations:
             ConfigError: it names the default subnet, and the node has no IPAM.
         """
         mapping = self.mapping
-        number = mapping.number(address)
+        ring_address = mapping.ring_address(address)
         if isinstance(spec, FixedAddress):
-            return (number or address) == (mapping.number(spec.address) or spec.address)
+            return (ring_address or address) == (mapping.ring_address(spec.address) or spec.address)
         if spec.subnet is None and self.allocator is None:
             raise ConfigError(NO_IPAM)
         subnet = spec.subnet or mapping.default_subnet
         if address.network == subnet:
             return True
         try:
-            return number is not None and number.network == mapping.subnet(subnet)
+            return ring_address is not None and ring_address.network == mapping.subnet(subnet)
         except ConfigError:
             return False  # the subnet has no mapped addresses
 

@@ -30,7 +30,7 @@ from weftnet.containers.records import Attachment, unrelated
 from weftnet.containers.registry import LockedContainer
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet, check_length
 from weftnet.host.firewall.ports import Port
-from weftnet.ipam.mapping import number_of, numbers_of
+from weftnet.ipam.mapping import ring_address_of, ring_addresses_of
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
     check_container_id,
@@ -282,14 +282,17 @@ class Attaching:
         self.obtained += self._request.fixed
 
     async def _claim(self, asked: Interface) -> None:
-        allocator, number = self._allocations.allocator, self._allocations.mapping.number(asked)
+        allocator, ring_address = (
+            self._allocations.allocator,
+            self._allocations.mapping.ring_address(asked),
+        )
         given = self._with_mapped(asked)
         there = () if self._known is None else self._known.addresses
         for each in given:
             check_length(each, (*there, *self.obtained))
-        if allocator is not None and number is not None:
-            with _claiming(asked, number):
-                await allocator.claim(self.ident, number, timeout_s=self._request.timeout_s)
+        if allocator is not None and ring_address is not None:
+            with _claiming(asked, ring_address):
+                await allocator.claim(self.ident, ring_address, timeout_s=self._request.timeout_s)
         elif allocator is not None and (holder := self._holder_of(asked)):
             raise ClaimConflictError(f"address {asked} is already owned by {holder}")
         self.obtained += given
@@ -319,8 +322,10 @@ class Attaching:
             return (address,)
         if known is not None and (known.network or request.network):
             # a runtime learns the addresses only once, and network policy denies any other
-            number = number_of(address)
-            if present := tuple(each for each in known.addresses if number_of(each) == number):
+            ring_address = ring_address_of(address)
+            if present := tuple(
+                each for each in known.addresses if ring_address_of(each) == ring_address
+            ):
                 if address.version == 6 and address not in present:
                     raise ConfigError(
                         f"address: {address} would be unknown to the runtime that has attached "
@@ -354,7 +359,7 @@ class Attaching:
 
     def _surplus(self, record: Attachment) -> list[Interface]:
         """List the addresses of the earlier attachment that the new one does not have."""
-        kept = numbers_of((*record.addresses, *(record.under_way or ())))
+        kept = ring_addresses_of((*record.addresses, *(record.under_way or ())))
         return [each for each in self._held_before if each.ip not in kept]
 
     async def _release_surplus(self, record: Attachment, surplus: list[Interface]) -> Attachment:
@@ -384,8 +389,8 @@ class Attaching:
         if self._before is not None and self._known is None:
             with logged("cannot restore the container's previous interface"):
                 await self._host.run(self._restore_previous, self._before)
-        held_before = numbers_of(self._held_before)
-        unreleased = [each for each in self.obtained if number_of(each) not in held_before]
+        held_before = ring_addresses_of(self._held_before)
+        unreleased = [each for each in self.obtained if ring_address_of(each) not in held_before]
         for each in unreleased.copy():
             with logged("cannot release address"):
                 await self._allocations.release(begun.ident, each)
@@ -414,11 +419,11 @@ class Attaching:
 
 
 @contextlib.contextmanager
-def _claiming(address: Interface, number: IPv4Interface) -> Iterator[None]:
+def _claiming(address: Interface, ring_address: IPv4Interface) -> Iterator[None]:
     """Name the ``address`` asked for in a conflict of the enclosed claim of ``number``."""
     try:
         yield
     except ClaimConflictError as err:
-        if address == number:
+        if address == ring_address:
             raise
-        raise ClaimConflictError(f"{address.ip} is mapped from {number.ip}: {err}") from err
+        raise ClaimConflictError(f"{address.ip} is mapped from {ring_address.ip}: {err}") from err

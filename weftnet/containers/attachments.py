@@ -45,7 +45,7 @@ from weftnet.containers.verify import write_alias
 from weftnet.contract.warnings import NodeWarning
 from weftnet.host.address_spec import AddressSpec, FromSubnet
 from weftnet.host.files import HostFiles
-from weftnet.ipam.mapping import number_of, numbers_of
+from weftnet.ipam.mapping import ring_address_of, ring_addresses_of
 from weftnet.linux.interface_names import (
     DEFAULT_IFNAME,
     check_container_id,
@@ -373,9 +373,9 @@ class Detaching:
         await self._locked.stage(replace(record, under_way=unrelated(held, record)))
         try:
             await self._host.run(self._remove_addresses, record, gone)
-            used = numbers_of(kept)  # an interface may have one address in nested subnets
+            used = ring_addresses_of(kept)  # an interface may have one address in nested subnets
             for each in gone:
-                if number_of(each) not in used:
+                if ring_address_of(each) not in used:
                     await self._allocations.release(record.ident, each)
         except WeftError:
             with logged("record of the attachment stays marked as unfinished"):

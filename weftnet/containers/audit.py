@@ -22,7 +22,7 @@ from weftnet.containers.records import Attachment, Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
 from weftnet.ipam.idents import ANONYMOUS_IDENT, GATEWAY_IDENT, NETWORK_IDENT, exposed_bridge
-from weftnet.ipam.mapping import numbers_of
+from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.linux.rtnetlink import RouteSocket
 
 _AT_ONCE: Final = 1000
@@ -157,8 +157,8 @@ async def _compare_addresses(result: Audit, attachments: Attachments, owned: Own
         record = by_ident.get(ident)
         addresses = () if record is None else record.addresses
         used = {
-            *numbers_of(addresses),
-            *(allocations.mapping.plan.number(one.ip) for one in addresses),
+            *ring_addresses_of(addresses),
+            *(allocations.mapping.plan.ring_address(one.ip) for one in addresses),
         }
         unused = (each for each in cidrs if each.ip not in used)
         texts = [str(address) for each in unused for address in allocations.mapping.addresses(each)]
@@ -188,7 +188,7 @@ def _not_on_bridges(
     return [
         (bridge, number)
         for bridge, number in exposed
-        if number.ip not in numbers_of(addresses_on(host, bridge))
+        if number.ip not in ring_addresses_of(addresses_on(host, bridge))
     ]
 
 

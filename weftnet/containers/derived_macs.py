@@ -98,9 +98,9 @@ class DerivedMacs:
     def _numbers(self, addresses: Iterable[Interface]) -> Iterator[tuple[Interface, int]]:
         """Yield the addresses of our own space, each with its number."""
         for address in addresses:
-            number = self._mapping.number(address)
-            if number is not None and int(number.ip) in self._owned:
-                yield address, int(number.ip)
+            ring_address = self._mapping.ring_address(address)
+            if ring_address is not None and int(ring_address.ip) in self._owned:
+                yield address, int(ring_address.ip)
 
     def _mac(self, number: int) -> str:
         return (self.prefix + number.to_bytes(4)[1:]).hex(":")
@@ -157,8 +157,14 @@ class DerivedMacs:
         self._derived = RangeSet(Range(*each) for each in history.derived)
         self._allocated.clear()
         for record in records:
-            numbers = [int(each.ip) for each in map(self._mapping.number, record.addresses) if each]
-            self.forget(number for number in numbers if self._mac(number) != record.mac)
+            ring_addresses = [
+                int(each.ip) for each in map(self._mapping.ring_address, record.addresses) if each
+            ]
+            self.forget(
+                ring_address
+                for ring_address in ring_addresses
+                if self._mac(ring_address) != record.mac
+            )
 
 
 def _bound(known: RangeSet) -> None:

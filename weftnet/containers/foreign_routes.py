@@ -1,6 +1,6 @@
 """Host routes to foreign addresses, in containers that are on an open and on an isolated network.
 
-A foreign address (one of ``NamedNetwork.outsiders``) is on an open network, but lies in an isolated
+A foreign address (see :class:`NamedNetwork`) is on an open network, but lies in an isolated
 subnet. In such a container the longer prefix would lead its packets to the isolated network, which
 drops them.
 
@@ -60,7 +60,7 @@ class ForeignRoutes:
 
     async def _reconcile(self) -> None:
         """Apply the routes that have changed."""
-        has_foreign = any(one.outsiders for one in self._service.own())
+        has_foreign = any(one.foreign_addresses for one in self._service.own())
         if self._is_settled and not has_foreign and not any(self._applied.values()):
             return
         by_container: dict[str, list[Attachment]] = {}
@@ -89,10 +89,10 @@ class ForeignRoutes:
         if not any(networks.values()) or all(map(is_of_docker_driver, records)):
             return
         foreign: set[Address] = {
-            number if address.version == 4 else self._plan.mapped(number)
-            for address, network in networks.items()
+            ipv4 if own.version == 4 else self._plan.mapped(ipv4)
+            for own, network in networks.items()
             if network is not None
-            for number in network.outsiders
+            for ipv4 in network.foreign_addresses
         }
         foreign -= {each.ip for each in networks}
         for record in records:

@@ -31,7 +31,7 @@ from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequ
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall.ports import Published
-from weftnet.ipam.mapping import number_of
+from weftnet.ipam.mapping import ring_address_of
 from weftnet.networks.service import NetworkService
 
 ATTACH: Final = "attach"
@@ -131,9 +131,11 @@ class NetworkReferences:
         """Masquerade the clients of containers whose replies would go to a gateway's holder."""
         held = [one for one in self.service.enforced() if one.gateway_held] if ports else []
         for port in ports:
-            number = number_of(port.address)
+            ring_address = ring_address_of(port.address)
             is_diverted = any(
-                number in one.subnet and number != one.gateway and number not in one.outsiders
+                ring_address in one.subnet
+                and ring_address != one.gateway
+                and ring_address not in one.foreign_addresses
                 for one in held
             )
             yield replace(port, keeps_source=False) if is_diverted else port
@@ -229,7 +231,7 @@ class NetworkReferences:
 
     def _subnet_of(self, spec: AddressSpec) -> IPv4Network | None:
         if isinstance(spec, FixedAddress):
-            return self.mapping.plan.number(spec.address.network)
+            return self.mapping.plan.ring_subnet(spec.address.network)
         return self.mapping.subnet(spec.subnet or self.mapping.default_subnet)
 
     # --- the user "attach" -----------------------------------------------------------------------
@@ -282,15 +284,15 @@ class NetworkReferences:
         """Group the attachments by the ring's form of their subnets, once for each family."""
         found: dict[IPv4Network, list[Attachment]] = {}
         for subnet, records in self._registry.by_subnet.items():
-            number = self.mapping.plan.number(subnet)
+            ring_subnet = self.mapping.plan.ring_subnet(subnet)
             ours = [one for one in records if one.bridge == self.bridge]
-            if number is not None and ours:
-                found.setdefault(number, []).extend(ours)
+            if ring_subnet is not None and ours:
+                found.setdefault(ring_subnet, []).extend(ours)
         return found
 
     def subnets_of(self, addresses: Collection[Interface]) -> set[IPv4Network]:
         """Return the ring's form of the addresses' subnets."""
-        found = (self.mapping.plan.number(one.network) for one in addresses)
+        found = (self.mapping.plan.ring_subnet(one.network) for one in addresses)
         return {one for one in found if one is not None}
 
     def _members(

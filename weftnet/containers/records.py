@@ -19,7 +19,7 @@ import msgspec
 from weftnet.base.ip import Interface
 from weftnet.base.log import kv
 from weftnet.containers.interfaces import DesiredInterface
-from weftnet.ipam.mapping import numbers_of
+from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.linux.devices import is_missing
 from weftnet.linux.link_requests import Route
 from weftnet.linux.netns import NetnsId
@@ -210,5 +210,5 @@ def unrelated(held: tuple[Interface, ...], record: Attachment | None) -> tuple[I
     """
     if record is not None and record.under_way is not None:
         return record.under_way
-    ours = numbers_of(record.addresses) if record is not None else set()
+    ours = ring_addresses_of(record.addresses) if record is not None else set()
     return tuple(each for each in held if each.ip not in ours)

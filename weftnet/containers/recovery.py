@@ -50,7 +50,7 @@ from weftnet.containers.inventory import (
 from weftnet.containers.persistent.entries import Entry
 from weftnet.containers.records import Attachment, AttachmentStore, Key
 from weftnet.ipam.idents import expose_ident
-from weftnet.ipam.mapping import AddressMapping, numbers_of
+from weftnet.ipam.mapping import AddressMapping, ring_addresses_of
 from weftnet.ipam.store import Allocation
 from weftnet.linux import link_requests as req
 from weftnet.linux.interface_names import HOST_PREFIX, Alias, check_container_id, host_ifname
@@ -193,8 +193,8 @@ class Recovered(msgspec.Struct):
         """List the numbers in use on this host, for the allocator's start."""
         found: dict[IPv4Address, tuple[str, IPv4Interface]] = {}
         for record in self.alive:  # attachments with a record come first and get the address
-            for number in filter(None, map(mapping.number, record.addresses)):
-                found.setdefault(number.ip, (record.ident, number))
+            for ring_address in filter(None, map(mapping.ring_address, record.addresses)):
+                found.setdefault(ring_address.ip, (record.ident, ring_address))
         in_use = [*found.values(), *((expose_ident(), each) for each in self.gateways)]
         return [
             Allocation(int(each.ip), each.network.prefixlen, ident, is_container=False)
@@ -344,7 +344,10 @@ class Recovery:
         return (
             record.ident in attachments.attaching
             or record.ident in attachments.allocations.other_ipams.idents
-            or any(numbers_of(each.addresses) & numbers_of(record.addresses) for each in others)
+            or any(
+                ring_addresses_of(each.addresses) & ring_addresses_of(record.addresses)
+                for each in others
+            )
         )
 
     async def _keep(self, found: Attachment) -> None:
@@ -371,14 +374,16 @@ async def _claim(allocations: Allocations, record: Attachment) -> None:
         return
     held = await allocations.held(record.ident)
     if record.under_way is not None:
-        keep = numbers_of((*record.under_way, *record.addresses))
+        keep = ring_addresses_of((*record.under_way, *record.addresses))
         for each in held:
             if each.ip not in keep:
                 await allocations.release(record.ident, each)
-    for number in dict.fromkeys(map(allocations.mapping.number, record.addresses)):
-        if number is not None and number not in held:
+    for ring_address in dict.fromkeys(map(allocations.mapping.ring_address, record.addresses)):
+        if ring_address is not None and ring_address not in held:
             try:
-                await allocations.allocator.claim(record.ident, number, no_error_on_unknown=True)
+                await allocations.allocator.claim(
+                    record.ident, ring_address, no_error_on_unknown=True
+                )
             except NotStoredError:
                 raise
             except AllocationError as err:

@@ -241,14 +241,16 @@ def connect_host(host: HostService, attachments: Attachments, ipam: IpamService 
     registry.watch(list_fixed_ipv6)
 
 
-async def gateway_use(attachments: Attachments, bridge: str, number: IPv4Address) -> Use:
+async def gateway_use(attachments: Attachments, bridge: str, ring_address: IPv4Address) -> Use:
     """Return whether a container on ``bridge`` has a route through ``number``, in either family.
 
     Both the records and the containers' own routes count, because a route that was added by hand
     inside a container is in no record.
     """
     plan = attachments.allocations.mapping.plan
-    addresses: set[Address] = {number} if plan.prefix is None else {number, plan.mapped(number)}
+    addresses: set[Address] = (
+        {ring_address} if plan.prefix is None else {ring_address, plan.mapped(ring_address)}
+    )
     records = [record for record in attachments.registry.records if record.bridge == bridge]
     # a CNI network may have its gateway outside of its own subnet
     if any(route.gateway in addresses for record in records for route in record.routes):

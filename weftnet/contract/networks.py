@@ -55,10 +55,11 @@ class NamedNetwork(msgspec.Struct, frozen=True):
     - ``isolated``: whether the packet filter keeps it apart. Other networks may share addresses.
     - ``gateway_held``: a container or an exposed host has the address ``gateway``, and routes for
       all hosts. Otherwise each host responds at that address to its own containers.
-    - ``outsiders``: addresses in the subnet that interfaces outside isolated networks have.
-    - ``foreign``: the first and last address of each part of the subnet that no host of the network
-      is known to own. Members exchange no packets with these: behind a partition, another name may
-      have the same subnet. Empty on a host without members.
+    - ``foreign_addresses``: the addresses in the subnet whose interfaces are on no isolated
+      network, and so are no members of this one.
+    - ``foreign_ranges``: the first and last address of each part of the subnet that no host of the
+      network is known to own. Members exchange no packets with these ranges, because behind a
+      partition another network may have the same subnet. Empty on a host without members.
     - ``hosts``: the peer names of the hosts that have the network.
     - ``conflict``: why the network takes no new containers, or "".
     - ``slot``, ``subnet6``: see :mod:`weftnet.base.custom_subnets`.
@@ -70,10 +71,10 @@ class NamedNetwork(msgspec.Struct, frozen=True):
     internal: bool = False
     isolated: bool = True
     gateway_held: bool = False
-    outsiders: frozenset[IPv4Address] = frozenset()
+    foreign_addresses: frozenset[IPv4Address] = frozenset()
     hosts: frozenset[PeerName] = frozenset()
     conflict: str = ""
-    foreign: tuple[tuple[IPv4Address, IPv4Address], ...] = ()
+    foreign_ranges: tuple[tuple[IPv4Address, IPv4Address], ...] = ()
     slot: Slot | None = None
     subnet6: IPv6Network | None = None
 

@@ -59,7 +59,7 @@ from weftnet.control.subsystems import Stage, Subsystems
 from weftnet.host.files import HostFiles
 from weftnet.host.overlap import check_subnet, parse_allowed
 from weftnet.host.range_watch import RangeWatch
-from weftnet.host.service import HostService, make_host, numbers_on_bridge
+from weftnet.host.service import HostService, make_host, ring_addresses_on_bridge
 from weftnet.ipam.mapping import cidr_of, container_at
 from weftnet.ipam.service import IpamService, make_ipam
 from weftnet.ipam.settings import IpamSettings, parse_allocation
@@ -218,12 +218,12 @@ class MeshControl(Control):
         own: list[Settings] = []
         if allocation is not None and not options.kubernetes:
             # the allocator needs the slots for the addresses in use
-            used = (plan.number(one.network) for each in found.alive for one in each.addresses)
+            used = (plan.ring_subnet(one.network) for each in found.alive for one in each.addresses)
             stored.recover({cidr_of(each) for each in used if each})
             own = [each.claim.settings for each in stored.own_claims()]
             fill_plan(plan, own)
         gateways = {each.gateway for each in own}
-        on_bridge = partial(numbers_on_bridge, options.bridge, plan, gateways=gateways)
+        on_bridge = partial(ring_addresses_on_bridge, options.bridge, plan, gateways=gateways)
         ipam = make_ipam(
             allocation,
             plan,

@@ -174,7 +174,7 @@ class Endpoints:
             with anyio.move_on_after(WAIT_S):
                 await self._bridge_ready.wait()
             async with self._locks.hold(port_of(endpoint)):
-                for each in dict.fromkeys(filter(None, map(self._plan.number, addresses))):
+                for each in dict.fromkeys(filter(None, map(self._plan.ring_address, addresses))):
                     if each != number:  # by --ip6, or from a pool of its own
                         await self._pools.end_lease(self._pools.ident_for(each), is_attached=False)
                     await self._claim(ident, each, network)
@@ -213,23 +213,23 @@ class Endpoints:
         ipv6 = None
         if given.address6:
             ipv6 = parsed(IPv6Interface, given.address6, "the endpoint's IPv6 address")
-            if not given.address and (number := self._plan.number(ipv6)) is not None:
-                return number, (ipv6,)
+            if not given.address and (ring_address := self._plan.ring_address(ipv6)) is not None:
+                return ring_address, (ipv6,)
         ipv4 = parsed(IPv4Interface, given.address, "the endpoint's IPv4 address")
-        number = self._pools.number_of(ipv4)
+        ring_address = self._pools.number_of(ipv4)
         adds_mapped = Family.IPV6 in self._plan.families and network.fits_ipv6 and not network.ipv6
         if ipv6 is None and adds_mapped:
-            ipv6 = self._plan.mapped(number)
+            ipv6 = self._plan.mapped(ring_address)
         if Family.IPV4 in self._plan.families:
-            return number, (number,) if ipv6 is None else (number, ipv6)
+            return ring_address, (ring_address,) if ipv6 is None else (ring_address, ipv6)
         if ipv6 is None:
             raise ConfigError("the node has only IPv6, which is off in this container or network")
-        return number, (ipv6,)
+        return ring_address, (ipv6,)
 
     def _check_unused(self, addresses: tuple[Interface, ...]) -> None:
         """Refuse fixed addresses of custom subnets that are in use, which the ring cannot know."""
         self._networks.service.custom.check_unused(addresses)
-        for address in (each for each in addresses if self._plan.number(each) is None):
+        for address in (each for each in addresses if self._plan.ring_address(each) is None):
             having = self._registry.by_ip.find(address.ip)
             for other in (each for each in having if address in each.addresses):
                 raise ClaimConflictError(f"address {address} is in use by container {other.label}")
@@ -312,7 +312,7 @@ class Endpoints:
         settings = self._networks.get(request.network)
         bindings = () if settings.internal else options_of(request).bindings or ()
         named = self._networks.named(request.network)
-        own = [each for each in map(self._plan.number, record.addresses) if each is not None]
+        own = [each for each in map(self._plan.ring_address, record.addresses) if each is not None]
         host, gateway = None, None if named is None else named.gateway
         if named is not None and named.isolated:
             if named.internal:
@@ -321,7 +321,7 @@ class Endpoints:
             host = await self._on_bridge.join(named, ip_range)
         else:  # each host may have its own gateway for such a network
             texts = (*settings.gateways, *settings.gateways6)
-            given = (self._plan.number(ip_interface(each)) for each in texts)
+            given = (self._plan.ring_address(ip_interface(each)) for each in texts)
             subnets = {each.network for each in own}
             gateway = next((one.ip for one in given if one and one.network in subnets), None)
         if any(each.ip == gateway for each in own):
@@ -445,7 +445,7 @@ class Endpoints:
             network = self._networks.service.network_of(record.addresses[0])
             if endpoint is None or network is None or network.subnet != move.subnet:
                 continue
-            uses_host = network.gateway in (None, self._plan.number(record.addresses[0].ip))
+            uses_host = network.gateway in (None, self._plan.ring_address(record.addresses[0].ip))
             stored = move.old if uses_host and not network.internal else None
             if endpoint.sandbox and self._follow_host(endpoint, record, stored):
                 await self._sandboxes.reroute(endpoint, move.hops(self._plan))

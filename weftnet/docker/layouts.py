@@ -145,7 +145,7 @@ def desired_layout(
     veths = []
     for endpoint, record in joined.items():
         network = networks.network_of(record.addresses[0])
-        foreign = _both_families(plan, () if network is None else network.outsiders)
+        foreign = _both_families(plan, () if network is None else network.foreign_addresses)
         setup = endpoint.setup
         stale = _both_families(plan, [setup.former_host] if setup.former_host else [])
         veth = Veth(
@@ -182,8 +182,13 @@ def _with_hops(veth: Veth, setup: Setup, plan: AddressPlan) -> Veth:
     return replace(veth, hops=hops, leads=setup.leads, fallback=fallback, translated=translated)
 
 
-def _both_families(plan: AddressPlan, numbers: Collection[IPv4Address]) -> tuple[Address, ...]:
-    return (*numbers, *(plan.mapped(each) for each in numbers if Family.IPV6 in plan.families))
+def _both_families(
+    plan: AddressPlan, ring_addresses: Collection[IPv4Address]
+) -> tuple[Address, ...]:
+    return (
+        *ring_addresses,
+        *(plan.mapped(each) for each in ring_addresses if Family.IPV6 in plan.families),
+    )
 
 
 # --- from the layout to routes and rules ---------------------------------------------------------

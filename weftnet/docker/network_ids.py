@@ -37,7 +37,7 @@ from weftnet.docker.settings import (
     recovered,
 )
 from weftnet.docker.specs import with_our_ipam
-from weftnet.docker.subnets import is_custom, numbers_of
+from weftnet.docker.subnets import is_custom, ring_subnet_of
 from weftnet.ipam.service import IpamService
 from weftnet.networks.admission import default_gateway
 from weftnet.networks.service import NetworkService
@@ -147,10 +147,10 @@ class Networks:
         """Return whether any network has been given this subnet."""
         return any(str(subnet) in (each.subnet, each.subnet6) for each in self._known.values())
 
-    def is_gateway(self, number: IPv4Address) -> bool:
+    def is_gateway(self, ring_address: IPv4Address) -> bool:
         """Return whether any network has been given this gateway."""
         given = (each for each in self._known.values() if each.gateways or each.gateways6)
-        return any(number in each.gateway_numbers(self._addresses.plan) for each in given)
+        return any(ring_address in each.gateway_numbers(self._addresses.plan) for each in given)
 
     def expected_gateway(self, subnet: ip.Network) -> ip.Address | None:
         """Return the gateway that a subnet has on all hosts, unless the user gives another."""
@@ -318,7 +318,7 @@ class Networks:
         Several may have one of the range, so a refusal is then left to their endpoints.
         """
         is_own = is_custom(subnet, self._addresses)
-        text = str(subnet if is_own else numbers_of(subnet, self._addresses))
+        text = str(subnet if is_own else ring_subnet_of(subnet, self._addresses))
         if self._is_unlisted if is_own else self._may_be_lost(IPv4Network(text)):
             with contextlib.suppress(WeftError):
                 await self._learn_all()

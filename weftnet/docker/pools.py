@@ -37,8 +37,8 @@ from weftnet.docker.subnets import (
     is_custom,
     is_placeholder,
     new_token,
-    numbers_of,
     require_ipv6,
+    ring_subnet_of,
 )
 from weftnet.ipam.service import IpamService
 
@@ -69,12 +69,12 @@ class Pairing:
         self._until = 0.0
         self._ended = Notification()
 
-    async def begin(self, number: IPv4Address) -> None:
+    async def begin(self, ring_address: IPv4Address) -> None:
         """Wait for the endpoint before, and keep this one's number."""
         while self._number is not None and anyio.current_time() < self._until:
             with anyio.CancelScope(deadline=self._until):
                 await self._ended.wait()
-        self._number, self._until = number, anyio.current_time() + HOLD_S
+        self._number, self._until = ring_address, anyio.current_time() + HOLD_S
 
     def take(self, subnet: IPv4Network) -> IPv4Address | None:
         """Return the number and let the next endpoint begin; None if there is none in a subnet."""
@@ -163,11 +163,11 @@ class Pools:
             and not self.networks.has(subnet)
         ):
             return {"Address": f"{given}/{subnet.prefixlen}"}  # --aux-address: see CreateNetwork
-        plan, numbers = self.addresses.plan, numbers_of(subnet, self.addresses)
+        plan, ring_subnet = self.addresses.plan, ring_subnet_of(subnet, self.addresses)
         if given is not None and given not in subnet:
             raise ConfigError(f"{given} is outside the network's subnet; choose one of {subnet}")
         if subnet.version == 6:
-            paired = self._pairing.take(numbers)
+            paired = self._pairing.take(ring_subnet)
             mapped = given or plan.mapped(paired or await self._lease(within))
             return {"Address": f"{mapped}/{subnet.prefixlen}"}
         number = parsed(IPv4Address, str(given), "address") if given else await self._lease(within)
@@ -217,9 +217,9 @@ class Pools:
 
     def remember(self, addresses: Iterable[Address]) -> None:
         """Prefer the addresses of an endpoint for later leases."""
-        for number in filter(None, map(self.addresses.plan.number, addresses)):
-            self._former.pop(int(number), None)
-            self._former[int(number)] = None
+        for ring_address in filter(None, map(self.addresses.plan.ring_address, addresses)):
+            self._former.pop(int(ring_address), None)
+            self._former[int(ring_address)] = None
             if len(self._former) > _FORMER_MAX:
                 del self._former[next(iter(self._former))]
 
@@ -230,10 +230,12 @@ class Pools:
 
     async def _lease(self, within: Network) -> IPv4Address:
         await self._table.await_deletions()  # a container that restarts needs its address
-        ident, numbers = self.new_lease(), numbers_of(within, self.addresses)
-        first, last = int(numbers[0]), int(numbers[-1])
+        ident, ring_subnet = self.new_lease(), ring_subnet_of(within, self.addresses)
+        first, last = int(ring_subnet[0]), int(ring_subnet[-1])
         former = (IPv4Address(each) for each in self._former if first <= each <= last)
-        found = await self.addresses.allocate(ident, numbers, preferred=former, timeout_s=WAIT_S)
+        found = await self.addresses.allocate(
+            ident, ring_subnet, preferred=former, timeout_s=WAIT_S
+        )
         number = found.ip
         if self.networks.is_gateway(number):
             # the allocator knows one gateway for each name, but open networks may have others

@@ -27,8 +27,8 @@ from weftnet.docker.subnets import (
     is_custom,
     is_placeholder,
     is_served,
-    numbers_of,
     require_ipv6,
+    ring_subnet_of,
 )
 from weftnet.ipam.service import IpamService
 from weftnet.linux.interface_names import DEFAULT_IFNAME
@@ -106,7 +106,9 @@ class Network(msgspec.Struct, frozen=True):
 
     def gateway_numbers(self, plan: AddressPlan) -> list[IPv4Address]:
         """List the gateways in their IPv4 form."""
-        found = (plan.number(ip_interface(each).ip) for each in (*self.gateways, *self.gateways6))
+        found = (
+            plan.ring_address(ip_interface(each).ip) for each in (*self.gateways, *self.gateways6)
+        )
         return [*dict.fromkeys(filter(None, found))]
 
     def request(self, plan: AddressPlan) -> contract.NetworkRequest:
@@ -205,7 +207,7 @@ def recovered(info: NetworkInfo, addresses: IpamService, *, is_lost: bool) -> Ne
             # on a node with IPv6 alone, the IPv4 address is a /32
             has_ipv4 = ip.Family.IPV4 in addresses.plan.families and member.address
             used = ip_interface(member.address if has_ipv4 else member.address6).network
-            return replace(network, subnet=str(numbers_of(used, addresses)))
+            return replace(network, subnet=str(ring_subnet_of(used, addresses)))
     return network
 
 
@@ -223,9 +225,9 @@ def described(network: Network, info: NetworkInfo, addresses: IpamService) -> Ne
         if is_served(subnet, addresses) or (is_ours and may_be_custom(subnet)):
             within = None
             with contextlib.suppress(ValueError):
-                within = addresses.plan.number(ip_network(config.ip_range))
-            numbers = addresses.plan.number(subnet)
-            return replace(network, subnet=str(numbers), ip_range=str(within or ""))
+                within = addresses.plan.ring_subnet(ip_network(config.ip_range))
+            ring_subnet = addresses.plan.ring_subnet(subnet)
+            return replace(network, subnet=str(ring_subnet), ip_range=str(within or ""))
     return network
 
 
@@ -273,11 +275,11 @@ def _with_pool(
         network = _with_gateway(network, subnet, pool.gateway or "")
         if is_placeholder(subnet):
             return network
-    numbers = str(numbers_of(subnet, addresses))
-    if network.subnet not in ("", numbers):
+    ring_subnet = str(ring_subnet_of(subnet, addresses))
+    if network.subnet not in ("", ring_subnet):
         mapped = addresses.plan.mapped(IPv4Network(network.subnet))
         raise ConfigError(f"--subnet: {subnet} does not match the IPv4 subnet; give {mapped}")
-    return replace(network, subnet=numbers)
+    return replace(network, subnet=ring_subnet)
 
 
 def _check_subnet6(subnet: ip.Network, pool: PoolData, addresses: IpamService) -> None:

@@ -51,11 +51,11 @@ def with_our_ipam(found: NetworkInfo, known: Network, addresses: IpamService) ->
             config[subnet] = each
     has_subnet6 = any(each.version == 6 for each in config)
     mapped = (each for each in config if each.version == 4 or not is_custom(each, addresses))
-    for numbers in filter(None, list(map(addresses.plan.number, mapped))):
+    for ring_subnet in filter(None, list(map(addresses.plan.ring_subnet, mapped))):
         if found.ipv4:
-            config.setdefault(numbers, Subnet(str(numbers)))
+            config.setdefault(ring_subnet, Subnet(str(ring_subnet)))
         if found.ipv6 and not has_subnet6:
-            subnet6 = addresses.plan.mapped(numbers)
+            subnet6 = addresses.plan.mapped(ring_subnet)
             config[subnet6] = Subnet(str(subnet6))
     kept = (found.internal, found.attachable, found.options, found.labels, found.ipv4, found.ipv6)
     return NetworkSpec(found.name, found.driver, Ipam(found.driver, [*config.values()]), *kept)

@@ -52,10 +52,10 @@ def contains_clients(subnet: Network) -> bool:
 
 def is_served(subnet: Network, addresses: IpamService) -> bool:
     """Return whether a subnet has addresses of the range, or mapped ones."""
-    if is_placeholder(subnet) or (numbers := addresses.plan.number(subnet)) is None:
+    if is_placeholder(subnet) or (ring_subnet := addresses.plan.ring_subnet(subnet)) is None:
         return False
     has_family = subnet.version == 4 or Family.IPV6 in addresses.plan.families
-    return has_family and numbers.overlaps(addresses.universe)
+    return has_family and ring_subnet.overlaps(addresses.universe)
 
 
 def is_custom(subnet: Network, addresses: IpamService) -> bool:
@@ -64,7 +64,7 @@ def is_custom(subnet: Network, addresses: IpamService) -> bool:
     return not is_placeholder(subnet) and (whole is None or not subnet.overlaps(whole))
 
 
-def numbers_of(subnet: Network, addresses: IpamService) -> IPv4Network:
+def ring_subnet_of(subnet: Network, addresses: IpamService) -> IPv4Network:
     """Return the IPv4 form of a subnet; a custom IPv6 one has that once its network is acquired.
 
     Raises:
@@ -74,13 +74,13 @@ def numbers_of(subnet: Network, addresses: IpamService) -> IPv4Network:
     if subnet.version == 6:
         require_ipv6(addresses)
         universe = addresses.plan.mapped(addresses.universe)
-    numbers = addresses.plan.number(subnet)
-    if numbers is None or not (is_served(subnet, addresses) or may_be_custom(numbers)):
+    ring_subnet = addresses.plan.ring_subnet(subnet)
+    if ring_subnet is None or not (is_served(subnet, addresses) or may_be_custom(ring_subnet)):
         raise ConfigError(
             f"{subnet} is outside the network's address range; leave it out, or choose a subnet "
             f"of {universe} or a private one"
         )
-    return numbers
+    return ring_subnet
 
 
 def require_ipv6(addresses: IpamService) -> None:

@@ -33,7 +33,7 @@ from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host import bridge as bridges
-from weftnet.host.addresses.isolated import numbers_in_networks
+from weftnet.host.addresses.isolated import ring_addresses_in_networks
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall import missing_parts, ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
@@ -632,7 +632,7 @@ def make_host(
     is_same_range = identity is not None and identity.universe == universe
     unknown = [
         IPv4Interface((one.addr, one.prefix_len))
-        for one in numbers_on_bridge(options.bridge, plan, universe)
+        for one in ring_addresses_on_bridge(options.bridge, plan, universe)
         if not universe.contains(one.addr) and not (is_same_range and records.ident_at(one.addr))
     ]
     host = HostService(settings, ipam, unknown, state)
@@ -640,7 +640,7 @@ def make_host(
     return host
 
 
-def numbers_on_bridge(
+def ring_addresses_on_bridge(
     bridge: str, plan: AddressPlan, universe: Range, gateways: Container[int] = ()
 ) -> list[Allocation]:
     """Read the numbers that the node's bridge has, which the allocator needs at its start.
@@ -649,12 +649,17 @@ def numbers_on_bridge(
     """
     state = bridges.read(bridge)
     found = dict.fromkeys(
-        number
+        ring_address
         for each in (() if state is None else state.addresses)
-        if (number := plan.number(each)) and (number == each or universe.contains(int(number)))
+        if (ring_address := plan.ring_address(each))
+        and (ring_address == each or universe.contains(int(ring_address)))
     )
     return [
         Allocation(int(each.ip), each.network.prefixlen, EXPOSE_IDENT, is_container=False)
         for each in found
         if each.network.prefixlen
-    ] + [each for each in numbers_in_networks(bridge, plan, universe) if each.addr not in gateways]
+    ] + [
+        each
+        for each in ring_addresses_in_networks(bridge, plan, universe)
+        if each.addr not in gateways
+    ]

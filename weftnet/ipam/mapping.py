@@ -46,7 +46,7 @@ def host_pool(subnet: IPv4Network, ip_range: IPv4Network | None) -> IPv4Network:
     return next((half for half in subnet.subnets() if not half.overlaps(ip_range)), subnet)
 
 
-def number_of(address: Address) -> IPv4Address:
+def ring_address_of(address: Address) -> IPv4Address:
     """Return the last 32 bits, by which the addresses of one ident belong to its numbers.
 
     This needs no prefix, so a number is also freed after the network's prefix has changed.
@@ -54,9 +54,9 @@ def number_of(address: Address) -> IPv4Address:
     return IPv4Address(int(address) & ADDRESS_MAX)
 
 
-def numbers_of(addresses: Iterable[Address]) -> set[IPv4Address]:
-    """Return :func:`number_of` each address."""
-    return set(map(number_of, addresses))
+def ring_addresses_of(addresses: Iterable[Address]) -> set[IPv4Address]:
+    """Return :func:`ring_address_of` each address."""
+    return set(map(ring_address_of, addresses))
 
 
 def to_ring(plan: AddressPlan, cidr: Cidr) -> Cidr:
@@ -89,8 +89,8 @@ def network_to_ring(network: NamedNetwork) -> NamedNetwork:
     if (slot := network.slot) is None:
         return network
     gateway = network.gateway
-    number = gateway - slot.offset if gateway is not None and gateway in slot.window else None
-    return replace(network, subnet=slot.numbers, gateway=number)
+    ring_address = gateway - slot.offset if gateway is not None and gateway in slot.window else None
+    return replace(network, subnet=slot.ring_subnet, gateway=ring_address)
 
 
 def with_addresses(plan: AddressPlan, text: str) -> str:
@@ -115,7 +115,7 @@ def container_at(
     """Return the name of a peer's container that has a number or an IPv6 address, or ""."""
     wanted = {addr} if addr > ADDRESS_MAX else {addr, from_ring(plan, Cidr(addr, 32)).addr}
     for each in endpoints().get(peer, ()):
-        if not wanted.isdisjoint(map(int, (*each.addresses, *numbers_of(each.addresses)))):
+        if not wanted.isdisjoint(map(int, (*each.addresses, *ring_addresses_of(each.addresses)))):
             return each.label or each.container[:12]
     return ""
 
@@ -134,11 +134,11 @@ class AddressMapping(msgspec.Struct, frozen=True):
             return AddressMapping()
         return AddressMapping(ipam.plan, ipam.universe, ipam.default_subnet)
 
-    def serves(self, number: IPv4Address) -> bool:
+    def serves(self, ring_address: IPv4Address) -> bool:
         """Return whether an address is of the range, or of a custom subnet of this host."""
-        return number in self.universe or self.plan.custom.slot_of(number) is not None
+        return ring_address in self.universe or self.plan.custom.slot_of(ring_address) is not None
 
-    def number(self, address: Interface) -> IPv4Interface | None:
+    def ring_address(self, address: Interface) -> IPv4Interface | None:
         """Return what the allocator records for an address; None for IPv6 outside the range.
 
         A mapped address whose subnet is wider than the range, such as a /64, gets the usual prefix
@@ -146,15 +146,17 @@ class AddressMapping(msgspec.Struct, frozen=True):
         """
         if isinstance(address, IPv4Interface):
             return address
-        number = self.plan.number(address)
-        if number is None or not self.serves(number.ip):
+        ring_address = self.plan.ring_address(address)
+        if ring_address is None or not self.serves(ring_address.ip):
             return None
-        if number.ip not in self.universe:
-            return number
-        if number.network.prefixlen >= min(self.universe.prefixlen, self.default_subnet.prefixlen):
-            return number
-        usual = self.default_subnet if number.ip in self.default_subnet else self.universe
-        return IPv4Interface((number.ip, usual.prefixlen))
+        if ring_address.ip not in self.universe:
+            return ring_address
+        if ring_address.network.prefixlen >= min(
+            self.universe.prefixlen, self.default_subnet.prefixlen
+        ):
+            return ring_address
+        usual = self.default_subnet if ring_address.ip in self.default_subnet else self.universe
+        return IPv4Interface((ring_address.ip, usual.prefixlen))
 
     def subnet(self, network: Network) -> IPv4Network:
         """Return the ring's form of a subnet. The whole IPv6 prefix means the default subnet.
@@ -166,7 +168,7 @@ class AddressMapping(msgspec.Struct, frozen=True):
             return network
         if self.plan.prefix is None:
             raise ConfigError(f"{network}: this node has no IPv6 range; see --ipalloc-range6")
-        mapped, found = self.plan.mapped(self.universe), self.plan.number(network)
+        mapped, found = self.plan.mapped(self.universe), self.plan.ring_subnet(network)
         if found is not None and self.plan.mapped(found) == network and self.serves(found[0]):
             return found
         if not network.overlaps(mapped):
@@ -187,11 +189,11 @@ class AddressMapping(msgspec.Struct, frozen=True):
         Raises:
             ConfigError: as :meth:`check_family`.
         """
-        number = self.number(asked)
-        if number is None or not self.serves(number.ip):
+        ring_address = self.ring_address(asked)
+        if ring_address is None or not self.serves(ring_address.ip):
             return (asked,)
         self.check_family(asked)
-        given = self.plan.addresses(number)
+        given = self.plan.addresses(ring_address)
         return tuple(asked if each.version == asked.version else each for each in given)
 
     def of_all(self, asked: Collection[Interface]) -> list[Interface]:
@@ -208,5 +210,9 @@ class AddressMapping(msgspec.Struct, frozen=True):
         self, addresses: Iterable[Interface], held: Collection[IPv4Address]
     ) -> list[Interface]:
         """Return the addresses that need a number which is not in ``held``."""
-        numbers = ((each, self.number(each)) for each in addresses)
-        return [each for each, number in numbers if number is not None and number.ip not in held]
+        ring_addresses = ((each, self.ring_address(each)) for each in addresses)
+        return [
+            each
+            for each, ring_address in ring_addresses
+            if ring_address is not None and ring_address.ip not in held
+        ]

@@ -221,11 +221,11 @@ class IpamService:
             RequestCancelledError: the container died, or address allocation was shut down.
         """
         with self._errors_in_addresses():
-            found = await self.allocate_number(
+            found = await self.allocate_in_ring(
                 ident,
                 None if subnet is None else subnet_to_ring(self.plan, subnet),
                 is_container=is_container,
-                preferred=map(self._number, preferred),
+                preferred=map(self._ring_address, preferred),
                 timeout_s=timeout_s,
             )
         return self._address(found)
@@ -251,7 +251,7 @@ class IpamService:
             RequestCancelledError: as for :meth:`allocate`.
         """
         with self._errors_in_addresses():
-            await self.claim_number(
+            await self.claim_in_ring(
                 ident,
                 to_ring(self.plan, Cidr(int(cidr.ip), cidr.network.prefixlen)),
                 is_container=is_container,
@@ -262,17 +262,17 @@ class IpamService:
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
         """List the addresses of ``ident`` in the subnet, except its first and last."""
         where = cidr_of(subnet or self.default_subnet).host_range
-        found = map(self._address, await self.lookup_numbers(ident, Cidr(0, 0)))
+        found = map(self._address, await self.lookup_in_ring(ident, Cidr(0, 0)))
         return [each for each in found if where.contains(int(each))]
 
     async def free(self, ident: str, address: IPv4Address) -> None:
         """Free one address of ``ident``. Raises NotHeldError."""
-        await self.free_number(ident, self._recorded_number(ident, address))
+        await self.free_in_ring(ident, self._recorded_ring_address(ident, address))
 
     async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
         """Make ``to`` the owner of an address of ``ident``. Raises NotHeldError."""
-        number = self._recorded_number(ident, address)
-        await self._submit(self.allocator.reassign, ident, number, to)
+        ring_address = self._recorded_ring_address(ident, address)
+        await self._submit(self.allocator.reassign, ident, ring_address, to)
 
     async def delete(self, ident: str) -> None:
         """Free all addresses of ``ident``. Raises NotHeldError if it has none."""
@@ -290,16 +290,16 @@ class IpamService:
 
         Otherwise the claims that wait for it fail, with the block's error as their reason.
         """
-        number, reason = self._number(address), "its move was interrupted"
-        self.allocator.contest(number)
+        ring_address, reason = self._ring_address(address), "its move was interrupted"
+        self.allocator.contest(ring_address)
         try:
             yield
         except WeftError as err:
             reason = str(err)
             raise
         finally:
-            if number in self.allocator.contested:
-                self.allocator.keep(number, reason, time.monotonic())
+            if ring_address in self.allocator.contested:
+                self.allocator.keep(ring_address, reason, time.monotonic())
                 self._work.set()
 
     def check_subnet(self, ident: str, subnet: IPv4Network) -> None:
@@ -309,18 +309,18 @@ class IpamService:
             OutOfBoundsError: it is a part of an isolated network, and new to ``ident``.
         """
         with self._errors_in_addresses():
-            self.check_numbers(ident, subnet_to_ring(self.plan, subnet))
+            self.check_ring_subnet(ident, subnet_to_ring(self.plan, subnet))
 
-    def _address(self, number: Cidr) -> IPv4Interface:
-        return IPv4Interface(tuple(from_ring(self.plan, number)))
+    def _address(self, ring_address: Cidr) -> IPv4Interface:
+        return IPv4Interface(tuple(from_ring(self.plan, ring_address)))
 
-    def _number(self, address: IPv4Address) -> int:
+    def _ring_address(self, address: IPv4Address) -> int:
         return to_ring(self.plan, Cidr(int(address), 32)).addr
 
-    def _recorded_number(self, ident: str, address: IPv4Address) -> int:
+    def _recorded_ring_address(self, ident: str, address: IPv4Address) -> int:
         """Return the number of an address; one with a wider subnet is recorded as it is."""
         is_as_given = self.allocator.holder(int(address)) == ident
-        return int(address) if is_as_given else self._number(address)
+        return int(address) if is_as_given else self._ring_address(address)
 
     @contextmanager
     def _errors_in_addresses(self) -> Iterator[None]:
@@ -334,7 +334,7 @@ class IpamService:
 
     # --- requests in the ring's numbers ----------------------------------------------------------
 
-    async def allocate_number(
+    async def allocate_in_ring(
         self,
         ident: str,
         subnet: Cidr | None = None,
@@ -361,7 +361,7 @@ class IpamService:
             raise AssertionError("allocate returns a Cidr")
         return value
 
-    async def claim_number(
+    async def claim_in_ring(
         self,
         ident: str,
         cidr: Cidr,
@@ -385,18 +385,18 @@ class IpamService:
             cidr,
         )
 
-    async def lookup_numbers(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
+    async def lookup_in_ring(self, ident: str, subnet: Cidr | None = None) -> tuple[Cidr, ...]:
         """List the numbers of ``ident`` in ``subnet``; None means the default subnet."""
         value = await self._submit(self.allocator.lookup, ident, subnet)
         if not isinstance(value, tuple) or isinstance(value, Cidr):
             raise AssertionError("lookup returns Cidrs")
         return value
 
-    async def free_number(self, ident: str, number: int) -> None:
+    async def free_in_ring(self, ident: str, ring_address: int) -> None:
         """Free one number of ``ident``. Raises NotHeldError."""
-        await self._submit(self.allocator.free, ident, number)
+        await self._submit(self.allocator.free, ident, ring_address)
 
-    def check_numbers(self, ident: str, subnet: Cidr) -> None:
+    def check_ring_subnet(self, ident: str, subnet: Cidr) -> None:
         """Check a subnet of the ring; see :meth:`check_subnet`."""
         network = self.allocator.network_around(subnet)
         if network is None or network.subnet.prefixlen == subnet.prefix_len:
@@ -569,7 +569,7 @@ class IpamService:
 
     def holder(self, address: IPv4Address) -> str | None:
         """Return the ident that has an address on this host."""
-        return self.allocator.holder(self._number(address))
+        return self.allocator.holder(self._ring_address(address))
 
     def refused(self, ident: str) -> list[IPv4Interface]:
         """List the addresses of ``ident`` that the peer who owns them has allocated too."""
@@ -577,7 +577,7 @@ class IpamService:
 
     def owns(self, address: IPv4Address) -> bool:
         """Return whether an address is in this peer's part of the ring, allocated or free."""
-        return self.allocator.owns(self._number(address))
+        return self.allocator.owns(self._ring_address(address))
 
     # --- the task --------------------------------------------------------------------------------
 

@@ -98,7 +98,7 @@ class RangeTracker:
         ipam: IpamService | None,
         attachments: Attachments,
         host: HostService,
-        numbers: IPv4Network,
+        ring_subnet: IPv4Network,
         plan: AddressPlan,
     ) -> None:
         self._policy = policy
@@ -107,7 +107,7 @@ class RangeTracker:
         self._ipam = ipam
         self._attachments = attachments
         self._host = host
-        self._numbers = numbers
+        self._ring_subnet = ring_subnet
         self._plan = plan
         self._peer = int(mesh.node.options.name)
         self.peers = PeerKinds(mesh.node)
@@ -208,7 +208,7 @@ class RangeTracker:
         pieces = self._pieces()
         owners = {peer for peer, _ in pieces}
         outside = self.peers.outside(before.outside_peers, nodes) & owners
-        network, broadcast = range_of(self._numbers)
+        network, broadcast = range_of(self._ring_subnet)
         whole = [(network + 1, broadcast - 1)]
         whole += [range_of(self._plan.prefix)] if self._plan.prefix else []
         foreign = in_families((piece for peer, piece in pieces if peer in outside), self._plan)

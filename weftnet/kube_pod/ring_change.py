@@ -94,11 +94,11 @@ class RingChange:
             return False
         cni = CniRecord.of(record)
         gateway = (cni.gateway or cni.gateway6) if record.ifname == IFNAME else ""
-        number = self._ipam.plan.number(ip_address(gateway)) if gateway else None
+        ring_address = self._ipam.plan.ring_address(ip_address(gateway)) if gateway else None
         return (
-            number is not None
-            and self._is_of_peer(int(number))
-            and self._ipam.allocator.holder(int(number)) != EXPOSE_IDENT
+            ring_address is not None
+            and self._is_of_peer(int(ring_address))
+            and self._ipam.allocator.holder(int(ring_address)) != EXPOSE_IDENT
         )
 
     def _is_of_peer(self, number: int) -> bool:

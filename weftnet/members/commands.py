@@ -75,7 +75,7 @@ class MemberCommands:
     def _roster(self) -> SignedRoster:
         if (roster := self._service.roster) is None:
             raise ConfigError(
-                str(self._service.outsider() or "")
+                str(self._service.not_a_member_warning() or "")
                 or "this network has no host keys; 'weft invite' begins to use them"
             )
         return roster
@@ -106,9 +106,9 @@ class MemberCommands:
         if is_alone and time.clock_gettime(time.CLOCK_BOOTTIME) < _BOOTED_S:
             await anyio.sleep(max(0.0, service.started_at + _REDIAL_S - self._mesh.now()))
         async with service.lock:
-            if (outsider := service.outsider()) is not None:
+            if (warning := service.not_a_member_warning()) is not None:
                 raise ConfigError(
-                    f"{outsider}. For a separate network, run 'weft admin new-root' on this host"
+                    f"{warning}. For a separate network, run 'weft admin new-root' on this host"
                 )
             if service.roster is None:
                 root_file = await self._found(self._first_keyless())
@@ -380,7 +380,7 @@ class MemberCommands:
     async def new_root(self) -> str:
         """Leave the list for a new, locked one with only this host; return the root key's file."""
         async with self._service.lock:
-            if self._service.roster is None and self._service.outsider() is None:
+            if self._service.roster is None and self._service.not_a_member_warning() is None:
                 raise ConfigError("this network has no root key yet; 'weft invite' makes the first")
             return await self._found(Keyless.NONE)
 

@@ -200,11 +200,11 @@ class MemberService:
         """Return the last nickname of a listed host; "" for any other."""
         return "" if self._names is None else self._names.of_peer(name)
 
-    def outsider(self) -> NodeWarning | None:
+    def not_a_member_warning(self) -> NodeWarning | None:
         """Return a warning if this host has no list, and hosts with one have lately refused it."""
         since = self.node.mesh.now() - _REFUSED_S
         hosts = [host for host, at in self._refusing.items() if at > since]
-        return status.outsider(hosts) if hosts and self.roster is None else None
+        return status.not_a_member_warning(hosts) if hosts and self.roster is None else None
 
     def view(self) -> MembersView | None:
         """Return the list for status; None without one."""
@@ -220,8 +220,8 @@ class MemberService:
             [] if self.roster is None else list(status.warnings(self.roster, mesh, self.names()))
         )
         # any stranger can pose as a host with a key
-        if not mesh.connection_count and (outsider := self.outsider()):
-            found.append(outsider)
+        if not mesh.connection_count and (not_a_member := self.not_a_member_warning()):
+            found.append(not_a_member)
         if self.write_error:
             found.append(not_writable(self.write_error))
         return found

@@ -239,7 +239,7 @@ def _not_a_member(roster: SignedRoster, mesh: Mesh) -> NodeWarning:
     return NodeWarning(WarningCode.NOT_A_MEMBER, text, rejoin)
 
 
-def outsider(hosts: Collection[str]) -> NodeWarning:
+def not_a_member_warning(hosts: Collection[str]) -> NodeWarning:
     """Return the warning of a node without a list, which these hosts refuse for that."""
     return NodeWarning(
         WarningCode.NOT_A_MEMBER,

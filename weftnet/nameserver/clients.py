@@ -76,8 +76,8 @@ class Clients:
         if Family.of(client) is Family.IPV4:
             return client
         address = IPv6Address(client)
-        if (number := self._plan.number(address)) is not None:
-            return str(number)
+        if (ring_address := self._plan.ring_address(address)) is not None:
+            return str(ring_address)
         return client if self._bridge else str(IPv6Network((int(address), 64), strict=False))
 
     def warnings(self) -> Iterator[NodeWarning]:

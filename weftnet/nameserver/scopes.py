@@ -133,8 +133,8 @@ class Scopes:
 
     def _around(self, address: Address) -> NamedNetwork | None:
         """Return the isolated network whose subnet has an address."""
-        if (number := self._plan.number(address)) is not None:
+        if (ring_address := self._plan.ring_address(address)) is not None:
             for length in range(8, 31):
-                if (found := self.isolated(IPv4Interface((int(number), length)))) is not None:
-                    return None if number in found.outsiders else found
+                if (found := self.isolated(IPv4Interface((int(ring_address), length)))) is not None:
+                    return None if ring_address in found.foreign_addresses else found
         return None

@@ -130,9 +130,9 @@ def _existing(
 def _new(request: NetworkRequest, catalogue: Catalogue, choose: Choose) -> Settings:
     name, space = request.name, catalogue.space
     others = [one for one in catalogue.claims if not one.subnet.range.covers(space.default.range)]
-    spare = space.spare(RangeSet(one.numbers.range for one in others if one.isolated))
+    spare = space.spare(RangeSet(one.ring_subnet.range for one in others if one.isolated))
     every = (*others, *catalogue.remembered)
-    taken = RangeSet(one.numbers.range for one in every if space.is_own(one.numbers))
+    taken = RangeSet(one.ring_subnet.range for one in every if space.is_own(one.ring_subnet))
     network = applied(request, Settings(name, space.default))
     if request.subnet is None:
         if request.gateway is not None or request.ip_range is not None:

@@ -80,7 +80,7 @@ class Catalogue:
             may_be_custom(ipv6) and ipv6.num_addresses >= network.subnet.size
         ):
             return False
-        return self.space.is_own(network.numbers) and not claim.released
+        return self.space.is_own(network.ring_subnet) and not claim.released
 
     def created(self, network: Settings) -> int:
         """Return the time at which the first host created a network."""
@@ -147,7 +147,7 @@ class Catalogue:
         ours, theirs = str(network.subnet), str(first.subnet)
         if not network.subnet.range.overlaps(first.subnet.range):
             ours, theirs = network.subnet6, first.subnet6
-            if network.numbers.range.overlaps(first.numbers.range):
+            if network.ring_subnet.range.overlaps(first.ring_subnet.range):
                 ours, theirs = map(_with_slot, (network, first))
         return (
             f'the subnet {ours} of the network "{network.name}" overlaps {theirs} '
@@ -188,7 +188,9 @@ class Catalogue:
             network.internal,
             network.isolated,
             is_held,
-            frozenset(IPv4Address(addr) for each in usages.values() for addr in each.outsiders),
+            frozenset(
+                IPv4Address(addr) for each in usages.values() for addr in each.foreign_addresses
+            ),
             frozenset(self.claims.get(network, ())),
             self.conflict(network),
             tuple((IPv4Address(start), IPv4Address(end - 1)) for start, end in foreign),
@@ -200,7 +202,7 @@ class Catalogue:
         """Yield the addresses that the hosts of a network in conflict with this one announce."""
         rivals = [loser for loser, winner in self.lost_to.items() if winner == network]
         for rival in (*rivals, *filter(None, [self.lost_to.get(network)])):
-            if (rival.name, rival.numbers) != (network.name, network.numbers):
+            if (rival.name, rival.ring_subnet) != (network.name, network.ring_subnet):
                 for host, usage in self.usages.get(rival.subnet, {}).items():
                     if host in self.claims[rival] and host not in self.claims[network]:
                         yield from (
@@ -224,12 +226,12 @@ def _described(network: Settings) -> tuple[str, ...]:
         else "an automatic gateway",
         f"internal={str(network.internal).lower()}",
         f"the IPv6 subnet {network.subnet6}" if network.subnet6 else "an automatic IPv6 subnet",
-        f"the slot {network.numbers} for {network.window}",
+        f"the slot {network.ring_subnet} for {network.window}",
     )
 
 
 def _with_slot(network: Settings) -> str:
-    return f"{network.subnet} (slot {network.numbers})" if network.slot else str(network.subnet)
+    return f"{network.subnet} (slot {network.ring_subnet})" if network.slot else str(network.subnet)
 
 
 def _subnet(network: Settings) -> Cidr:

@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
-from weftnet.ipam.mapping import number_of
+from weftnet.ipam.mapping import ring_address_of
 from weftnet.networks.endpoints import EndpointChange
 from weftnet.networks.service import NetworkService
 
@@ -46,11 +46,11 @@ class ClosedAddresses:
         has_changed = False
         for host in hosts:
             found = frozenset(
-                number
+                ring_address
                 for endpoint in self._service.endpoints().get(host, ())
                 for subnet in self._subnets.get(endpoint.network, ())
-                for number in map(number_of, endpoint.addresses)
-                if number in subnet
+                for ring_address in map(ring_address_of, endpoint.addresses)
+                if ring_address in subnet
             )
             has_changed |= found != self._by_host.pop(host, frozenset())
             if found:

@@ -71,12 +71,12 @@ class Stored(msgspec.Struct, frozen=True):
 class _Role(enum.Enum):
     MEMBER = enum.auto()
     GATEWAY = enum.auto()
-    OUTSIDER = enum.auto()
+    FOREIGN = enum.auto()
     UNNAMED = enum.auto()
 
 
 class LocalUsage:
-    """What this host's addresses mean to other hosts: members, outsiders and gateways.
+    """What this host's addresses mean to other hosts: members, foreign addresses, gateways.
 
     Most addresses need no record, and cost only a look-up.
     Source of truth: docs/protocol/networks.md#members.
@@ -134,15 +134,15 @@ class LocalUsage:
             ranges = [] if network is None else self._owned_in(network)
             if members:
                 ranges = list(RangeSet((*ranges, *(Range(addr, addr + 1) for addr in members))))
-            outsiders = having.get((subnet, _Role.OUTSIDER), [])
+            foreign_addresses = having.get((subnet, _Role.FOREIGN), [])
             is_unnamed = (subnet, _Role.UNNAMED) in having
-            if network is not None or outsiders or is_unnamed:
+            if network is not None or foreign_addresses or is_unnamed:
                 found[str(subnet)] = Usage(
                     subnet,
                     "" if network is None else network.name,
                     tuple((start, end - 1) for start, end in ranges[:LIST_MAX]),
                     (subnet, _Role.GATEWAY) in having,
-                    tuple(outsiders[:LIST_MAX]),
+                    tuple(foreign_addresses[:LIST_MAX]),
                     is_unnamed,
                 )
         return found
@@ -150,7 +150,7 @@ class LocalUsage:
     def _owned_in(self, network: Settings) -> list[Range]:
         """List the addresses of a network that stand for numbers of this host."""
         offset = network.window.addr - network.slot if network.slot else 0
-        owned = self.owned.clipped(network.numbers.range)
+        owned = self.owned.clipped(network.ring_subnet.range)
         return [Range(start + offset, end + offset) for start, end in owned]
 
     def _network(self, subnet: Cidr) -> Settings | None:
@@ -174,7 +174,7 @@ class LocalUsage:
             return []
         if (network := self._network(subnet)) is None:
             around = filter(self._catalogue.space.is_own, self._catalogue.around(Cidr(addr, 32)))
-            roles = [(each, _Role.OUTSIDER) for each in around]
+            roles = [(each, _Role.FOREIGN) for each in around]
             # the host's own address outlasts its network by a moment
             is_left = addr in self._allocations and self._allocations[addr].ident == NETWORK_IDENT
             if not is_left and subnet not in self._own and self._catalogue.space.is_own(subnet):

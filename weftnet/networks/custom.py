@@ -63,7 +63,7 @@ class CustomNetworks:
             one
             for one in self._plan.custom.slots
             if one.subnet not in own
-            and any(map(cidr_of(one.numbers).range.contains, self._in_slots))
+            and any(map(cidr_of(one.ring_subnet).range.contains, self._in_slots))
         ]
         others = [one for one in core.networks if one not in core.own]
         winners = (one for one in others if one not in core.catalogue.lost_to)
@@ -126,6 +126,8 @@ class CustomNetworks:
 
     def _lacks_number(self, address: Interface) -> bool:
         custom = self._plan.custom
-        if (number := self._plan.number(address.ip)) is None:
+        if (ring_address := self._plan.ring_address(address.ip)) is None:
             return custom.pair_of(address.ip) is not None
-        return (slot := custom.slot_of(number)) is not None and number not in slot.window
+        return (
+            slot := custom.slot_of(ring_address)
+        ) is not None and ring_address not in slot.window

@@ -175,7 +175,7 @@ class NetworkService:
 
     def network_of(self, address: Interface) -> NamedNetwork | None:
         """Return the isolated network of an interface of this host with this address."""
-        subnet = self._addresses.plan.number(address.network)
+        subnet = self._addresses.plan.ring_subnet(address.network)
         found = None if subnet is None else self._core.catalogue.enforced.get(cidr_of(subnet))
         return None if found is None else self._core.networks[found]
 
@@ -241,8 +241,10 @@ class NetworkService:
 
     def set_interface(self, key: object, addresses: Iterable[Interface]) -> None:
         """Set the addresses of a container's interface; none once it is detached."""
-        numbers = filter(None, map(self._addresses.plan.number, addresses))
-        self._core.set_interface(key, [(int(each), each.network.prefixlen) for each in numbers])
+        ring_addresses = filter(None, map(self._addresses.plan.ring_address, addresses))
+        self._core.set_interface(
+            key, [(int(each), each.network.prefixlen) for each in ring_addresses]
+        )
 
     def peers_changed(self) -> None:
         """Handle a change of the topology, or of what peers say about themselves."""

@@ -100,7 +100,7 @@ def choose(
         return (
             bool(ring) and available.count_in(where) < size // 2,
             space.default != space.universe and default.overlaps(where),
-            # an earlier node allocates there for other networks, and reports no outsiders
+            # an earlier node allocates there for other networks, and reports no foreign addresses
             of_earlier.count_in(where) > 0,
             busy.count_in(where) > 0,
         )

@@ -25,7 +25,7 @@ CHANNEL: Final = "WeftNetworks"
 NAME_LEN_MAX: Final = 255
 RECORD_LEN_MAX: Final = 96 * 1024
 MESSAGE_LEN_MAX: Final = 4 * 1024 * 1024
-#: Most outsiders, and most ranges, of one host in one subnet.
+#: The maximum number of foreign addresses, and of ranges, that one host reports for one subnet.
 LIST_MAX: Final = 4096
 VERSION_MAX: Final = (1 << 63) - 1
 
@@ -73,14 +73,14 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cach
         _check_subnet(self.subnet)
         if self.slot:
             _check_subnet(self.window)
-            _check_subnet(self.numbers)
+            _check_subnet(self.ring_subnet)
             if not self.subnet.range.covers(self.window.range):
                 raise ValueError("the window is not in the subnet")
         if self.subnet6 and ("%" in self.subnet6 or str(IPv6Network(self.subnet6)) != self.subnet6):
             raise ValueError("not an IPv6 subnet")
 
     @property
-    def numbers(self) -> Cidr:
+    def ring_subnet(self) -> Cidr:
         """The part of the address range from which the ring allocates for the network."""
         return Cidr(self.slot, self.window.prefix_len) if self.slot else self.subnet
 
@@ -96,12 +96,12 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, order=True, cach
 
     def as_slot(self) -> Slot | None:
         """Return the slot of a custom subnet."""
-        parts = (self.subnet, self.window, self.numbers)
+        parts = (self.subnet, self.window, self.ring_subnet)
         return Slot(*map(IPv4Network, parts)) if self.slot else None
 
     def ranges(self) -> list[Range]:
         """List what no other isolated network may overlap: subnets, and the slot."""
-        found = list(dict.fromkeys((self.subnet.range, self.numbers.range)))
+        found = list(dict.fromkeys((self.subnet.range, self.ring_subnet.range)))
         if (ipv6 := self.ipv6) is not None:
             found.append(Range(int(ipv6.network_address), int(ipv6.broadcast_address) + 1))
         return found
@@ -145,13 +145,13 @@ class Usage(msgspec.Struct, frozen=True, omit_defaults=True):
     member: str = ""
     ranges: tuple[tuple[_Address, _Address], ...] = ()
     gateway: bool = False
-    outsiders: tuple[_Address, ...] = ()
+    foreign_addresses: tuple[_Address, ...] = msgspec.field(default=(), name="outsiders")
     unnamed: bool = False
 
     def __post_init__(self) -> None:
         _check_subnet(self.subnet)
-        if not all(map(self.subnet.range.contains, self.outsiders)):
-            raise ValueError("an outsider is not in the subnet")
+        if not all(map(self.subnet.range.contains, self.foreign_addresses)):
+            raise ValueError("a foreign address is not in the subnet")
 
     @property
     def key(self) -> str:

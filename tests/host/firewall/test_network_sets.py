@@ -33,8 +33,10 @@ def some_rules(chance: random.Random, count: int) -> HostRules:
             str(each),
             each,
             internal=not number % 2,
-            outsiders=frozenset(each[n] for n in chance.sample(range(6), chance.randrange(3))),
-            foreign=((each[chance.randrange(99, 102)], each[255]),),
+            foreign_addresses=frozenset(
+                each[n] for n in chance.sample(range(6), chance.randrange(3))
+            ),
+            foreign_ranges=((each[chance.randrange(99, 102)], each[255]),),
         )
         for number, each in enumerate(chance.sample(SUBNETS[: 2 * count], count))
     ]

@@ -29,7 +29,9 @@ pytestmark = pytest.mark.slow
 
 SUBNETS = {n: tuple(map(ip_interface, (f"10.32.{n}.2/24", f"fd00:{n}::2/64"))) for n in (1, 2)}
 NAMED = [
-    NamedNetwork("a", ip_network("10.32.1.0/24"), outsiders=frozenset({ip_address("10.32.1.1")})),
+    NamedNetwork(
+        "a", ip_network("10.32.1.0/24"), foreign_addresses=frozenset({ip_address("10.32.1.1")})
+    ),
     NamedNetwork("b", ip_network("10.32.4.0/22"), internal=True),
 ]
 EVERYTHING = HostRules(

@@ -87,7 +87,7 @@ def test_an_open_network_reserves_only_its_gateway() -> None:
     assert exhaust(host, None) == [2, 3, 4, 5, 6]
 
 
-def test_members_and_outsiders_are_told_apart() -> None:
+def test_members_and_foreign_addresses_are_told_apart() -> None:
     (host,) = primed(1).hosts
     host.restart(Allocation(parse_address("10.33.1.9"), 12, "old", False))
     create([host])
@@ -270,7 +270,9 @@ def test_the_share_that_an_earlier_release_keeps_is_requested() -> None:
     create([two, three])
     three.restart()  # it forgets that it has had the network
     cluster.topology()
-    set_hosts(cluster, two, foreign=((IPv4Address("10.33.1.128"), IPv4Address("10.33.1.254")),))
+    set_hosts(
+        cluster, two, foreign_ranges=((IPv4Address("10.33.1.128"), IPv4Address("10.33.1.254")),)
+    )
     cluster.pass_time(11)
     assert share(two) == 256
     assert not two.core.shares.needs_ticks

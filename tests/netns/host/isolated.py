@@ -31,8 +31,8 @@ FRONT = NamedNetwork(
     "front",
     IPv4Network("10.40.1.0/24"),
     IPv4Address("10.40.1.1"),
-    outsiders=frozenset({IPv4Address("10.40.1.77")}),
-    foreign=((IPv4Address("10.40.1.128"), IPv4Address("10.40.1.191")),),
+    foreign_addresses=frozenset({IPv4Address("10.40.1.77")}),
+    foreign_ranges=((IPv4Address("10.40.1.128"), IPv4Address("10.40.1.191")),),
 )
 BACK = NamedNetwork("back", IPv4Network("10.40.2.0/24"))
 VAULT = NamedNetwork("vault", IPv4Network("10.40.3.0/24"), internal=True)
@@ -66,7 +66,7 @@ CONTAINERS = {
     "lone2": (0, "192.168.77.250", "192.168.77.12/24"),
     "weave1": (0, "10.32.0.250", "10.32.0.11/12"),
     "weave3": (1, "10.32.0.251", "10.32.0.13/12"),
-    "weave-outsider": (0, "10.32.0.250", "10.40.1.77/12"),
+    "weave-foreign": (0, "10.32.0.250", "10.40.1.77/12"),
     "weave-unmanaged": (0, "10.32.0.250", "10.32.0.14/12"),
     "several": (1, "10.32.0.251", "10.32.0.15/12", "10.40.1.15/24", "10.40.2.15/24"),
 }

@@ -118,7 +118,7 @@ def frames(sender):
 
 
 @pytest.mark.parametrize(
-    "sender", ["front2", "back3", "home3", "weave3", "weave-outsider", "weave-unmanaged"]
+    "sender", ["front2", "back3", "home3", "weave3", "weave-foreign", "weave-unmanaged"]
 )
 def test_no_frame_leaves_the_network_of_its_sender(either, sender):
     allowed, reached = on(sender[:4]) - {sender}, set()
@@ -161,7 +161,7 @@ def test_members_reach_each_other(either, form):
         ("vault1", "vault2"),
         ("home1", "home3"),
         ("lone1", "lone2"),
-        ("weave3", "weave-outsider"),
+        ("weave3", "weave-foreign"),
         ("weave-unmanaged", "several"),
     ):
         assert exchange(either, client, server, form(address(server))) == form(address(client))
@@ -172,8 +172,8 @@ def test_members_reach_each_other(either, form):
         ("front3", "host1", "10.40.1.1"),
         ("vault1", "host0", "10.40.3.250"),
         ("host0", "front3", "10.40.1.13"),
-        ("host0", "weave-outsider", "10.40.1.77"),
-        ("host1", "weave-outsider", "10.40.1.77"),
+        ("host0", "weave-foreign", "10.40.1.77"),
+        ("host1", "weave-foreign", "10.40.1.77"),
     ):
         assert exchange(either, client, server, form(to)), (client, server)
     assert is_closed(either, "back1", "host0", form("10.40.1.250"))
@@ -272,7 +272,7 @@ def test_only_members_change_the_hosts_neighbour_cache(hosts):
         return hosts.sh("host0", "ip neigh").count(false.hex(":"))
 
     assert poisoned_by("front2") == 2
-    assert not any(map(poisoned_by, ("weave3", "weave-outsider", "back1")))
+    assert not any(map(poisoned_by, ("weave3", "weave-foreign", "back1")))
 
 
 @both_families

@@ -30,9 +30,9 @@ def test_no_address_of_either_family_twice_after_a_take_over(kind: str, seed: in
     # all nodes ask for each at the same time, in one family or the other
     for index, address in enumerate(wanted):
         for node in nodes:
-            number = mapping.number(rng.choice(mapping.addresses(address)))
-            assert number is not None
-            cidr = Cidr(int(number.ip), number.network.prefixlen)
+            ring_address = mapping.ring_address(rng.choice(mapping.addresses(address)))
+            assert ring_address is not None
+            cidr = Cidr(int(ring_address.ip), ring_address.network.prefixlen)
             node.ask("claim", f"fixed-{node.number}-{index}", cidr)
             node.allocate(f"any-{node.number}-{index}")
     net.run(60.0)

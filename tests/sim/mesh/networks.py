@@ -66,8 +66,8 @@ class Node:
     def is_member(self, name: str, ip) -> bool:
         """Return whether the packet filter would let a member exchange packets with an address."""
         network, ip = self.core.get(name), IPv4Interface(ip).ip
-        is_foreign = any(first <= ip <= last for first, last in network.foreign)
-        return ip in network.subnet and ip not in network.outsiders and not is_foreign
+        is_foreign = any(first <= ip <= last for first, last in network.foreign_ranges)
+        return ip in network.subnet and ip not in network.foreign_addresses and not is_foreign
 
     def warnings(self) -> str:
         return "\n".join(

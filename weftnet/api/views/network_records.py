@@ -111,7 +111,7 @@ class NetworksView:
         named = self._named.get(endpoint.network, ())
         if len(named) < 2:
             return next(iter(named), None)
-        subnets = {self._plan.number(each.network) for each in endpoint.addresses}
+        subnets = {self._plan.ring_subnet(each.network) for each in endpoint.addresses}
         return max(named, key=lambda one: (one.subnet in subnets, peer in one.hosts))
 
     def _network(self, network: NamedNetwork) -> dict[str, Any]:

@@ -39,7 +39,7 @@ from weftnet.containers.records import Attachment, Key, has_link
 from weftnet.containers.runtimes.description import Rename
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.address_spec import AddressSpec, FixedAddress
-from weftnet.ipam.mapping import numbers_of
+from weftnet.ipam.mapping import ring_addresses_of
 from weftnet.linux.errors import NetnsGoneError
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
@@ -346,7 +346,7 @@ class PersistentAttachments:
         allocations = self.attachments.allocations
         if allocations.allocator is None:
             return True
-        held = numbers_of(await allocations.held(record.ident))
+        held = ring_addresses_of(await allocations.held(record.ident))
         held -= {each.ip for each in allocations.allocator.refused(record.ident)}
         return not allocations.mapping.not_among(record.addresses, held)
 

@@ -166,11 +166,13 @@ class Network:
 
     def owner(self, address: Address) -> PeerName | None:
         """Return the peer whose part of the ring has an address."""
-        number = self.view.plan.number(address)
-        if number is None or self.view.ipam is None:
+        ring_address = self.view.plan.ring_address(address)
+        if ring_address is None or self.view.ipam is None:
             return None
         entries = self.view.ipam.status.entries
-        return next((one.peer for one in entries if 0 <= int(number) - one.token < one.size), None)
+        return next(
+            (one.peer for one in entries if 0 <= int(ring_address) - one.token < one.size), None
+        )
 
     def path_of(self, peer: PeerName, hops: Sequence[Hop]) -> Path:
         """Describe the route that a reply has recorded."""

@@ -40,7 +40,7 @@ from weftnet.host.addresses.actions import Steps, Use
 from weftnet.host.bridge import BridgeState
 from weftnet.host.firewall.ports import Ports
 from weftnet.ipam.idents import EXPOSE_IDENT, GATEWAY_IDENT, expose_ident
-from weftnet.ipam.mapping import AddressMapping, number_of
+from weftnet.ipam.mapping import AddressMapping, ring_address_of
 from weftnet.linux.errors import BridgeMissingError
 
 #: The setting with what the allocator does not record: IPv6 addresses that are not mapped, and the
@@ -113,7 +113,7 @@ class AddressCore:
         except (msgspec.DecodeError, ValueError) as err:
             yield do.Log(WARNING, "cannot read the exposed addresses", kv(err=err))
         for each, masquerade in present.items():
-            recorded = self.stored_exposed.get(self._mapping.number(each) or each, True)
+            recorded = self.stored_exposed.get(self._mapping.ring_address(each) or each, True)
             self.exposed[each] = recorded if masquerade is None else masquerade
 
     # Requests ------------------------------------------------------------------------------------
@@ -149,9 +149,9 @@ class AddressCore:
 
     def claim(self, address: Interface, masquerade: bool, confirmed: bool = False) -> Steps[None]:
         """Record and expose a specific address."""
-        if self._allocates and (number := self._mapping.number(address)):
-            held = yield from self.reclaim(IPv4Network(number.ip))
-            yield do.Wait(do.Claim(number, confirmed))
+        if self._allocates and (ring_address := self._mapping.ring_address(address)):
+            held = yield from self.reclaim(IPv4Network(ring_address.ip))
+            yield do.Wait(do.Claim(ring_address, confirmed))
             yield from self._expose_recorded(address, masquerade, held)
         else:
             yield from self._expose(address, masquerade, store=True)
@@ -190,7 +190,7 @@ class AddressCore:
     def hide_address(self, address: Interface) -> Steps[None]:
         """Remove an address, its mapped address, rules and record."""
         siblings = self._with_siblings(address)
-        yield from self._store({}, self._mapping.number(address) or address, *siblings)
+        yield from self._store({}, self._mapping.ring_address(address) or address, *siblings)
         yield from self._withdraw(siblings, address)
 
     def reclaim(self, subnet: IPv4Network) -> Steps[set[IPv4Address]]:
@@ -204,17 +204,19 @@ class AddressCore:
             yield do.Release(GATEWAY_IDENT, retained[-1], to=EXPOSE_IDENT)
         return held
 
-    def release(self, number: IPv4Address) -> Steps[None]:
+    def release(self, ring_address: IPv4Address) -> Steps[None]:
         """Free a number of the bridge; retain it if it may be in use and this peer allocates it."""
         for released in self.attaches.values():
-            released.add(number)
-        if (yield do.IsOwned(number)) and not (yield from self._is_unused(number)):
+            released.add(ring_address)
+        if (yield do.IsOwned(ring_address)) and not (yield from self._is_unused(ring_address)):
             self._may_have_retained = True
-            yield do.Release(EXPOSE_IDENT, number, to=GATEWAY_IDENT)
+            yield do.Release(EXPOSE_IDENT, ring_address, to=GATEWAY_IDENT)
             reason = "containers use it as their gateway"
-            yield do.Log(INFO, "former gateway address kept", kv(addr=str(number), reason=reason))
+            yield do.Log(
+                INFO, "former gateway address kept", kv(addr=str(ring_address), reason=reason)
+            )
         else:
-            yield do.Release(EXPOSE_IDENT, number)
+            yield do.Release(EXPOSE_IDENT, ring_address)
 
     # Reconciliation ------------------------------------------------------------------------------
 
@@ -322,9 +324,9 @@ class AddressCore:
         taken = []
         for address in list(wanted):
             try:
-                if self._allocates and (number := self._mapping.number(address)):
-                    yield from self.reclaim(IPv4Network(number.ip))
-                    yield do.Claim(number)
+                if self._allocates and (ring_address := self._mapping.ring_address(address)):
+                    yield from self.reclaim(IPv4Network(ring_address.ip))
+                    yield do.Claim(ring_address)
             except ClaimConflictError:
                 del wanted[address]
                 taken.append(address)
@@ -351,15 +353,15 @@ class AddressCore:
         mapped: set[Interface] = {each for each in state.of_range if each.version == 6}
         stored = {} if self._index else self.stored_exposed
         plain = {
-            number_of(each.ip)
+            ring_address_of(each.ip)
             for each, masquerade in (*wanted.items(), *stored.items())
             if not masquerade and (each.version == 4 or each in mapped)
         }
         wanted |= {one: stored[one] for one in stored if one.version == 6 and one not in wanted}
         for each in mapped:
-            if Family.IPV6 not in plan.families or plan.number(each) is None:
+            if Family.IPV6 not in plan.families or plan.ring_address(each) is None:
                 del wanted[each]
-        present = [(self._mapping.number(each), each.version) for each in wanted]
+        present = [(self._mapping.ring_address(each), each.version) for each in wanted]
         for number in filter(None, (*(each for each, _ in present), *held)):
             for each in self._mapping.addresses(number):
                 if (number, each.version) not in present:
@@ -416,14 +418,14 @@ class AddressCore:
         self, address: Interface, masquerade: bool, held_before: Collection[IPv4Address]
     ) -> Steps[None]:
         """Expose an address after the wait for its record; undo a new record on failure."""
-        number = number_of(address.ip)
-        if number not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
+        ring_address = ring_address_of(address.ip)
+        if ring_address not in {each.ip for each in (yield do.Lookup(EXPOSE_IDENT))}:
             # the address may have another owner by now
             raise RequestCancelledError(f"{address} was hidden while it was being exposed")
         try:
             yield from self._expose(address, masquerade, store=True)
         except NetlinkError:
-            if number not in held_before:
+            if ring_address not in held_before:
                 yield from self._withdraw([], address)
             raise
 
@@ -440,7 +442,7 @@ class AddressCore:
                 self.exposed[each] = masquerade
                 self._unknown.discard(each)
             if store:
-                key = self._mapping.number(address) or address
+                key = self._mapping.ring_address(address) or address
                 is_default = masquerade and key.version == 4
                 yield from self._store({} if is_default else {key: masquerade}, key)
         except (NetlinkError, ConfigError):
@@ -502,28 +504,28 @@ class AddressCore:
         if isinstance(spec, FixedAddress):
             is_known = (
                 self.exposed.keys() & self._with_siblings(spec.address)
-                or self._mapping.number(spec.address) in (yield do.Lookup(EXPOSE_IDENT))
+                or self._mapping.ring_address(spec.address) in (yield do.Lookup(EXPOSE_IDENT))
                 or (yield from self._is_present(spec.address))
             )
             return [spec.address] if is_known else []
         subnet = self._subnet(spec)
         held = yield do.Lookup(EXPOSE_IDENT, subnet)
-        numbers = list(filter(None, map(self._mapping.number, self.exposed)))
+        ring_addresses = list(filter(None, map(self._mapping.ring_address, self.exposed)))
         # an address recorded with one prefix length may be exposed with others
-        found = [each for each in numbers if each.network == subnet]
-        found += [each for each in held if each in numbers or not self._is_exposed(each.ip)]
+        found = [each for each in ring_addresses if each.network == subnet]
+        found += [each for each in held if each in ring_addresses or not self._is_exposed(each.ip)]
         return [self._with_siblings(each)[0] for each in found]
 
     def _is_present(self, address: Interface) -> Steps[bool]:
         state, _ = yield do.ReadBridge()
         return state is not None and address in state.addresses
 
-    def _is_unused(self, number: IPv4Address) -> Steps[bool]:
+    def _is_unused(self, ring_address: IPv4Address) -> Steps[bool]:
         """Return True only if it is certain that neither bridge nor containers use a number."""
-        may_be_chosen = any(number in released for released in self.attaches.values())
-        if self.ports is None or may_be_chosen or self._is_exposed(number):
+        may_be_chosen = any(ring_address in released for released in self.attaches.values())
+        if self.ports is None or may_be_chosen or self._is_exposed(ring_address):
             return False
-        return (yield do.ReadUse(number)) is Use.UNUSED
+        return (yield do.ReadUse(ring_address)) is Use.UNUSED
 
     def _subnet(self, spec: FromSubnet) -> IPv4Network:
         if not self._allocates:
@@ -531,11 +533,11 @@ class AddressCore:
         return self._mapping.subnet(spec.subnet or self._mapping.default_subnet)
 
     def _number_ip(self, address: Interface) -> IPv4Address | None:
-        number = self._mapping.number(address)
-        return None if number is None else number.ip
+        ring_address = self._mapping.ring_address(address)
+        return None if ring_address is None else ring_address.ip
 
-    def _is_exposed(self, number: IPv4Address) -> bool:
-        return number in map(self._number_ip, self.exposed)
+    def _is_exposed(self, ring_address: IPv4Address) -> bool:
+        return ring_address in map(self._number_ip, self.exposed)
 
     def _in_range(self, address: Interface) -> bool:
         number = self._number_ip(address)
@@ -548,8 +550,12 @@ class AddressCore:
 
     def _with_siblings(self, address: Interface) -> list[Interface]:
         """List the exposed addresses of the same number, IPv4 first, or else only ``address``."""
-        number = self._mapping.number(address)
-        same = [each for each in self.exposed if number and self._mapping.number(each) == number]
+        ring_address = self._mapping.ring_address(address)
+        same = [
+            each
+            for each in self.exposed
+            if ring_address and self._mapping.ring_address(each) == ring_address
+        ]
         return sorted(same, key=_order) or [address]
 
 

@@ -40,7 +40,7 @@ from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall.ports import Ports
 from weftnet.ipam.address import Range
 from weftnet.ipam.idents import NETWORK_IDENT
-from weftnet.ipam.mapping import AddressMapping, host_pool, number_of
+from weftnet.ipam.mapping import AddressMapping, host_pool, ring_address_of
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation
 from weftnet.linux import network_addresses as kernel
@@ -79,12 +79,12 @@ class Joined(msgspec.Struct, frozen=True):
     anycast: tuple[Address, ...]
 
     @staticmethod
-    def of(network: NamedNetwork, number: IPv4Address, plan: AddressPlan) -> Joined:
+    def of(network: NamedNetwork, ring_address: IPv4Address, plan: AddressPlan) -> Joined:
         """Return what a host with this number has in a network."""
-        own = plan.addresses(IPv4Interface((int(number), network.subnet.prefixlen)))
+        own = plan.addresses(IPv4Interface((int(ring_address), network.subnet.prefixlen)))
         gateway = _anycast(network)
         shared = () if gateway is None else plan.addresses(IPv4Interface(gateway))
-        return Joined(network, number, own, tuple(each.ip for each in shared))
+        return Joined(network, ring_address, own, tuple(each.ip for each in shared))
 
     @property
     def addresses(self) -> tuple[Interface, ...]:
@@ -138,9 +138,9 @@ class NetworkAddresses:
         """Return the subnets of the networks in which the host has no address."""
         return self._networks.keys() - self._ready.keys()
 
-    def is_gateway(self, number: IPv4Address) -> bool:
+    def is_gateway(self, ring_address: IPv4Address) -> bool:
         """Return whether a number is the given gateway of one of these networks."""
-        return any(each.gateway == number for each in self._networks.values())
+        return any(each.gateway == ring_address for each in self._networks.values())
 
     async def join(
         self, network: NamedNetwork, ip_range: IPv4Network | None, timeout_s: float | None
@@ -232,7 +232,9 @@ class NetworkAddresses:
         """Fill ``joined`` from the records, so that the first rules of a process are complete."""
         if self._networks:
             present = await run_in_thread(kernel.read, self._bridge)
-            own = filter(None, map(self._plan.number, filterfalse(kernel.is_anycast, present)))
+            own = filter(
+                None, map(self._plan.ring_address, filterfalse(kernel.is_anycast, present))
+            )
             self._full = {each.network for each in own if self.is_gateway(each.ip)}
             self.joined = self._match(await self._held())
 
@@ -250,13 +252,13 @@ class NetworkAddresses:
             if ports is None or not unused:
                 return
             subnets = {each.network for port in ports.values() for each in port.addresses}
-            unused -= {number_of(each.ip) for each in left if each.network in subnets}
+            unused -= {ring_address_of(each.ip) for each in left if each.network in subnets}
             await self._release(unused)
 
-    async def release(self, numbers: Collection[IPv4Address]) -> None:
+    async def release(self, ring_addresses: Collection[IPv4Address]) -> None:
         """Give up numbers; the next container of their networks makes the host take others."""
         async with self._lock:
-            await self._release(numbers)
+            await self._release(ring_addresses)
 
     async def announce_holders(self) -> None:
         """Point neighbour caches to the holder of each withdrawn gateway, until cancelled.
@@ -308,7 +310,7 @@ class NetworkAddresses:
         wanted = {address for each in joined.values() for address in each.addresses}
         present = await run_in_thread(kernel.read, self._bridge)
         spare = set(held) - {each.number for each in joined.values()}
-        left = {each for each in present - wanted if number_of(each.ip) in spare}
+        left = {each for each in present - wanted if ring_address_of(each.ip) in spare}
         self._has_addresses = bool(held or present)
         if gone := present - wanted - left:
             await run_in_thread(kernel.remove, self._bridge, gone)
@@ -321,7 +323,7 @@ class NetworkAddresses:
             await run_in_thread(kernel.remove_stale_labels)
         self._ready, self._index = joined, index
         gateways = {each.network.gateway for each in joined.values()} if gone else ()
-        if withdrawn := {each.ip for each in gone if number_of(each.ip) in gateways}:
+        if withdrawn := {each.ip for each in gone if ring_address_of(each.ip) in gateways}:
             self._withdrawn |= withdrawn
             self._has_withdrawn.set()
         return left
@@ -332,10 +334,10 @@ class NetworkAddresses:
         if added := await run_in_thread(kernel.add, self._bridge, missing):
             self._announce([each.ip for each in added], None)
 
-    async def _release(self, numbers: Collection[IPv4Address]) -> None:
-        if numbers and self._allocator is not None:
-            await self._update([each for each in await self._held() if each not in numbers])
-            for each in numbers:
+    async def _release(self, ring_addresses: Collection[IPv4Address]) -> None:
+        if ring_addresses and self._allocator is not None:
+            await self._update([each for each in await self._held() if each not in ring_addresses])
+            for each in ring_addresses:
                 with suppress(NotHeldError):
                     await self._allocator.free(NETWORK_IDENT, each)
 
@@ -353,14 +355,16 @@ def _anycast(network: NamedNetwork) -> IPv4Address | None:
 
 def _settings(network: NamedNetwork) -> NamedNetwork:
     """Leave out what changes with other hosts, and does not concern this one's addresses."""
-    return msgspec.structs.replace(network, outsiders=frozenset(), hosts=frozenset(), foreign=())
+    return msgspec.structs.replace(
+        network, foreign_addresses=frozenset(), hosts=frozenset(), foreign_ranges=()
+    )
 
 
-def numbers_in_networks(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
+def ring_addresses_in_networks(bridge: str, plan: AddressPlan, universe: Range) -> list[Allocation]:
     """Read the host's own numbers from the bridge, in case that the state file was lost."""
     own = (each for each in kernel.read(bridge) if not kernel.is_anycast(each))
     return [
         Allocation(int(each), each.network.prefixlen, NETWORK_IDENT, is_container=False)
-        for each in filter(None, map(plan.number, own))
+        for each in filter(None, map(plan.ring_address, own))
         if universe.contains(int(each)) or plan.custom.slot_of(each.ip)
     ]

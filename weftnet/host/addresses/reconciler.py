@@ -153,9 +153,9 @@ class BridgeAddresses:
         """Give a bridge a number of a subnet, and return the number."""
         return await self._grant(bridge, self._core.allocate(bridge, subnet, timeout_s))
 
-    async def claim(self, number: IPv4Interface) -> None:
+    async def claim(self, ring_address: IPv4Interface) -> None:
         """Expose a number once the peer that owns it has agreed."""
-        await self._grant(self.own, self._core.claim(number, masquerade=True, confirmed=True))
+        await self._grant(self.own, self._core.claim(ring_address, masquerade=True, confirmed=True))
 
     async def route(self, bridge: str, address: IPv4Interface) -> None:
         """Wait for the rules of an address on a bridge; for a known one, not for other requests."""
@@ -176,9 +176,9 @@ class BridgeAddresses:
         """Take back a retained number before a client allocates for the bridge by itself."""
         await self._drive(self._core.reclaim(subnet))
 
-    async def release(self, number: IPv4Address) -> None:
+    async def release(self, ring_address: IPv4Address) -> None:
         """Release only the record of a number, which is retained while it is in use."""
-        await self._drive(self._core.release(number))
+        await self._drive(self._core.release(ring_address))
 
     # Observations and reconciliation -------------------------------------------------------------
 
@@ -280,16 +280,17 @@ class BridgeAddresses:
             except WeftError as err:
                 log.warning("address of the bridge not released", extra=kv(err=str(err)))
 
-    async def _leave_refused(self, number: IPv4Address) -> None:
+    async def _leave_refused(self, ring_address: IPv4Address) -> None:
         """Give up a number in a network even if the host cannot move, since a peer has it too."""
         try:
-            await self.networks.move(number)
+            await self.networks.move(ring_address)
         except WeftError as err:
             reason = "a peer has allocated it; restart the containers of its network"
             log.warning(
-                "address removed from the bridge", extra=kv(addr=number, reason=reason, err=err)
+                "address removed from the bridge",
+                extra=kv(addr=ring_address, reason=reason, err=err),
             )
-            await self.networks.release([number])
+            await self.networks.release([ring_address])
 
     def _refused(self, ident: str = EXPOSE_IDENT) -> list[IPv4Interface]:
         return self._allocator.refused(ident) if self._allocator else []

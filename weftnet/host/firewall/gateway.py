@@ -25,7 +25,7 @@ from weftnet.host.firewall.expressions import (
     payload,
     saddr,
 )
-from weftnet.host.firewall.network_sets import INTERNAL, NAMED, OUTSIDERS, name_in
+from weftnet.host.firewall.network_sets import FOREIGN_ADDRESSES, INTERNAL, NAMED, name_in
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.linux.packet_filter.nft import Command
 
@@ -131,8 +131,8 @@ class Gateway:
         for each, is_masqueraded in self._exposed.items():
             inside = each.network
             if each not in self._opened:
-                to_outsider = [self._into, self._among("daddr", OUTSIDERS), daddr(inside)]
-                yield f"outsiders of {each}", [*to_outsider, self._from_named, _snat(each)]
+                to_foreign = [self._into, self._among("daddr", FOREIGN_ADDRESSES), daddr(inside)]
+                yield f"outsiders of {each}", [*to_foreign, self._from_named, _snat(each)]
             elif is_masqueraded:
                 yield f"gateway {each}", [saddr(inside, "!="), daddr(inside), _snat(each)]
             else:

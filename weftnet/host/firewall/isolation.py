@@ -330,22 +330,27 @@ def _check_sender(source: _Field, to: _Field) -> _Rules:
 
 def _check_remote(source: _Field, to: _Field) -> _Rules:
     yield "the gateway's address", [source.among(sets.ANYCAST), DROP]
-    foreign = [source.among(sets.FOREIGN), source.is_named]
+    foreign = [source.among(sets.FOREIGN_RANGES), source.is_named]
     yield "within another network", [*foreign, to.is_named, DROP]
     yield "to its routers and groups", [to.off_range, *foreign, DROP]
-    yield "from its routers", [source.off_range, to.among(sets.FOREIGN), to.is_named, DROP]
+    yield "from its routers", [source.off_range, to.among(sets.FOREIGN_RANGES), to.is_named, DROP]
     yield from _check_open_for_host(source, to)
 
 
 def _check_open_for_host(source: _Field, to: _Field) -> _Rules:
     yield "by the host into a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
     routed = [_FOR_HOST, to.is_named, to.among(sets.HOST, "!=")]
-    yield "the same from an outsider", [*routed, source.among(sets.OUTSIDERS), DROP]
+    yield "the same from an outsider", [*routed, source.among(sets.FOREIGN_ADDRESSES), DROP]
 
 
 def _is_intruding(source: _Field, to: _Field) -> list[Command]:
-    # the host's route to an outsider has its address in the network as the source
-    return [to.is_named, source.in_range, source.is_unnamed, source.among(sets.OUTSIDERS, "!=")]
+    # the host's route to a foreign address has the host's address in the network as the source
+    return [
+        to.is_named,
+        source.in_range,
+        source.is_unnamed,
+        source.among(sets.FOREIGN_ADDRESSES, "!="),
+    ]
 
 
 def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:

@@ -35,14 +35,13 @@ MACS, PORT_MACS = "member-macs", "member-port-macs"
 # The following sets exist for each family; see name_in.
 #: Each port with the addresses of its networks; in IPv6 also with their solicited-node groups.
 PORT_NETWORKS: Final = "port-networks"
-#: The spans of :class:`Isolation`, and the gateways that every host has.
-NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST = (
-    "named",
-    "internal",
-    "outsiders",
-    "foreign",
-    "anycast",
-)
+#: The sets for the address spans of :class:`Isolation`. Their names in the kernel are released.
+NAMED: Final = "named"
+INTERNAL: Final = "internal"
+FOREIGN_ADDRESSES: Final = "outsiders"
+FOREIGN_RANGES: Final = "foreign"
+#: The gateway addresses at which every host responds to its own containers.
+ANYCAST: Final = "anycast"
 #: The host's own addresses on the bridge.
 HOST: Final = "host-addresses"
 #: The range with this host's custom subnets, if it has any; and those that only others have.
@@ -95,9 +94,12 @@ def _caches(families: Iterable[Family]) -> dict[_Place, Command]:
 
 
 def _span_sets(family: Family) -> Iterator[_Place]:
-    yield from ((_BRIDGE, name) for name in (NAMED, INTERNAL, OUTSIDERS, FOREIGN, ANYCAST, HOST))
+    yield from (
+        (_BRIDGE, name)
+        for name in (NAMED, INTERNAL, FOREIGN_ADDRESSES, FOREIGN_RANGES, ANYCAST, HOST)
+    )
     yield from ((_BRIDGE, name) for name in (RANGES, ABSENT))
-    yield from ((family.nft, name) for name in (NAMED, OUTSIDERS, INTERNAL))
+    yield from ((family.nft, name) for name in (NAMED, FOREIGN_ADDRESSES, INTERNAL))
     if family is Family.IPV6:
         yield _BRIDGE, SOLICITED
 
@@ -125,8 +127,8 @@ class Contents:
         if self._inputs != (inputs := (isolation, anycast, host_addresses, port_security)):
             self._inputs, self._of_ports, self._of_networks = inputs, {}, frozenset()
             if isolation is not None:
-                numbers = (isolation.plan.number(each.ip) for each in host_addresses)
-                own = singles(filter(None, numbers))
+                ring_addresses = (isolation.plan.ring_address(each.ip) for each in host_addresses)
+                own = singles(filter(None, ring_addresses))
                 self._of_networks = frozenset(_of_networks(isolation, singles(anycast), own))
 
         def of_port(name: str, port: Port) -> Iterator[Element]:
@@ -150,19 +152,21 @@ def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[
     numbers = {
         NAMED: isolation.named,
         INTERNAL: isolation.internal,
-        FOREIGN: isolation.foreign,
+        FOREIGN_RANGES: isolation.foreign_ranges,
         ANYCAST: anycast,
         HOST: host,
     }
     for family in isolation.families:
         spans = {name: isolation.addresses_in(family, each) for name, each in numbers.items()}
-        spans[OUTSIDERS] = isolation.spans_in(family, isolation.outsiders)
+        spans[FOREIGN_ADDRESSES] = isolation.spans_in(family, isolation.foreign_addresses)
         spans[RANGES] = isolation.ranges_in(family) if isolation.has_custom(family) else ()
         spans[ABSENT] = isolation.absent_in(family)
         if family is Family.IPV6:
             spans[SOLICITED] = solicited(isolation.named)
             contested = map(span_of, isolation.contested)
-            spans[FOREIGN] = merged((*spans[FOREIGN], *contested, *solicited(isolation.foreign)))
+            spans[FOREIGN_RANGES] = merged(
+                (*spans[FOREIGN_RANGES], *contested, *solicited(isolation.foreign_ranges))
+            )
         for table, name in _span_sets(family):
             place = table, name_in(family, name)
             yield from ((place, each) for each in _intervals(family, spans[name]))

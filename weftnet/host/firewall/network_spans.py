@@ -30,9 +30,9 @@ _SOLICITED_MASK: Final = 0xFFFFFF
 class Isolation:
     """The isolated networks of all hosts. Spans are of IPv4 addresses, in order and merged.
 
-    - ``subnets``: the addresses of each network, which are its subnet without the outsiders.
+    - ``subnets``: the addresses of each network, which are its subnet without foreign addresses.
     - ``named``, ``internal``: those of all networks, and of the internal ones.
-    - ``outsiders``, ``foreign``: see :class:`NamedNetwork`.
+    - ``foreign_addresses``, ``foreign_ranges``: see :class:`NamedNetwork`.
     - ``subnets6``: the custom IPv6 subnets of this host's networks. All of one in ``contested`` is
       foreign, since another network may have the same.
     - ``absent``: the custom subnets that only other hosts have. This one may have them on a LAN or
@@ -44,8 +44,8 @@ class Isolation:
     subnets: Mapping[IPv4Network, Spans]
     named: Spans
     internal: Spans
-    outsiders: Spans
-    foreign: Spans
+    foreign_addresses: Spans
+    foreign_ranges: Spans
     subnets6: Mapping[IPv4Network, IPv6Network]
     contested: tuple[IPv6Network, ...]
     absent: tuple[Network, ...]
@@ -82,8 +82,8 @@ class Isolation:
             {subnet: spans[subnet] for subnet in ours},
             merged(one for each in spans.values() for one in each),
             merged((*internal, *singles(closed))),
-            singles(one for each in ours.values() for one in each.outsiders),
-            merged((int(a), int(b)) for each in ours.values() for a, b in each.foreign),
+            singles(one for each in ours.values() for one in each.foreign_addresses),
+            merged((int(a), int(b)) for each in ours.values() for a, b in each.foreign_ranges),
             subnets6,
             tuple(six for subnet, six in subnets6.items() if ours[subnet].conflict),
             tuple(sorted(absent, key=span_of)),
@@ -158,11 +158,13 @@ class Isolation:
 
     def subnet_with(self, address: Address) -> IPv4Network | None:
         """Return the subnet of the network to which an address belongs."""
-        if (number := self.plan.number(address)) is None:
+        if (ring_address := self.plan.ring_address(address)) is None:
             return None
         for length in self._prefix_lens:
-            subnet = IPv4Network((int(number), length), strict=False)
-            if any(first <= int(number) <= last for first, last in self.subnets.get(subnet, ())):
+            subnet = IPv4Network((int(ring_address), length), strict=False)
+            if any(
+                first <= int(ring_address) <= last for first, last in self.subnets.get(subnet, ())
+            ):
                 return subnet
         return None
 
@@ -172,12 +174,16 @@ class Isolation:
         if len(others) in (0, len(port.addresses)):
             return tuple(others)
         # a member's mapped address may have a prefix length of its own
-        numbers = {self.plan.number(each.ip) for each in port.addresses if each not in others}
-        return tuple(each for each in others if self.plan.number(each.ip) not in numbers)
+        ring_addresses = {
+            self.plan.ring_address(each.ip) for each in port.addresses if each not in others
+        }
+        return tuple(
+            each for each in others if self.plan.ring_address(each.ip) not in ring_addresses
+        )
 
 
 def _addresses(network: NamedNetwork) -> Spans:
-    return tuple(without(span_of(network.subnet), map(int, network.outsiders)))
+    return tuple(without(span_of(network.subnet), map(int, network.foreign_addresses)))
 
 
 def span_of(network: Network) -> Span:

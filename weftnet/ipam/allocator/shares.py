@@ -68,7 +68,7 @@ class Shares:
         self._pools = {subnet: self._pools.get(subnet, set()) for subnet in own}
         before, self._foreign = self._foreign, {}
         for subnet, network in own.items():
-            self._foreign[subnet] = sum(int(b) - int(a) + 1 for a, b in network.foreign)
+            self._foreign[subnet] = sum(int(b) - int(a) + 1 for a, b in network.foreign_ranges)
             if self._foreign[subnet] > before.get(subnet, 0):
                 self._incomplete.add(subnet)
 

@@ -165,9 +165,9 @@ def parse_subnet(text: str, whose: str, plan: AddressPlan = IPV4_ONLY) -> Cidr:
     try:
         if Family.of(text) is Family.IPV4:
             return Cidr.parse_subnet(text)
-        if (numbers := plan.number(IPv6Network(text))) is None:
+        if (ring_subnet := plan.ring_subnet(IPv6Network(text))) is None:
             raise _not_mapped(text, SUBNET, whose, plan)
-        return Cidr.parse_subnet(str(numbers))
+        return Cidr.parse_subnet(str(ring_subnet))
     except (AddressError, ValueError):
         raise invalid(
             f"the annotation {SUBNET} of {whose} is invalid",
@@ -180,8 +180,8 @@ def _number(text: str, plan: AddressPlan) -> int | None:
     """Return an address's number; None for IPv6 that is not mapped. Raises as the parsers do."""
     if Family.of(text) is Family.IPV4:
         return parse_address(text)
-    number = plan.number(IPv6Address(text))
-    return None if number is None else int(number)
+    ring_address = plan.ring_address(IPv6Address(text))
+    return None if ring_address is None else int(ring_address)
 
 
 def _not_mapped(text: str, key: str, whose: str, plan: AddressPlan) -> CniError:

@@ -277,8 +277,10 @@ class Search:
         """Note the addresses that the API shows at other pods."""
         for key, pod in pods.items():
             with suppress(ValueError):
-                if key != self._key and (number := self._plan.number(ip_address(pod.address))):
-                    self._used[int(number)] = f"belongs to the pod {key}"
+                if key != self._key and (
+                    ring_address := self._plan.ring_address(ip_address(pod.address))
+                ):
+                    self._used[int(ring_address)] = f"belongs to the pod {key}"
 
     def _text(self, addr: int) -> str:
         return spellings(addr, self._plan)[0]

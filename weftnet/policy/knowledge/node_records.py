@@ -89,8 +89,8 @@ def _in_ring(addresses: Iterable[str], plan: AddressPlan) -> tuple[set[int], set
     for packed in map(pack, addresses):
         if len(packed) == _NUMBER.size:
             numbers.add(int.from_bytes(packed, "big"))
-        elif (number := plan.number(IPv6Address(packed))) is not None:
-            numbers.add(int(number))
+        elif (ring_address := plan.ring_address(IPv6Address(packed))) is not None:
+            numbers.add(int(ring_address))
         else:
             foreign.add(packed)
     return numbers, foreign

@@ -26,15 +26,17 @@ class PodLookup:
 
     def is_in_range(self, address: str) -> bool:
         """Return whether a pod may have an address."""
-        number = self._plan.number(ip_address(address))
-        return number is not None and number in self._range
+        ring_address = self._plan.ring_address(ip_address(address))
+        return ring_address is not None and ring_address in self._range
 
     async def at(self, address: str) -> KnownPod | None:
         """Request the newest running pod that has an address."""
         if not self.is_in_range(address):
             return None
         # the field has only the pod's first address, which may be of the other family
-        for each in self._plan.addresses(IPv4Interface(self._plan.number(ip_address(address)))):
+        for each in self._plan.addresses(
+            IPv4Interface(self._plan.ring_address(ip_address(address)))
+        ):
             source = store.pods(fields=f"status.podIP={each.ip}")
             found, _ = await list_once(self._api, source, read_pod, _TIMEOUT_S)
             if running := [one for one in found.values() if address in one.pod.addresses]:
