@@ -1,4 +1,4 @@
-"""``python -m weftnet.router``: the router process."""
+"""The entry point of the router process: ``python -m weftnet.router``."""
 
 from __future__ import annotations
 

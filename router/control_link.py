@@ -1,11 +1,12 @@
-"""The router's end of the control link, which reconnects after each loss.
+"""The router's end of the control link: the Unix socket between router and control.
 
-While control is down, the state that it last sent stays applied.
+The router connects, and reconnects whenever the link is lost. While control is down, the state that
+it last sent stays applied.
 
-The queue of events for control is bounded while control reads slowly. Most events give a current
-state, such as a neighbour's address or MTU. Of these only the latest on each subject is needed, but
-that one must not get lost. The others are probe acknowledgements and reports. They may be dropped,
-since their requests are repeated.
+The queue of messages for control stays bounded even if control reads slowly. Most messages state
+the current value of a *subject*, such as a neighbour's address or MTU. Control needs only the
+latest message on each subject, but that message must not be lost. The other messages are replies:
+reports, and acknowledgements of probes. They may be dropped, because their requests are repeated.
 
 Ref: weftnet/contract/ipc.py.
 """
@@ -42,7 +43,7 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.overlays import ECHO, HEARTBEAT_ACK, TCP
 
-#: Length from which events are merged and replies dropped.
+#: From this queue length on, messages on the same subject are merged and new replies are dropped.
 BACKLOG_MAX: Final = 256
 
 log = logging.getLogger(__name__)
@@ -50,15 +51,16 @@ log = logging.getLogger(__name__)
 #: First and longest pause between attempts to connect.
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
-#: Failed attempts before a warning is logged.
+#: Number of failed attempts to connect before a warning is logged.
 _QUIET_ATTEMPTS: Final = 5
-#: Longest pause while nothing listens: neighbours change to new keys as soon as control is back.
+#: Longest pause between attempts while nothing listens on the socket. It is short, because the
+#: neighbours switch to new keys as soon as control is back, and the router needs those keys.
 ABSENT_S: Final = 0.05
 _READ_LEN: Final = 65536
 
 
 class EventQueue:
-    """A queue of events, in the order in which they are sent."""
+    """The queue of messages that wait to be sent to control."""
 
     def __init__(self) -> None:
         self._waiting: deque[ToControl] = deque()
@@ -81,11 +83,11 @@ class EventQueue:
         return self._waiting.popleft() if self._waiting else None
 
     def clear(self) -> None:
-        """Remove all events, when a new connection to control begins with the current state."""
+        """Remove all events. A new connection to control begins with the current state instead."""
         self._waiting.clear()
 
     def _merge(self) -> None:
-        """Keep the last event on each subject."""
+        """Remove each event that a later event on the same subject supersedes."""
         last: dict[Hashable, ToControl] = {}
         for number, message in enumerate(self._waiting):
             subject = _subject(message)
@@ -97,7 +99,7 @@ class EventQueue:
 
 
 def _subject(message: ToControl) -> Hashable:
-    """Return the subject whose state an event gives; None for a reply."""
+    """Return a key for the subject of an event; None if the message is a reply."""
     if isinstance(message, RouterReport):
         return None
     if isinstance(message, OverlayMessage) and message.overlay in (ECHO, TCP):
@@ -109,9 +111,10 @@ def _subject(message: ToControl) -> Hashable:
 
 
 class ControlLink:
-    """Client of control's Unix socket. ``handle`` is called with each message, on this loop.
+    """The client of control's Unix socket. It calls ``handle`` with each message from control.
 
-    Control knows this router by its ``instance``. After a handover that is the predecessor's.
+    Control recognises a restart of the router by a new ``instance`` number. After a handover, the
+    successor passes the predecessor's number, so that control sees no restart.
     """
 
     def __init__(
@@ -120,9 +123,9 @@ class ControlLink:
         self._path = path
         self._handle = handle
         self.instance = random.getrandbits(63) if instance is None else instance
-        #: A connection to control has ended.
+        #: Emitted when a connection to control has ended.
         self.lost = Signal[[]]()
-        #: The sockets that have arrived ahead of the end of their messages, by inode.
+        #: The sockets received by SCM_RIGHTS whose messages have not been handled yet, by inode.
         self._sockets: dict[int, socket.socket] = {}
         self._events = EventQueue()
         self._pending = Trigger()
@@ -143,11 +146,11 @@ class ControlLink:
         self._pending.set()
 
     def take_socket(self, message: OpenStream) -> socket.socket | None:
-        """Return the socket that came with a message; None if the kernel has withheld it."""
+        """Return the socket that came with a message; None if the kernel did not deliver it."""
         return self._sockets.pop(message.inode, None)
 
     async def run(self) -> None:
-        """Stay connected until cancelled, with longer pauses while control sends nothing valid."""
+        """Stay connected until cancelled. Back off while control sends no valid message."""
         attempt, backoff = 0, Backoff(RETRY_FIRST_S, RETRY_MAX_S)
         try:
             while True:
@@ -185,7 +188,7 @@ class ControlLink:
 
     async def _serve(self, stream: UNIXSocketStream) -> None:
         """Exchange messages until the connection breaks or an invalid message arrives."""
-        self._events.clear()  # its events were meant for the previous connection
+        self._events.clear()  # These events were meant for the previous connection.
         self._connected = True
         try:
             hello = RouterHello(

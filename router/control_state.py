@@ -124,7 +124,7 @@ class ControlState:
         if self._table.peers != peers:
             NICKNAMES.update({name: peer.nick for name, peer in self._table.peers.items()})
         self._static_links.update(self._table.neighbours, changed)
-        self._connections.update(whole=snapshot)
+        self._connections.update(is_snapshot=snapshot)
         self.fast.offer(changed)
         if self._packets is not None:
             self._packets.peers = self._table.peers_by_index()
@@ -189,6 +189,6 @@ class ControlState:
             while (
                 not link.connected
                 or self._table.retention.has_connections
-                or self._connections.beginning
+                or self._connections.has_pending
             ):
                 await self._changed.wait()

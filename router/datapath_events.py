@@ -1,4 +1,8 @@
-"""Handles events of the data path: special frames, refused datagrams, errors."""
+"""Dispatches the events that the C data path reports to the Python code that handles them.
+
+An event is a received special frame (such as a heartbeat), a datagram that the kernel refused as
+too long, or another send error.
+"""
 
 from __future__ import annotations
 
@@ -16,14 +20,15 @@ from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath
 from weftnet.router.peer_table import PeerTable
 
-#: A send error is logged again after this long without it. A firewall may refuse UDP for good.
+#: A send error is logged again only after it has not occurred for this long. Otherwise a firewall
+#: that permanently rejects UDP would fill the log.
 _ERROR_OVER_S: Final = 300.0
 
 log = logging.getLogger(__name__)
 
 
 class DatapathEvents:
-    """The handler of all pipelines' events."""
+    """The handler for the events of all pipelines and workers."""
 
     def __init__(
         self,
@@ -61,11 +66,11 @@ class DatapathEvents:
                     "kernel refuses UDP segments; datagrams are sent one by one",
                     extra=kv(addr=event.addr, err=event.err),
                 )
-                # the path's MTU may be the reason
+                # A lower path MTU may be the reason why the kernel refused the GSO batch.
                 self._connections.refresh_kernel_mtu(event.forwarder)
 
     def handle_vxlan_heartbeat(self, fast: FastPath, event: Event) -> None:
-        """Handle a heartbeat that the kernel has passed up."""
+        """Handle a VXLAN heartbeat that the BPF programs have passed up to the router."""
         if is_path(event.forwarder):
             self._paths.handle(event)
         else:

@@ -1,17 +1,20 @@
-"""Make before break: the routes that a router still uses after control has replaced them. Sans-IO.
+"""Keeps old routes in use for a short time after control has replaced them. Sans-IO.
 
-Routers never change their routes at the same instant, so each one holds on to its previous ones:
+This is make-before-break. Routers never change their routes at the same instant, so frames would be
+lost in between. Each router therefore *holds* its previous routes:
 
-- Floods also go to their previous next hops, for HOLD_S. The old tree is then complete until the
-  new one is, and receivers suppress the second copy.
-- Unicast takes its new next hop. If that neighbour sends a frame back, because it still has the old
-  routes, the frame takes the previous next hop.
-- A peer to which control has no route keeps its last ones for RETENTION_S: its router may forward
-  while its control restarts, as in the graceful restart of RFC 3623. That time does not run while
-  a retained connection leads to the peer, here or at another router.
+- Floods also go to their previous next hops, for HOLD_S. The old broadcast tree thus stays complete
+  until the new tree is complete. Receivers suppress the second copy of a frame.
+- Unicast frames take their new next hop. If that neighbour still has the old routes, it may send a
+  frame back to us (a *U-turn*). Such a frame then takes the previous next hop.
+- If control has no route to a peer any more, the peer keeps its last routes for RETENTION_S. Its
+  router may still forward while its control restarts, as in the graceful restart of RFC 3623. That
+  timer is stopped while any router reaches the peer over a retained connection
+  (:mod:`weftnet.router.retention`).
 
-A held route needs a neighbour that follows these rules too (``Connection.overlaps``), or a retained
-connection. Any other neighbour gets a flood by a held route only if no current tree leads there.
+A route is held only if its next hop follows these rules too (``Connection.overlaps``), or is
+reached over a retained connection. Any other neighbour cannot suppress duplicates. So it gets a
+flood by a held route only if no current tree leads to it.
 
 Ref: docs/protocol/sleeve.md#changes-of-routes.
 """
@@ -29,19 +32,21 @@ from weftnet.contract.ipc import BroadcastRoute, Connection, Peer, UnicastRoute
 
 #: The time for which a connection or route is kept without any sign that its peer still forwards.
 RETENTION_S: Final = 10.0
-#: Enough for all peers to learn of a change, which may be announced a second late.
+#: The time for which a replaced route is held. All peers must learn of a change within this time,
+#: although the change may be announced a second late.
 HOLD_S: Final = 3.0
-#: A route that is replaced sooner was only a step of one change, and is not worth going back to.
+#: A route that is replaced within this time was only an intermediate step of a single change. It is
+#: not held as the previous route.
 SETTLED_S: Final = 1.5
-#: Time that a new neighbour gets to compute its own routes, before it has to relay unicast.
+#: Time that a new neighbour gets to compute its own routes, before we use it to relay unicast.
 WARM_UP_S: Final = 0.5
 
 
 class RoutingState(msgspec.Struct, frozen=True):
-    """Peers and connections by name, and routes. ``name`` is this peer's own.
+    """The peers (``known``), connections and routes of a router. ``name`` is its own peer name.
 
-    ``u_turns`` has, by destination, the neighbour for frames that come from their own next hop;
-    with b"" these are dropped.
+    ``u_turns`` applies to a frame that arrives from the neighbour to which we would forward it. It
+    maps the frame's destination peer to an alternate next hop, or to b"" to drop the frame.
     """
 
     name: bytes
@@ -52,7 +57,7 @@ class RoutingState(msgspec.Struct, frozen=True):
     u_turns: dict[bytes, bytes] = {}
 
     def without(self, peers: AbstractSet[bytes]) -> RoutingState:
-        """Return the state without some peers, their connections, and the routes through them."""
+        """Return a copy without these peers, their connections, and the routes through them."""
         return RoutingState(
             self.name,
             {name: each for name, each in self.known.items() if name not in peers},
@@ -68,7 +73,10 @@ class RoutingState(msgspec.Struct, frozen=True):
 
 
 class _Held(NamedTuple):
-    """The neighbour in a route that control has replaced or withdrawn, and the time of that."""
+    """A route that control has replaced or withdrawn, with the time at which that happened.
+
+    ``neighbour`` is the next hop of a unicast route, or our parent in a broadcast tree.
+    """
 
     neighbour: bytes
     since: float
@@ -77,30 +85,35 @@ class _Held(NamedTuple):
 
 
 def _hold_end(since: float) -> float:
-    return math.ceil(since + HOLD_S)  # holds that end together need new tables only once
+    # Round up to a whole second, so that holds end together and the tables are rebuilt only once.
+    return math.ceil(since + HOLD_S)
 
 
 class HeldRoutes:
-    """The recent history of control's routes. :meth:`apply` must see each state."""
+    """The recent history of control's routes. Every new state must be passed to :meth:`apply`."""
 
     def __init__(self) -> None:
-        #: Time at which the result of :meth:`apply` changes by itself.
+        #: The time at which the result of :meth:`apply` changes even without a new state.
         self.deadline = math.inf
         self._now = 0.0
         self._known: Mapping[bytes, Peer] = {}
-        #: Next hops by destination: control's, and the applied ones.
+        #: The next hop that control has chosen, by destination.
         self._wanted: dict[bytes, bytes] = {}
+        #: The next hop that is applied, by destination.
         self._via: dict[bytes, bytes] = {}
-        #: The previous next hop of destinations that have another one now, or none.
+        #: The previous next hop of each destination whose route was replaced or withdrawn recently.
         self._moved: dict[bytes, _Held] = {}
+        #: The last next hop of each destination to which control has no route.
         self._lost: dict[bytes, _Held] = {}
-        #: The times at which lost peers came back, and neighbours got their direct route.
+        #: The time at which each lost peer got a route again.
         self._returned_at: dict[bytes, float] = {}
+        #: The time at which each neighbour got its direct route.
         self._direct_at: dict[bytes, float] = {}
-        #: The peers whose held routes and floods did not age at the last call.
+        #: The peers whose held routes and floods did not age in the last call of :meth:`apply`.
         self._persistent: AbstractSet[bytes] = frozenset()
+        #: Control's last broadcast routes.
         self._trees: tuple[BroadcastRoute, ...] = ()
-        #: The parent of that time, by source and previous next hop; the oldest first.
+        #: The held branches of old broadcast trees, by source peer and next hop, oldest first.
         self._branches: dict[tuple[bytes, bytes], _Held] = {}
 
     def apply(
@@ -112,12 +125,17 @@ class HeldRoutes:
         relayed: AbstractSet[bytes] = frozenset(),
         persistent: AbstractSet[bytes] = frozenset(),
     ) -> RoutingState:
-        """Return ``state`` with the held routes and their peers.
+        """Return ``state`` with the held routes added, and with the peers that they lead to.
 
-        ``retained`` are the neighbours whose connection was aborted lately. The ``preferred`` ones
-        are reached directly even if control has a detour. The ``relayed`` ones were not reached
-        directly before, as when UDP is blocked, and keep their last route. The ``persistent``
-        peers forward without their control, so routes to them and through them do not age.
+        Args:
+            state: control's state, with the retained connections added.
+            retained: the neighbours whose connection is retained.
+            preferred: the retained neighbours that we reach directly even if control has a detour.
+            now: the current time.
+            relayed: the retained neighbours that we reached through a relay before, for example
+                because UDP is blocked. They keep their last route.
+            persistent: the peers whose routers forward without their control. Routes to these peers
+                and through them do not age.
         """
         self._now, self.deadline = now, math.inf
         usable = {name for name, each in state.connections.items() if each.overlaps} | retained
@@ -138,15 +156,15 @@ class HeldRoutes:
         broadcast = self._with_branches(state, retained) if self._branches else state.broadcast
         return RoutingState(state.name, known, state.connections, unicast, broadcast, u_turns)
 
-    def _lasts(self, until: float) -> bool:
-        """Return whether a time is still to come; if so, it counts for :attr:`deadline`."""
+    def _is_ahead(self, until: float) -> bool:
+        """Return whether ``until`` is in the future. If it is, lower :attr:`deadline` to it."""
         if until <= self._now:
             return False
         self.deadline = min(self.deadline, until)
         return True
 
     def _stop_ageing(self, persistent: AbstractSet[bytes]) -> None:
-        """Renew the held routes and floods of peers that are persistent, or were until now."""
+        """Restart the timers of the routes and floods of peers that are or just were persistent."""
         before, lost = self._persistent, self._lost.items()
         self._persistent = persistent | {dst for dst, held in lost if held.neighbour in persistent}
         if not (renewed := before | self._persistent):
@@ -181,12 +199,12 @@ class HeldRoutes:
             if held.neighbour in usable
             and (
                 dst in self._persistent
-                or self._lasts(max(held.since, held.renewed_at) + RETENTION_S)
+                or self._is_ahead(max(held.since, held.renewed_at) + RETENTION_S)
             )
         }
 
     def _settled_hop(self, dst: bytes) -> bytes:
-        """Return the next hop that a destination had before the change that is going on."""
+        """Return the next hop that a destination had before the current change began."""
         moved = self._moved.get(dst)
         if moved is None or self._now >= moved.since + SETTLED_S:
             return self._via[dst]
@@ -195,28 +213,33 @@ class HeldRoutes:
         return self._via[dst] if may_have_stopped else moved.neighbour
 
     def _move_to(self, via: dict[bytes, bytes], usable: AbstractSet[bytes]) -> dict[bytes, bytes]:
-        """Apply ``via``, less the moves that have to wait; return the next hops for U-turns."""
+        """Apply the next hops in ``via``, and return the alternate next hops for U-turns.
+
+        A move to a neighbour that is still warming up is postponed, which changes ``via`` in place.
+        """
         waiting: dict[bytes, bytes] = {}
         for dst, hop in via.items() - self._via.items():
             if (before := self._via.get(dst)) is None:
                 continue
             can_wait = dst != hop and before in usable and self._wanted.get(before) == before
-            if can_wait and self._lasts(self._direct_at.get(hop, -math.inf) + WARM_UP_S):
+            if can_wait and self._is_ahead(self._direct_at.get(hop, -math.inf) + WARM_UP_S):
                 via[dst], waiting[dst] = before, hop
             else:
                 settled = self._settled_hop(dst)
                 self._moved[dst] = _Held(before if settled == hop else settled, self._now)
         self._via = via
-        # A closed next hop stays noted, or the passing detour around it would count as settled.
+        # Keep the entry even if the connection to its next hop has closed. Otherwise the temporary
+        # detour around that neighbour would count as a settled route.
         self._moved = {
             dst: held for dst, held in self._moved.items() if self._now < _hold_end(held.since)
         }
         previous = {
             dst: held.neighbour
             for dst, held in self._moved.items()
-            if dst in via and held.neighbour in usable and self._lasts(_hold_end(held.since))
+            if dst in via and held.neighbour in usable and self._is_ahead(_hold_end(held.since))
         }
-        # no update would end a loop of two routers that hold routes through each other
+        # Drop U-turns to lost peers. Two routers may hold routes through each other, and no update
+        # from control would end that loop.
         dropped = dict.fromkeys(self._lost, b"")
         return dropped | previous | waiting
 
@@ -246,12 +269,12 @@ class HeldRoutes:
             unrouted = [end for end in (src, hop) if end != state.name and end not in self._wanted]
             until = held.since + RETENTION_S
             if src in self._persistent or hop in self._persistent:
-                until = math.inf  # a router without control keeps to its old tree
+                until = math.inf  # A router without control keeps flooding along its old tree.
             elif not unrouted:
                 returns = (self._returned_at.get(end, -math.inf) for end in (src, hop))
                 until = min(until, _hold_end(max(held.since, *returns)))
             connection = state.connections.get(hop)
-            if connection is None or src not in self._known or not self._lasts(until):
+            if connection is None or src not in self._known or not self._is_ahead(until):
                 del self._branches[src, hop]
             elif connection.overlaps or any(self._via.get(end) in retained for end in unrouted):
                 route = routes.get(src) or BroadcastRoute(src, ())

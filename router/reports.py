@@ -168,7 +168,7 @@ def _report(
 
 def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) -> ForwarderReport:
     forwarder = sleeve.forwarder
-    heard_at = forwarder.heard_at
+    received_at = forwarder.received_at
     outside = f"its heartbeats come from {sleeve.untrusted}, outside --trusted-subnets"
     return msgspec.structs.replace(
         report,
@@ -178,7 +178,7 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
         pmtu_bytes=forwarder.path.kernel_bytes,
         rtt_us=round(forwarder.rtt_s * 1e6),
         stack_frag=forwarder.stack_frag,
-        heard_ago_s=-1.0 if heard_at is None else now - heard_at,
+        heard_ago_s=-1.0 if received_at is None else now - received_at,
         degraded=outside if sleeve.untrusted else forwarder.degraded(now),
         **_of_keys(sleeve.keys, now),
     )

@@ -1,7 +1,7 @@
-"""The command line of the router process, checked before anything on the host is changed.
+"""Parses and checks the router's command line, before anything on the host is changed.
 
-``weft router`` and ``weft launch`` run the process as ``python -m weftnet.router``. A wrong value
-ends it with one line that names the option and the remedy.
+``weft router`` and ``weft launch`` run the process as ``python -m weftnet.router``. An invalid
+value ends the process with a one-line message that names the option and the remedy.
 """
 
 from __future__ import annotations

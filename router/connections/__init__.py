@@ -1,1 +1,1 @@
-"""The datagram side of connections to neighbours: heartbeats, and the MTU of each path."""
+"""The UDP side of the connections to neighbours: heartbeats, key renewal and path MTU discovery."""

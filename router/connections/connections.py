@@ -1,10 +1,15 @@
-"""The datagram sides of all mesh connections of the router.
+"""Runs the sleeve (UDP) side of all mesh connections of the router.
 
-Shell around :mod:`weftnet.router.connections.forwarder` with clock, socket and control link: one
-forwarder per mesh connection, on the main loop. Special frames leave in a separate batch, sealed
-like any other.
-Ref:
-docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
+A mesh connection has two sides. Control owns the TCP connection, and the router owns the datagrams.
+For each connection this module keeps a Sans-IO state machine, the ``Forwarder`` of
+:mod:`weftnet.router.connections.forwarder`. It feeds the state machine with events and the time,
+and carries out its actions on the UDP socket, the C data path and the control link. Everything here
+runs on the main event loop.
+
+*Special frames* are the frames that routers address to each other, such as heartbeats and MTU
+tests. Each one is sent in a batch of its own, and is encrypted like any other frame.
+
+Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
 docs/protocol/sleeve.md#sending-frames, docs/protocol/sleeve.md#mtu-of-a-path.
 """
 
@@ -67,46 +72,52 @@ from weftnet.router.pipeline.stages import Box, DatagramSocket
 _STRAY: Final = COUNTER_NAMES.index(Counter.DROP_STRAY_SPECIAL)
 _WRONG_ADDRESS: Final = COUNTER_NAMES.index(Counter.DROP_WRONG_ADDRESS)
 _ETH_ZEROS: Final = bytes(lib.WN_ETH_LEN)
-#: A connection's failure is kept for this long, longer than the pause before a peer is dialled
-#: again.
+#: How long we remember that a neighbour's last connection never worked over UDP. This is longer
+#: than control's pause before it dials a peer again.
 _UNREACHED_S: Final = 600.0
-#: With no more neighbours than this, all are probed always as soon as any of them is a relay.
+#: If a router has at most this many neighbours and uses any relay, it probes all neighbours
+#: continuously, not only the relays.
 _FEW_NEIGHBOURS: Final = 16
-#: A peer without echoes takes an echo request for an MTU test, and acknowledges it with this
-#: message.
+#: A router without support for echoes mistakes an echo request for an MTU test. It then sends this
+#: acknowledgement (kind and data) over TCP.
 _ECHO_MISTAKEN: Final = MTU_ACK, (lib.WN_ECHO_LEN - lib.WN_ETH_LEN).to_bytes(2, "big")
 
 log = logging.getLogger(__name__)
 
 
 class SleeveConnection(msgspec.Struct):
-    """A mesh connection with its forwarder. ``index`` is the forwarder's slot in the data path."""
+    """The router's state of one mesh connection.
+
+    ``conn`` is control's number for the connection. ``index`` is the index of the neighbour's
+    forwarder in the C data path.
+    """
 
     conn: int
     index: int
     cipher: Cipher
     forwarder: Forwarder
-    #: Longest IP packet that the neighbour's bridge takes; 0 if it drops none silently.
+    #: The MTU of the neighbour's bridge, if that bridge silently drops longer packets; otherwise 0.
     bridge_mtu: int = 0
-    #: Our address for this neighbour; "" for the kernel's choice.
+    #: The source address of our datagrams to this neighbour; "" lets the kernel choose.
     source: str = ""
-    #: We have dialled, from the address that the kernel chose.
+    #: We dialled from the source address that the kernel chose, so we follow changes of the route.
     follows_route: bool = False
-    #: The source of the last heartbeat, if that was outside the trusted subnets.
+    #: The source address of the last heartbeat if it was outside the trusted subnets; otherwise "".
     untrusted: str = ""
-    #: None for unencrypted datagrams, and if the key was refused.
+    #: None if the connection is unencrypted, or if its key was refused.
     keys: ForwarderKeys | None = None
-    #: The neighbour answers echo requests, and the state that control was last notified of.
+    #: The neighbour responds to echo requests.
     echoes: bool = False
+    #: The link state that was last reported to control.
     reported: LinkState = LinkState.UNKNOWN
     is_lossy: bool = False
 
 
 class SleeveConnections:
-    """The datagram sides of a router's mesh connections, all on one event loop.
+    """The sleeve sides of all mesh connections of a router. Use it from the main event loop only.
 
-    ``kernel_mtu`` returns the kernel's path MTU to an address and port from a source, or raises
-    UnderlayError without a route. ``host`` and ``port`` are those of this router's UDP socket.
+    ``kernel_mtu(address, port, source)`` returns the kernel's path MTU, and raises UnderlayError if
+    there is no route. ``host`` and ``port`` are the address and port of this router's UDP socket.
     """
 
     def __init__(
@@ -128,13 +139,13 @@ class SleeveConnections:
         self._kernel_mtu = kernel_mtu
         self._port = port
         self._host = host
-        #: Neighbours that datagrams did not reach, with the time when their last connection ended.
+        #: The neighbours whose last connection never worked over UDP, with the time when it ended.
         self._unreached: dict[bytes, float] = {}
         self._batch = Batch()
         self._connections: dict[bytes, SleeveConnection] = {}
         self._timers = TimerTask(self._timeout, "send heartbeats and renew keys")
         self._subscribers: list[Callable[[bytes], None]] = []
-        #: The liveness of all links of the router, also of direct paths and VXLAN.
+        #: Watches all links of the router by echoes, including direct paths and VXLAN links.
         self.liveness = Liveness(datapath, udp, box)
         self.liveness.changed.connect(self._liveness_changed)
         self._routes: object = None
@@ -142,7 +153,7 @@ class SleeveConnections:
         self.streams = Streams(datapath, table, self, emit)
 
     def subscribe(self, on_change: Callable[[bytes], None]) -> None:
-        """Call ``on_change`` with a neighbour whose state, address, MTU or keys change."""
+        """Call ``on_change`` with each neighbour whose state, address, MTU or keys change."""
         self._subscribers.append(on_change)
 
     def _notify(self, name: bytes) -> None:
@@ -150,30 +161,30 @@ class SleeveConnections:
             on_change(name)
 
     def get(self, name: bytes) -> SleeveConnection | None:
-        """Return the datagram side of the connection to a neighbour; None for a static link."""
+        """Return the mesh connection to a neighbour; None for a static link or an unknown peer."""
         return self._connections.get(name)
 
     @property
-    def beginning(self) -> bool:
-        """True while a neighbour has not acknowledged a heartbeat yet."""
+    def has_pending(self) -> bool:
+        """True while any connection, other than one on standby, is still being established."""
         forwarders = (sleeve.forwarder for sleeve in self._connections.values())
         states = {each.state for each in forwarders if not each.standby}
         return bool(states & {State.WAITING, State.PENDING})
 
     # --- from control ----------------------------------------------------------------------------
 
-    def update(self, *, whole: bool) -> None:
-        """Begin and end forwarders after a change of the peer table.
+    def update(self, *, is_snapshot: bool) -> None:
+        """Create, update and remove connections so that they match the peer table.
 
-        ``whole``: control sent a snapshot. This control process may have missed the last events, so
-        they are repeated.
+        ``is_snapshot`` means that control has sent its complete state. That control process may
+        have missed our earlier events, so the state of each connection is reported again.
         """
         now = time.monotonic()
         neighbours = self._table.neighbours
         gone = [
             name
             for name, sleeve in self._connections.items()
-            if not _same(sleeve, neighbours.get(name))
+            if not _is_current(sleeve, neighbours.get(name))
         ]
         for name in gone:
             self.liveness.watch(self._connections[name].index, None)
@@ -188,11 +199,12 @@ class SleeveConnections:
             sleeve = self._connections.get(name)
             if sleeve is None:
                 sleeve = self._begin(name, neighbour, now)
-            elif whole:
+            elif is_snapshot:
                 self._repeat_state(name, sleeve, neighbour.connection)
             sleeve.forwarder.set_standby(now, on=neighbour.connection.standby)
             renewal = None if sleeve.keys is None else sleeve.keys.renewal
-            # also later: a predecessor of an earlier release hands over without this field
+            # Check at every update, not only for a new connection. After a handover from an earlier
+            # release, ``renews_keys`` is missing at first and arrives later from control.
             if renewal is not None and neighbour.connection.renews_keys and not renewal.agreed:
                 renewal.agreed, renewal.initiates = True, neighbour.connection.outbound
                 self._run_actions(name, sleeve, now)
@@ -202,11 +214,11 @@ class SleeveConnections:
             if neighbour.connection.heard_us and sleeve.forwarder.state is State.PENDING:
                 sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
                 self._run_actions(name, sleeve, now)
-        self.streams.update(now, whole=whole)
+        self.streams.update(now, is_snapshot=is_snapshot)
         self._choose_transit()
 
     def take_over(self, keys: Mapping[bytes, HandedKeys]) -> None:
-        """Continue the key renewals of the previous router, after its state was applied."""
+        """Continue the predecessor's key renewals in a handover. Apply its snapshot first."""
         now = time.monotonic()
         for name, sleeve in self._connections.items():
             if sleeve.keys is None:
@@ -214,13 +226,13 @@ class SleeveConnections:
             if name in keys:
                 sleeve.keys.take_over(keys[name])
             if self._table.applied.connections[name].fast:
-                # Until it misses our VXLAN heartbeats, the neighbour sends by ESP, and this router
-                # would make no association for a new key.
+                # The neighbour keeps sending by ESP until it misses our VXLAN heartbeats. This
+                # router would create no security association for a new key, so delay the renewal.
                 sleeve.keys.paused_until = now + 2 * SILENT_S
             self._run_actions(name, sleeve, now)
 
     def control(self, message: OverlayMessage) -> None:
-        """Handle a message that a neighbour sent over TCP."""
+        """Handle a control message that a neighbour sent over TCP and that control passed on."""
         sleeve = self._connections.get(message.peer)
         if sleeve is None or sleeve.conn != message.conn:
             log.debug("message for a closed connection", extra=kv(conn=message.conn))
@@ -238,13 +250,13 @@ class SleeveConnections:
         self._run_actions(message.peer, sleeve, now)
 
     def fail(self, name: bytes, reason: str) -> None:
-        """Give up the mesh connection to a neighbour, if there is one."""
+        """Mark the mesh connection to a neighbour as failed, if there is such a connection."""
         if (sleeve := self._connections.get(name)) is not None:
             sleeve.forwarder.fail(reason)
             self._run_actions(name, sleeve, time.monotonic())
 
     def limit(self, name: bytes, bridge_mtu: int) -> None:
-        """Limit a neighbour's packets to its bridge's MTU, since it drops longer ones silently."""
+        """Limit the MTU towards a neighbour whose bridge silently drops longer packets."""
         sleeve = self._connections.get(name)
         if sleeve is not None and sleeve.bridge_mtu != bridge_mtu:
             sleeve.bridge_mtu = bridge_mtu
@@ -253,7 +265,8 @@ class SleeveConnections:
     def _set_mtu(self, name: bytes, sleeve: SleeveConnection) -> None:
         path = sleeve.forwarder.path
         mtu = min(sleeve.forwarder.mtu, sleeve.bridge_mtu or sleeve.forwarder.mtu)
-        # the neighbour would reassemble the underlay's fragments, and its bridge drop the packet
+        # Do not let the underlay fragment long packets if the neighbour's bridge has a limit. The
+        # neighbour would reassemble the fragments, and its bridge would then drop the packet.
         stack_frag = sleeve.forwarder.stack_frag and not sleeve.bridge_mtu
         self._datapath.set_mtu(sleeve.index, mtu, sleeve.cipher.overhead, stack_frag=stack_frag)
         if not sleeve.forwarder.on_stream:
@@ -272,7 +285,8 @@ class SleeveConnections:
             acked=connection.acked,
             own_port=self._port,
             unreached_before=name in self._unreached,
-            # neighbours' probes then arrive together too, if the hosts' clocks agree
+            # Align heartbeats with the wall clock. If the hosts' clocks agree, the heartbeats of
+            # all neighbours then arrive together and share one wake-up.
             tick_origin=wall_clock_origin(),
             take_long=partial(self.liveness.take_long, neighbour.forwarder),
             quiet_s=lambda: self.liveness.status(neighbour.forwarder).quiet_s,
@@ -298,6 +312,7 @@ class SleeveConnections:
         return sleeve
 
     def _repeat_state(self, name: bytes, sleeve: SleeveConnection, connection: Connection) -> None:
+        """Report a connection's state again, since a new control process may not know it."""
         forwarder = sleeve.forwarder
         match forwarder.state.value:
             case "failed":
@@ -339,7 +354,8 @@ class SleeveConnections:
             if has_moved and self._table.is_recursive(event.addr, sleeve.source):
                 self._datapath.count(_WRONG_ADDRESS, 1)
                 return
-            # overhead and source address are those of the connection's family
+            # Accept no address of the other IP family. The datagram overhead and our source address
+            # were chosen for the family of the connection.
             if sleeve.untrusted or Family.of(event.addr) is not neighbour.connection.family:
                 self._datapath.count(_WRONG_ADDRESS, 1)
                 return
@@ -349,10 +365,12 @@ class SleeveConnections:
             self.streams.udp_heartbeat(name, now)
 
     def follow_routes(self) -> None:
-        """Send from the address that the kernel chooses now, where that is needed, and announce it.
+        """Update each connection's source address after the host's routes or addresses changed.
 
-        An acceptor keeps the address that was dialled for as long as the host has it, since the
-        dialer's NAT or firewall may admit no other.
+        A connection that we dialled follows the kernel's choice of the source address. A connection
+        that we accepted keeps the dialled address for as long as the host has it, because the
+        dialer's NAT or firewall may drop datagrams from any other address. After a change, an
+        immediate heartbeat announces the new address to the neighbour.
         """
         if self._host:
             return
@@ -373,7 +391,7 @@ class SleeveConnections:
                 self._notify(name)
 
     def _chosen_source(self, connection: Connection, addr: str) -> str:
-        """Return the kernel's choice of a source for an address, if the connection may use it."""
+        """Return the kernel's source address towards ``addr``; "" if it must not be used."""
         path = find_route(addr)
         if path is None or not connection.trusts(path.source):
             return ""
@@ -381,7 +399,10 @@ class SleeveConnections:
         return "" if is_new and self._table.is_recursive(addr, path.source) else path.source
 
     def refresh_kernel_mtu(self, index: int) -> bool:
-        """Read the kernel's path MTU for a forwarder; return False if it is a static link's."""
+        """Re-read the kernel's path MTU for a forwarder index.
+
+        Returns False if the index belongs to no mesh connection, as for a static link.
+        """
         for name, sleeve in self._connections.items():
             if sleeve.index == index:
                 now = time.monotonic()
@@ -391,7 +412,7 @@ class SleeveConnections:
         return False
 
     def reprobe(self, name: bytes, *, test: bool) -> None:
-        """Re-probe a neighbour's path MTU, as :meth:`Forwarder.reprobe` does."""
+        """Re-read the kernel's path MTU to a neighbour. With ``test``, also send an MTU probe."""
         if (sleeve := self._connections.get(name)) is not None:
             now = time.monotonic()
             sleeve.forwarder.reprobe(now, test=test)
@@ -400,19 +421,20 @@ class SleeveConnections:
     # --- for streams -----------------------------------------------------------------------------
 
     def use_stream(self, name: bytes, now: float, *, on: bool) -> None:
-        """Follow a change between a neighbour's stream and UDP."""
+        """Move a neighbour's datagrams to its TCP stream (``on``), or back to UDP."""
         sleeve = self._connections[name]
         sleeve.forwarder.use_stream(now, on=on)
         if on and self._table.applied.connections[name].heard_us:
             sleeve.forwarder.control(HEARTBEAT_ACK, b"", now)
         self._run_actions(name, sleeve, now)
         if on and sleeve.reported.is_given_up:
-            self.liveness.hold(sleeve.index, 0)  # the hold-down was UDP's
+            # End the hold-down. It was caused by UDP, and says nothing about the stream.
+            self.liveness.hold(sleeve.index, 0)
         elif not on:
             self.liveness.suspect(sleeve.index)
 
     def withdraw(self, name: bytes) -> None:
-        """Have routes avoid a connection, whose stream is about to close."""
+        """Take a connection out of the routes, because its stream is about to close."""
         self.liveness.hold(self._connections[name].index, 2 * LINGER_S)
 
     def probe_udp(self, name: bytes, now: float) -> None:
@@ -422,7 +444,7 @@ class SleeveConnections:
         self._send(name, sleeve, heartbeat, now, df=True, by_udp=True)
 
     def responds(self, name: bytes) -> bool:
-        """Return whether datagrams pass to a neighbour and back."""
+        """Return whether a neighbour responds to echo requests."""
         sleeve = self._connections.get(name)
         return sleeve is not None and sleeve.reported in (LinkState.ALIVE, LinkState.HELD)
 
@@ -433,7 +455,10 @@ class SleeveConnections:
             self.liveness.watch(sleeve.index, sleeve.forwarder.uid)
 
     def _choose_transit(self) -> None:
-        """Keep probing the links that are retained, or that relay frames of other peers."""
+        """Choose the links that are probed continuously, even while they have no frames.
+
+        These are the links to relays, and the retained connections that persist.
+        """
         routes, persistent = self._table.applied.unicast, self._table.retention.persistent
         if routes is self._routes and persistent == self._persistent:
             return
@@ -465,7 +490,7 @@ class SleeveConnections:
             self._emit(OverlayMessage(name, sleeve.conn, state, overlay=ECHO))
         if state is LinkState.SILENT and not before.is_given_up:
             log.warning("neighbour is silent", extra=kv(peer=PeerName(name)))
-            sleeve.forwarder.announce()  # a NAT may have given us another port
+            sleeve.forwarder.announce()  # A NAT may have mapped us to another port.
             self._run_actions(name, sleeve, time.monotonic())
         elif before.is_given_up and not state.is_given_up:
             log.info("neighbour responds again", extra=kv(peer=PeerName(name)))
@@ -474,7 +499,7 @@ class SleeveConnections:
     # --- time ------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Call each forwarder at its deadline, until cancelled."""
+        """Run the timers of all connections and watch the TCP streams, until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_running, "watch its TCP streams", self.streams.run)
             await self._timers.run()
@@ -488,7 +513,7 @@ class SleeveConnections:
     def _renew(
         self, name: bytes, sleeve: SleeveConnection, now: float, event: Event | None = None
     ) -> None:
-        """Advance the key renewal by a message, or else by the time."""
+        """Advance a connection's key renewal, for a received ``event`` or else for its timer."""
         keys, state = sleeve.keys, sleeve.forwarder.state
         if keys is None:
             return
@@ -499,7 +524,8 @@ class SleeveConnections:
         before = keys.installed
         frame = keys.timeout(now) if event is None else keys.receive(event, now)
         if keys.installed != before:
-            self._notify(name)  # ESP must have the keys before the frame promises them
+            # The fast path must install the keys for ESP before ``frame`` announces them.
+            self._notify(name)
             if keys.renewal.current.number and state is State.ESTABLISHED:
                 self._emit(OverlayEstablished(name, sleeve.conn, key_renewed=True))
         if frame:
@@ -515,7 +541,8 @@ class SleeveConnections:
                 changed |= isinstance(action, SetAddress | SetMtu | Established | Failed)
         if (deadline := sleeve.forwarder.deadline) is not None:
             self._timers.set_by(name, deadline)
-        # also after a failure: frames go on while no control is there to remove the connection
+        # Keys are renewed and expire even on a failed connection. Frames continue to use such a
+        # connection while control is down and cannot remove it.
         if sleeve.keys is not None and sleeve.keys.deadline < math.inf:
             self._timers.set_by(name, sleeve.keys.deadline)
         if changed:
@@ -562,7 +589,10 @@ class SleeveConnections:
         df: bool,
         by_udp: bool = False,
     ) -> None:
-        """Send one special frame. If the socket is full the frame is lost, and repeated in time."""
+        """Send one special frame to a neighbour; with ``by_udp``, bypass its TCP stream.
+
+        If the socket is full, the frame is dropped. Timers repeat the frames that matter.
+        """
         if not sleeve.forwarder.addr and (by_udp or not sleeve.forwarder.on_stream):
             return
         header = self._table.name + name + len(frame).to_bytes(2, "big")
@@ -587,7 +617,7 @@ class SleeveConnections:
             forwarder.handle_kernel_mtu(kernel_bytes, now)
 
 
-def _same(sleeve: SleeveConnection, neighbour: Neighbour | None) -> bool:
+def _is_current(sleeve: SleeveConnection, neighbour: Neighbour | None) -> bool:
     return (
         neighbour is not None
         and neighbour.connection.conn == sleeve.conn

@@ -1,31 +1,33 @@
-"""The datagram side of one mesh connection: heartbeats, acknowledgements, tests. Sans-IO.
+"""The state machine for the sleeve (UDP) side of one mesh connection. Sans-IO.
 
-    waiting ──heartbeat shows its address──▶ pending ──ours is acknowledged──▶ established
-       │                                        │                                  │
-       └─────60 s without a heartbeat or echo response, or the key is refused──────┴──▶ failed
+    waiting ──a heartbeat arrives──▶ pending ──our heartbeat is acknowledged──▶ established
+       │                                │                                          │
+       └───60 s without a heartbeat or echo response, or the key is refused────────┴──▶ failed
 
-The end that accepted the TCP connection learns the neighbour's UDP address from its first
-heartbeat.
+The end that dialled the TCP connection knows the neighbour's UDP address, and begins as pending.
+The end that accepted the connection waits, and learns the address from the first heartbeat.
 
-Heartbeats go every half second, at first more often, until the neighbour has acknowledged one over
-TCP, then every ten seconds. Only a heartbeat with the connection's UID may change an address, be
-acknowledged, or count as a sign of life. The first one is acknowledged. If fast heartbeats go on,
-the neighbour has missed the acknowledgement, and it is repeated.
+Until the neighbour has acknowledged one of our heartbeats over TCP, we send *fast* heartbeats:
+every half second, and at first more often. After that we send a *slow* heartbeat every ten seconds.
+A received heartbeat counts only if it has the connection's UID. We acknowledge the first one. If
+the neighbour keeps sending fast heartbeats, it has missed the acknowledgement, and we repeat it.
 
-A slow heartbeat comes with a probe of the MTU in use, whose acknowledgement over TCP gives the
-round-trip time. This probe and the repeated test of fragments wait until long frames are sent, as
-RFC 8899 allows.
+A probe of the current MTU accompanies each slow heartbeat. Its acknowledgement over TCP also gives
+the round-trip time. While no long frames are sent, this probe and the repeated fragmentation test
+are postponed, as RFC 8899 allows.
 
-The connection stays while heartbeats or echo responses arrive. Whether frames take it is decided
-much sooner by echoes (:mod:`weftnet.router.liveness`), unless the neighbour has no echoes.
+The connection stays open as long as heartbeats or echo responses arrive. Echoes
+(:mod:`weftnet.router.liveness`) take a broken connection out of the routes long before it fails
+here, unless the neighbour does not support them.
 
-While a TCP stream takes the place of UDP (:mod:`weftnet.router.connections.streams`), no address
-is needed, and nothing is tested.
+While a TCP stream replaces UDP (:mod:`weftnet.router.connections.streams`), the connection needs
+no UDP address, and sends no MTU or fragmentation tests.
 
-Callers pass in events with the time, run the actions (:meth:`Forwarder.take_actions`), and
-call :meth:`Forwarder.timeout` at the deadline.
-Source of truth: docs/protocol/sleeve.md#special-frames,
-docs/protocol/sleeve.md#life-of-a-connection, docs/protocol/sleeve.md#mtu-of-a-path.
+The caller passes in each event with the current time, carries out the actions that
+:meth:`Forwarder.take_actions` returns, and calls :meth:`Forwarder.timeout` at the deadline.
+
+Ref: docs/protocol/sleeve.md#special-frames, docs/protocol/sleeve.md#life-of-a-connection,
+docs/protocol/sleeve.md#mtu-of-a-path.
 """
 
 from __future__ import annotations
@@ -49,32 +51,35 @@ from weftnet.options.common import DEFAULT_PORT
 from weftnet.router.connections.path_mtu import PACKET_MAX, PathMtu, too_small
 
 FAST_HEARTBEAT_S: Final = 0.5
-#: The first heartbeat often arrives before the neighbour's router knows the connection.
+#: The first heartbeat is repeated this soon, because it often arrives before the neighbour's router
+#: knows the connection.
 FIRST_RETRY_S: Final = FAST_HEARTBEAT_S / 8
 SLOW_HEARTBEAT_S: Final = scaled(10.0)
-#: Slow heartbeats fall on ticks of this length, so that many connections share a wake-up.
+#: Slow heartbeats are sent on multiples of this interval, so that many connections share a wake-up.
 TICK_S: Final = SLOW_HEARTBEAT_S / 5
 TIMEOUT_S: Final = scaled(60.0)
-#: After this many fast heartbeats the acknowledgement is repeated, but only this long after the
-#: last one, which may still be in flight.
+#: We repeat our acknowledgement after receiving this many fast heartbeats in a row.
 FAST_HEARTBEATS_UNACKED: Final = 4
+#: Minimum interval between two such acknowledgements. The previous one may still be in flight.
 ACK_AGAIN_S: Final = 3.0
-#: Time to the next fragmentation test after a successful one, and after a lost one; then it
-#: doubles.
+#: Time from an acknowledged fragmentation test to the next test.
 FRAG_TEST_S: Final = 300.0
+#: Time from a lost fragmentation test to the next test. It doubles with each further loss.
 FRAG_AGAIN_S: Final = 1.0
-#: Wait for the first acknowledgement of an MTU test: a new peer serves all its neighbours at once.
+#: Minimum wait for the first acknowledgement of an MTU test. A peer that has just joined is slow,
+#: because it serves all its neighbours at once.
 FIRST_MTU_ACK_S: Final = 0.5
-#: Limit of acknowledgements of one neighbour's tests, per second.
+#: Maximum number of one neighbour's tests that we acknowledge per second.
 ACKS_PER_S: Final = 50
-#: Silence that status reports, and the longest wait for a test's acknowledgement.
+#: Status reports a connection as degraded after this long without a heartbeat.
 SILENT_S: Final = 2.5 * SLOW_HEARTBEAT_S
+#: Status reports a connection as degraded if an acknowledgement is missing for this long.
 ACK_WAIT_S: Final = 5.0
 _RTT_SAMPLES: Final = 7
 
 
 class State(enum.Enum):
-    """State of a connection's datagram side, as in the diagram above."""
+    """The state of a connection's sleeve side. See the diagram at the top of this module."""
 
     WAITING = "waiting"
     PENDING = "pending"
@@ -83,7 +88,7 @@ class State(enum.Enum):
 
 
 class SendSpecial(msgspec.Struct, frozen=True):
-    """Request to send a special frame of ``length`` bytes by itself; a heartbeat has a ``uid``."""
+    """Request to send a special frame of ``length`` bytes. Only a heartbeat has a ``uid``."""
 
     length: int
     df: bool
@@ -105,7 +110,7 @@ class SetAddress(msgspec.Struct, frozen=True):
 
 
 class SetMtu(msgspec.Struct, frozen=True):
-    """Request to use this overlay MTU. ``stack_frag``: the underlay passes IP fragments."""
+    """Request to use this overlay MTU. ``stack_frag`` says that IP fragments cross the underlay."""
 
     mtu: int
     stack_frag: bool
@@ -129,13 +134,17 @@ Action = SendSpecial | SendControl | SetAddress | SetMtu | ReadKernelMtu | Estab
 
 
 class Forwarder:
-    """The datagram side of one connection. ``addr`` is "" while unknown.
+    """The state machine of one connection. ``addr`` is "" while the UDP address is unknown.
 
-    ``established`` and ``acked`` give the state reached under an earlier router process.
-    ``own_port`` is the UDP port that the neighbour sends to. ``unreached_before``: datagrams of the
-    previous connection did not get through, so :meth:`degraded` gives a reason at once.
-    ``tick_origin`` is the time of any tick (:data:`TICK_S`). ``take_long`` returns whether long
-    frames were sent since its last call, and ``quiet_s`` the time since the last echo response.
+    Args:
+        established: an earlier router process had established the connection.
+        acked: an earlier router process had acknowledged one of the neighbour's heartbeats.
+        own_port: the UDP port to which the neighbour sends.
+        unreached_before: the previous connection to this neighbour never worked over UDP.
+            :meth:`degraded` then reports a problem at once.
+        tick_origin: the time from which the multiples of :data:`TICK_S` are counted.
+        take_long: returns whether long frames were sent since it was last called.
+        quiet_s: returns the time since the neighbour's last echo response.
     """
 
     def __init__(
@@ -162,16 +171,16 @@ class Forwarder:
         self.stack_frag = False
         self.path = PathMtu(overhead, FIRST_MTU_ACK_S)
         self.on_stream = False
-        self._heard_on_stream = False
-        #: UDP is known to be blocked: heartbeats are slow, and their absence is no failure.
+        self._received_on_stream = False
+        #: UDP is known to be blocked. We then send slow heartbeats only, and never time out.
         self.standby = False
-        self.heard_at: float | None = None
+        self.received_at: float | None = None
         self.state = State.PENDING if addr else State.WAITING
         self._own_port = own_port
         self._tick_origin = tick_origin
         self._take_long = take_long
         self._quiet_s = quiet_s
-        #: No long frame was sent before the last heartbeat, nor is one known since.
+        #: No long frames were sent recently, so the MTU probe and fragmentation test are postponed.
         self._is_unused = False
         self._is_frag_test_waiting = False
         self._began_at = now - ACK_WAIT_S if unreached_before else now
@@ -191,13 +200,13 @@ class Forwarder:
     # --- results ---------------------------------------------------------------------------------
 
     def take_actions(self) -> list[Action]:
-        """Return the actions since the last call, in order."""
+        """Return the actions that were requested since the last call, in order."""
         actions, self._actions = self._actions, []
         return actions
 
     @property
     def deadline(self) -> float | None:
-        """Time at which :meth:`timeout` has something to do; None after a failure."""
+        """The time at which :meth:`timeout` must be called next; None after a failure."""
         if self.state is State.FAILED:
             return None
         others = (
@@ -209,32 +218,33 @@ class Forwarder:
 
     @property
     def mtu(self) -> int:
-        """The overlay MTU in use; a stream takes the longest datagram."""
+        """The overlay MTU in use. On a TCP stream it is limited only by the longest datagram."""
         return PACKET_MAX - self.path.overhead if self.on_stream else self.path.mtu
 
     @property
     def rtt_s(self) -> float:
-        """Median round-trip time of the last probes in seconds; 0 before the first one."""
+        """The median round-trip time of the last probes in seconds; 0 before the first probe."""
         return statistics.median(self._rtts) if self._rtts else 0.0
 
     def degraded(self, now: float) -> str:
-        """Return the connection's present problem in words; "" if there is none."""
-        heard_ago_s = None if self.heard_at is None else now - self.heard_at
+        """Describe the connection's current problem for status; return "" if there is none."""
+        received_ago_s = None if self.received_at is None else now - self.received_at
         if self.state is State.FAILED:
             return "datagrams do not get through"
-        if self.on_stream and self._heard_on_stream:  # a hung router is as silent there as over UDP
+        # Blame UDP only once a heartbeat came over the stream. A hung router is silent on both.
+        if self.on_stream and self._received_on_stream:
             return f"{OVER_TCP}: is UDP port {self.port or self._own_port} blocked?"
         if self.state is not State.ESTABLISHED:
             if now - self._began_at < ACK_WAIT_S:
                 return ""
-            if heard_ago_s is None:
+            if received_ago_s is None:
                 return f"no heartbeat received: is UDP port {self._own_port} blocked?"
             return f"heartbeats are not acknowledged: is UDP port {self.port} blocked one way?"
-        if heard_ago_s is None and now - self._began_at > SILENT_S:
-            # the neighbour receives our heartbeats, but its own side stays pending
+        if received_ago_s is None and now - self._began_at > SILENT_S:
+            # The neighbour receives our heartbeats, but its side of the connection stays pending.
             return f"no heartbeat received: is UDP port {self._own_port} blocked one way?"
-        if heard_ago_s is not None and min(heard_ago_s, self._quiet_s()) > SILENT_S:
-            return f"no heartbeat for {heard_ago_s:.0f} s"
+        if received_ago_s is not None and min(received_ago_s, self._quiet_s()) > SILENT_S:
+            return f"no heartbeat for {received_ago_s:.0f} s"
         if reason := too_small(self.path.kernel_bytes, self.path.overhead):
             return reason
         if self.path.searching:
@@ -249,13 +259,16 @@ class Forwarder:
     # --- from the neighbour's datagrams ----------------------------------------------------------
 
     def heartbeat(self, uid: int, addr: str, port: int, now: float) -> bool:
-        """Handle a heartbeat from ``addr``, "" for the stream; return False if it is not ours."""
+        """Handle a received heartbeat. ``addr`` is "" if it came over the TCP stream.
+
+        Returns False if the heartbeat is ignored: it has another UID, or the connection has failed.
+        """
         if uid != self.uid or self.state is State.FAILED:
             return False
-        fast = self.heard_at is not None and now - self.heard_at < 2 * FAST_HEARTBEAT_S
+        fast = self.received_at is not None and now - self.received_at < 2 * FAST_HEARTBEAT_S
         self._fast_heartbeats = self._fast_heartbeats + 1 if fast else 0
-        self.heard_at = now
-        self._heard_on_stream |= not addr
+        self.received_at = now
+        self._received_on_stream |= not addr
         self._expires_at = now + TIMEOUT_S
         if addr and (addr, port) != (self.addr, self.port):
             self.addr, self.port = addr, port
@@ -273,7 +286,7 @@ class Forwarder:
         return True
 
     def frag_test(self, all_zero: bool, now: float) -> None:
-        """Acknowledge a fragmentation test that arrived in one piece."""
+        """Acknowledge a fragmentation test if it was reassembled intact, with all bytes zero."""
         if all_zero and self._may_ack(now):
             self._actions.append(SendControl(FRAGMENTS_ACK))
 
@@ -290,7 +303,7 @@ class Forwarder:
         if self.state is State.FAILED:
             return
         if kind == HEARTBEAT_ACK:
-            if self.state is not State.WAITING:  # else no heartbeat of ours was sent
+            if self.state is not State.WAITING:  # While waiting, we have sent no heartbeat yet.
                 self._establish(now)
         elif kind == FRAGMENTS_ACK:
             if not self.stack_frag and self._frag_silent_since is not None:
@@ -306,12 +319,12 @@ class Forwarder:
     # --- from the kernel -------------------------------------------------------------------------
 
     def handle_kernel_mtu(self, kernel_bytes: int, now: float) -> None:
-        """Handle the kernel's path MTU, read on request or after a datagram was too long."""
+        """Handle a reading of the kernel's path MTU, made on request or after EMSGSIZE."""
         if self.addr and not self.on_stream:
             self._sync_path(self.path.handle_kernel_mtu(kernel_bytes, now), now)
 
     def announce(self) -> None:
-        """Send a heartbeat out of turn, by which the neighbour learns our new address."""
+        """Send an extra heartbeat now, from which the neighbour learns our new address."""
         if self.addr and self.state is not State.FAILED:
             self._send_heartbeat_frame()
 
@@ -325,19 +338,19 @@ class Forwarder:
             self._sync_path(False, now)
 
     def follow_use(self, now: float) -> None:
-        """Send the tests that have waited for long frames, if there are any now."""
+        """Send the postponed MTU probe and fragmentation test, if long frames are in use now."""
         if self._is_unused:
             self._probe_if_used(now)
             self._sync_path(False, now)
 
     def set_standby(self, now: float, *, on: bool) -> None:
-        """Begin or end the standby. The time-out begins anew, since a stream may be needed next."""
+        """Enter or leave standby. This restarts the time-out, to leave time to open a stream."""
         if on != self.standby:
             self.standby, self._expires_at = on, now + TIMEOUT_S
 
     def use_stream(self, now: float, *, on: bool) -> None:
-        """Note that datagrams take a stream from now on, or UDP again."""
-        self.on_stream, self.stack_frag, self._heard_on_stream = on, False, False
+        """Record that datagrams use a TCP stream from now on (``on``), or UDP again."""
+        self.on_stream, self.stack_frag, self._received_on_stream = on, False, False
         self._frag_test_at = self._frag_silent_since = None
         self._is_unused = self._is_frag_test_waiting = False
         self._set_mtu()
@@ -352,18 +365,19 @@ class Forwarder:
     # --- time ------------------------------------------------------------------------------------
 
     def fail(self, reason: str) -> None:
-        """End all work for this connection, and report the reason once."""
+        """Put the connection into the failed state, and report the reason once."""
         if self.state is not State.FAILED:
             self.state = State.FAILED
             self._actions.append(Failed(reason))
 
     def timeout(self, now: float) -> None:
-        """Send due heartbeats and tests, or fail after a minute of silence."""
+        """Send the heartbeats and tests that are due, or fail after a minute of silence."""
         if self.state is State.FAILED:
             return
         if self.standby:
             self._expires_at = now + TIMEOUT_S
-        if now >= self._expires_at:  # a lossy link may lose all six heartbeats
+        # A lossy link may lose all six heartbeats, so an echo response extends the time-out too.
+        if now >= self._expires_at:
             self._expires_at = max(self._expires_at, now - self._quiet_s() + TIMEOUT_S)
         if now >= self._expires_at:
             self.fail(f"no heartbeat for {TIMEOUT_S:.0f} s")
@@ -389,7 +403,7 @@ class Forwarder:
         if self.on_stream:
             return
         self._test_fragments(now)
-        # longer than most path MTUs, so that the kernel reports its path MTU
+        # This frame exceeds most path MTUs. The kernel then refuses it, and we read the path MTU.
         self._actions.append(SendSpecial(lib.WN_PMTU_PROBE_LEN, df=True))
 
     def _send_heartbeat(self, now: float) -> None:
@@ -398,7 +412,7 @@ class Forwarder:
         if is_established or (self.standby and not self.on_stream):
             self._heartbeat_at = self._next_slow_heartbeat(now)
         else:
-            age_s = now - self._began_at  # waiting this long doubles the interval each time
+            age_s = now - self._began_at  # Waiting for the age doubles the interval each time.
             self._heartbeat_at = now + min(max(age_s, FIRST_RETRY_S), FAST_HEARTBEAT_S)
         if is_established and self.addr and not self.on_stream:
             self._actions.append(ReadKernelMtu())
@@ -419,7 +433,7 @@ class Forwarder:
         self._actions.append(SendSpecial(lib.WN_HEARTBEAT_LEN, df=True, uid=self.uid))
 
     def _test_fragments(self, now: float) -> None:
-        # a test this long is easily lost: only repeated silence proves anything
+        # A test of so many fragments is easily lost, so only repeated losses count as a problem.
         if self._frag_silent_since is None:
             self._frag_silent_since = now
             self._frag_backoff.reset()
@@ -434,13 +448,14 @@ class Forwarder:
             self._set_mtu()
 
     def _sync_path(self, changed: bool, now: float) -> None:
+        """Turn the results of path MTU discovery into actions. ``changed``: the MTU is new."""
         if changed:
             self._set_mtu()
             if self.stack_frag and self.path.below_kernel_mtu:
-                # the kernel fragments by its own, larger path MTU: such fragments get lost as well
+                # The kernel fragments by its own, larger path MTU, so its fragments are lost too.
                 self._test_fragments(now)
         sizes = list(self.path.take_tests())
-        if sizes:  # a second test is only the small one that goes with the first
+        if sizes:  # Time only the first test. A second one is just its small companion.
             again = self._probed is not None and self._probed[0] == sizes[0]
             self._probed = (sizes[0], None if again else now)
         for size in sizes:
@@ -469,7 +484,8 @@ class Forwarder:
 def _test_length(size: int) -> int | None:
     """Return the length of the frame that tests an overlay MTU; None if no frame can test it.
 
-    A frame of a heartbeat's or fragmentation test's length would be taken for one.
+    The receiver tells special frames apart by their length. So an MTU test must not have the length
+    of a heartbeat or of a fragmentation test.
     """
     length = size + lib.WN_ETH_LEN
     if length > lib.WN_FRAME_MAX or length in (lib.WN_HEARTBEAT_LEN, lib.WN_FRAG_TEST_LEN):

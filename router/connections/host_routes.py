@@ -1,7 +1,8 @@
-"""The router's reaction to changes of the host's addresses, routes and rules.
+"""Adapts connections and direct paths when the host's addresses, routes or routing rules change.
 
-Datagrams take the source address of the new route. A route may also begin to lead a peer's address
-into the overlay itself, so the addresses in use are checked for that again.
+Datagrams switch to the source address of the new route. A new route may also be *recursive*: it
+leads a peer's underlay address into the overlay itself. So after each change, all addresses in use
+are checked for a recursive route again.
 
 Ref: docs/protocol/mesh.md#changes-of-the-hosts-routes, docs/protocol/paths.md#recursive-routes.
 """
@@ -23,7 +24,10 @@ _INTERVAL_S: Final = 60.0
 async def watch_routes(
     table: PeerTable, connections: SleeveConnections, paths: DirectPaths
 ) -> None:
-    """Follow the routes until cancelled. A recursive one ends a link, or pauses a static link."""
+    """Watch the host's routes until cancelled.
+
+    A recursive route ends a mesh connection or a direct path. It only pauses a static link.
+    """
 
     def check() -> None:
         connections.follow_routes()

@@ -1,8 +1,13 @@
-"""The keys of one forwarder: the shell between :mod:`weftnet.crypto.renewal` and the data path.
+"""Installs renewed keys in the data path, for one connection or direct path.
 
-The routers renew the keys of connections and of direct paths alike, by special frames. Control
-takes no part, and never learns a renewed key. Source of truth:
-docs/protocol/members.md#key-renewal.
+:mod:`weftnet.crypto.renewal` is the Sans-IO state machine of the key renewal. This module wraps its
+messages in special frames, and gives its keys to the C data path. The two routers renew the key
+between themselves. Control takes no part, and never learns a renewed key.
+
+During a renewal a forwarder has two keys. It sends with the *current* key, and also accepts
+datagrams that were encrypted with the *spare* key.
+
+Ref: docs/protocol/members.md#key-renewal.
 """
 
 from __future__ import annotations
@@ -24,16 +29,16 @@ _EXPIRED: Final = COUNTER_NAMES.index(Counter.KEYS_EXPIRED)
 
 
 class HandedKeys(msgspec.Struct, frozen=True):
-    """A renewal for the next router, with the sequence numbers of its spare key."""
+    """The state of a renewal in a handover, with the spare key's sequence numbers."""
 
     renewal: Renewal
     spare_used: Progress | None
 
 
 class ForwarderKeys:
-    """The keys of a forwarder that has the current key of ``renewal`` already.
+    """The keys of one forwarder. The current key of ``renewal`` must already be installed.
 
-    ``uid`` is that of the connection or path.
+    ``uid`` is the UID of the connection or direct path.
     """
 
     def __init__(self, datapath: Datapath, forwarder: int, uid: int, renewal: Renewal) -> None:
@@ -43,7 +48,7 @@ class ForwarderKeys:
         self._uid = uid
         #: The numbers of the keys in the data path, the current one first.
         self.installed: tuple[int, ...] = (renewal.current.number,)
-        #: No exchange advances before this time.
+        #: The renewal neither sends nor accepts messages before this time.
         self.paused_until = -math.inf
         self._has_expired = False
 
@@ -54,11 +59,11 @@ class ForwarderKeys:
 
     @property
     def expires_at(self) -> float:
-        """The time at which the owner has to call :meth:`expire`, or remove the forwarder."""
+        """The time at which the caller must call :meth:`expire`, or remove the forwarder."""
         return math.inf if self._has_expired else self.renewal.expires_at
 
     def receive(self, event: Event, now: float) -> bytes:
-        """Handle a special frame with a message; return the frame to send, or b""."""
+        """Handle a special frame with a renewal message; return the reply, or b"" for none."""
         if event.uid != self._uid or now < self.paused_until:
             return b""
         message = self.renewal.receive(event.renewal, now)
@@ -66,7 +71,7 @@ class ForwarderKeys:
         return self._frame(message)
 
     def timeout(self, now: float) -> bytes:
-        """Advance the renewal at its deadline; return the frame to send, or b""."""
+        """Advance the renewal at its deadline; return the frame to send, or b"" for none."""
         if now < self.paused_until:
             return b""
         message = self.renewal.timeout(now)
@@ -74,7 +79,7 @@ class ForwarderKeys:
         return self._frame(message)
 
     def expire(self) -> None:
-        """Replace all keys by one that nobody has, so that no frame passes in either direction."""
+        """Replace all keys by a random key, so that neither end can decrypt the other's frames."""
         for key in self.renewal.accepted:
             key.wipe()
         self.renewal.spare, self.paused_until, self._has_expired = None, math.inf, True
@@ -83,7 +88,7 @@ class ForwarderKeys:
         self._datapath.count(_EXPIRED, 1)
 
     def hand_over(self) -> HandedKeys:
-        """Return the state for the next router. This router must not send any more."""
+        """Return the state for the successor. This router must not send anything afterwards."""
         used = None
         if self.renewal.spare is not None:
             swap_keys(self._datapath, self._forwarder)
@@ -92,7 +97,7 @@ class ForwarderKeys:
         return HandedKeys(self.renewal, used)
 
     def take_over(self, handed: HandedKeys) -> None:
-        """Continue the renewal of the previous router, before this router forwards."""
+        """Continue the predecessor's renewal. Call this before the router begins to forward."""
         self.renewal, self.installed = handed.renewal, (handed.renewal.current.number,)
         self._install()
         if handed.spare_used is not None:
@@ -101,7 +106,10 @@ class ForwarderKeys:
             swap_keys(self._datapath, self._forwarder)
 
     def _install(self) -> None:
-        """Follow one step of the renewal: add a key, switch to it, do both, or drop the old key."""
+        """Apply one step of the renewal to the data path.
+
+        A step adds a spare key, switches to the spare key, does both, or drops the old key.
+        """
         datapath, forwarder, keys = self._datapath, self._forwarder, self.renewal.accepted
         before, self.installed = self.installed, tuple(key.number for key in keys)
         if before == self.installed:

@@ -1,14 +1,16 @@
-"""The overlay MTU of static links.
+"""Maintains the overlay MTU of static links.
 
-The overlay MTU is the kernel's path MTU towards the neighbour, less the encapsulation. The path MTU
-is read
+A *static link* leads to a neighbour from a peers file. It has no TCP connection and no heartbeats,
+so its MTU cannot be tested. Its overlay MTU is simply the kernel's path MTU towards the neighbour,
+less the overhead of the encapsulation. The kernel's path MTU is read:
 
 - when the neighbour appears;
-- whenever a datagram is refused as too long (the sender then gets an ICMP error for each frame);
-- every RECHECK_S while it is lower than it was, because a path may grow again.
+- whenever the kernel refuses a datagram as too long (the container that sent a frame of that
+  datagram then gets an ICMP error);
+- every RECHECK_S while the MTU is lower than it once was, because it may rise again.
 
-Mesh connections find their MTU by tests that the neighbour acknowledges
-(:mod:`weftnet.router.connections.connections`).
+Mesh connections find their MTU by tests instead (:mod:`weftnet.router.connections.path_mtu`).
+
 Ref: docs/protocol/sleeve.md#overhead, docs/protocol/sleeve.md#mtu-of-a-path.
 """
 
@@ -37,12 +39,12 @@ from weftnet.router.pipeline.udp import path_mtu
 log = logging.getLogger(__name__)
 
 MTU_LARGEST: Final = 65535
-#: Time between two readings while the path MTU is lower than it was.
+#: Interval between two readings of a path MTU that is lower than it once was.
 RECHECK_S: Final = scaled(30.0)
 
 
 class StaticMtu(msgspec.Struct):
-    """The MTU of one neighbour. ``configured`` is control's upper bound, 0 for none."""
+    """The MTU of one static link. ``configured`` is an upper limit from control; 0 means none."""
 
     overhead: int
     configured: int = 0
@@ -68,7 +70,10 @@ class StaticMtu(msgspec.Struct):
 
 
 class StaticLinks:
-    """The path MTUs of all neighbours with a static link, on one event loop."""
+    """The MTUs of all static links. Use it from the main event loop only.
+
+    ``on_change`` is called with a neighbour's name, its overlay MTU and its underlay path MTU.
+    """
 
     def __init__(
         self,
@@ -85,7 +90,7 @@ class StaticLinks:
         self.run = self._rechecks.run
 
     def update(self, neighbours: dict[bytes, Neighbour], changed: set[bytes]) -> None:
-        """Apply a change of neighbours; those in ``changed`` are new or have another address."""
+        """Apply a new set of neighbours. ``changed`` names those that are new or have changed."""
         static = {k: v for k, v in neighbours.items() if not v.connection.conn}
         self._neighbours = static
         self._states = {k: v for k, v in self._states.items() if k in static}
@@ -95,14 +100,14 @@ class StaticLinks:
             self._read(name, force=True)
 
     def refused(self, forwarder: int) -> None:
-        """Read the path MTU again, after a datagram for this forwarder was too long."""
+        """Re-read a forwarder's path MTU, after the kernel refused a datagram as too long."""
         for name, neighbour in self._neighbours.items():
             if neighbour.forwarder == forwarder:
                 self._read(name)
                 return
 
     def paths(self) -> list[UnderlayPath]:
-        """Return the paths to all neighbours whose path MTU is known."""
+        """Return the family and path MTU of each static link whose path MTU is known."""
         return [
             UnderlayPath(self._neighbours[name].connection.family, state.pmtu_bytes)
             for name, state in self._states.items()
@@ -110,7 +115,7 @@ class StaticLinks:
         ]
 
     async def _read_reduced(self) -> None:
-        """Read each path MTU again that is lower than it was."""
+        """Re-read each path MTU that is lower than it once was."""
         for name in [name for name, state in self._states.items() if state.reduced]:
             self._read(name)
 
@@ -118,8 +123,8 @@ class StaticLinks:
         state = self._states[name]
         connection = self._neighbours[name].connection
         if not connection.addr:
-            return  # the address will come with another update
-        # behind NAT the address in the peers file is not this host's own
+            return  # The address will come with a later update.
+        # Behind NAT, our address in the peers file is not local and cannot be the source address.
         source = connection.source if connection.source and is_local(connection.source) else ""
         self._datapath.set_source(self._neighbours[name].forwarder, self._host or source)
         try:
@@ -140,7 +145,7 @@ class StaticLinks:
             stack_frag=connection.stack_frag,
         )
         log.log(
-            logging.INFO if changed else logging.DEBUG,  # the first reading is not a change
+            logging.INFO if changed else logging.DEBUG,  # The first reading is not a change.
             "overlay MTU set",
             extra=kv(peer=PeerName(name), mtu=state.mtu, pmtu_bytes=state.pmtu_bytes),
         )

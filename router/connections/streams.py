@@ -1,14 +1,18 @@
-"""The TCP streams that take the place of UDP for some neighbours, and the return to UDP.
+"""Manages the TCP streams that replace UDP for neighbours whose UDP is blocked.
+
+A *stream* is a second TCP connection to a neighbour, on which the sleeve's datagrams are sent.
+This module also probes UDP meanwhile, and ends the stream as soon as it is no longer needed.
 
     sending ──UDP works both ways──▶ leaving ───┐
        ├──────another route exists─▶ retiring ──┴──frames in flight have arrived──▶ closed
        └──────an error, or silence──▶ lost
 
-Control opens a stream and passes its socket. The stream then belongs to the neighbour, not to one
-connection, so frames go on while either control restarts. A connection between other addresses
-shows that a route has changed, and ends the stream.
+Control opens a stream and passes the socket to the router. From then on the stream belongs to the
+neighbour, not to one mesh connection, so frames keep flowing while the control process at either
+end restarts. But if the new mesh connection has other addresses, a route has changed, and the
+stream is closed.
 
-Source of truth: docs/protocol/paths.md#frames-over-tcp.
+Ref: docs/protocol/paths.md#frames-over-tcp.
 """
 
 from __future__ import annotations
@@ -41,19 +45,20 @@ from weftnet.native.datapath import Datapath
 from weftnet.native.streams import StreamTable
 from weftnet.router.peer_table import PeerTable
 
-#: Interval of the dialer's heartbeats over UDP, and how many in a row must get a response.
+#: Interval at which the dialer probes UDP with a heartbeat.
 PROBE_S: Final = 2.0
+#: UDP counts as working again when this many probes in a row get a response.
 PROBES: Final = 3
-#: A stream stays open for this long after its end is decided.
+#: Time for which a leaving or retiring stream stays open, so that frames in flight can arrive.
 LINGER_S: Final = 4.0
-#: A stream on which the neighbour is silent for this long is lost.
+#: A stream counts as lost when the neighbour has not responded on it for this long.
 STALLED_S: Final = 10.0
 
 log = logging.getLogger(__name__)
 
 
 class Phase(enum.Enum):
-    """The state of an open stream, as in the diagram above."""
+    """The state of an open stream. See the diagram at the top of this module."""
 
     SENDING = enum.auto()
     LEAVING = enum.auto()
@@ -61,25 +66,25 @@ class Phase(enum.Enum):
 
 
 class Forwarders(Protocol):
-    """The datagram sides of the connections, as streams need them."""
+    """The methods of ``SleeveConnections`` that streams call."""
 
     def use_stream(self, name: bytes, now: float, *, on: bool) -> None:
-        """Follow a change between a neighbour's stream and UDP."""
+        """Move a neighbour's datagrams to its TCP stream (``on``), or back to UDP."""
 
     def withdraw(self, name: bytes) -> None:
-        """Have routes avoid a connection, whose stream is about to close."""
+        """Take a connection out of the routes, because its stream is about to close."""
 
     def probe_udp(self, name: bytes, now: float) -> None:
         """Send a heartbeat over UDP, if the neighbour's address is known."""
 
     def responds(self, name: bytes) -> bool:
-        """Return whether datagrams pass to a neighbour and back."""
+        """Return whether a neighbour responds to echo requests."""
 
 
 class _Stream(msgspec.Struct):
-    """An open stream to the IP address ``addr``. ``index`` is that of the forwarder.
+    """An open stream to the IP address ``addr``. ``index`` is the neighbour's forwarder index.
 
-    ``ends`` are our address and the neighbour's on the mesh connection.
+    ``ends`` are our address and the neighbour's address on the mesh connection.
     """
 
     conn: int
@@ -89,8 +94,9 @@ class _Stream(msgspec.Struct):
     responded_at: float
     due: float = math.inf
     phase: Phase = Phase.SENDING
-    #: Probes in a row that had a response, and whether the last one has none yet.
+    #: Number of UDP probes in a row that got a response.
     responses: int = 0
+    #: The last UDP probe has no response yet.
     awaits_response: bool = False
 
 
@@ -137,7 +143,7 @@ class Streams:
     # --- from control ----------------------------------------------------------------------------
 
     def open(self, name: bytes, conn: int, sock: socket.socket, now: float) -> None:
-        """Take over a socket as a connection's stream; close it if the connection refuses it."""
+        """Adopt a socket as the stream of a connection. Close the socket if it cannot be used."""
         with sock:
             neighbour = self._table.neighbour(name)
             if neighbour is None or neighbour.connection.conn != conn:
@@ -145,7 +151,7 @@ class Streams:
             try:
                 addr = sock.getpeername()[0]
             except OSError:
-                return  # it has ended already
+                return  # The neighbour has already closed the stream.
             index = neighbour.forwarder
             if not self._allows(neighbour.connection, addr) or not self._native.open(index, sock):
                 log.warning("TCP stream refused", extra=kv(peer=PeerName(name), addr=addr))
@@ -153,8 +159,11 @@ class Streams:
         log.warning("UDP is silent; frames go over TCP", extra=kv(peer=PeerName(name), addr=addr))
         self._begin(name, _Stream(conn, _ends(neighbour.connection), index, addr, now), now)
 
-    def update(self, now: float, *, whole: bool) -> None:
-        """Follow a change of the connections. ``whole``: control may have missed events."""
+    def update(self, now: float, *, is_snapshot: bool) -> None:
+        """Move each stream to its neighbour's new connection, or close it, after a table change.
+
+        With ``is_snapshot``, also report all streams again, since control may have missed events.
+        """
         for name, stream in list(self._streams.items()):
             neighbour = self._table.neighbour(name)
             if neighbour is not None and neighbour.connection.conn == stream.conn:
@@ -170,19 +179,20 @@ class Streams:
                 self._begin(name, _Stream(conn, ends, stream.index, stream.addr, now), now)
             else:
                 self._native.close(self._streams.pop(name).index)
-        for name, connection in self._table.applied.connections.items() if whole else ():
+        for name, connection in self._table.applied.connections.items() if is_snapshot else ():
             if connection.streams:
                 self._report(name, connection.conn)
 
     def control(self, name: bytes, kind: int, now: float) -> None:
-        """Handle a control message of a neighbour's present connection."""
+        """Handle a control message of a neighbour's current connection: *leave* or *retire*."""
         stream = self._streams.get(name)
         if stream is None or stream.phase is not Phase.SENDING:
             return
         if kind == STREAM_LEAVE:
             log.info("UDP works again; frames leave TCP", extra=kv(peer=PeerName(name)))
             stream.phase = Phase.LEAVING
-            self._forwarders.use_stream(name, now, on=False)  # first, since it sets UDP's MTU
+            # Set the MTU of UDP before any frame takes UDP.
+            self._forwarders.use_stream(name, now, on=False)
             self._native.use(stream.index, sends=False)
         elif kind == STREAM_RETIRE:
             log.info("another route exists; frames leave TCP", extra=kv(peer=PeerName(name)))
@@ -196,7 +206,7 @@ class Streams:
     # --- from the data path, and time ------------------------------------------------------------
 
     def udp_heartbeat(self, name: bytes, now: float) -> None:
-        """Handle a valid heartbeat over UDP: the acceptor responds, and the dialer counts it."""
+        """Handle a valid heartbeat over UDP. The acceptor responds, and the dialer counts it."""
         stream = self._streams.get(name)
         if stream is None or stream.phase is not Phase.SENDING:
             return
@@ -210,13 +220,13 @@ class Streams:
                 self.control(name, STREAM_LEAVE, now)
 
     def check_errors(self, now: float) -> None:
-        """Close the streams that have ended in the data path."""
+        """Close the streams on which the C data path has had an error."""
         for name, stream in list(self._streams.items()):
             if code := self._native.error(stream.index):
                 self._close(name, os.strerror(code).lower(), now)
 
     def timeout(self, name: bytes, now: float) -> None:
-        """Probe UDP or close a stream, if that is due."""
+        """Probe UDP, or close the stream, if the neighbour's timer is due."""
         if (stream := self._streams.get(name)) is None:
             return
         if self._forwarders.responds(name):

@@ -1,1 +1,1 @@
-"""Direct paths to peers that are no neighbours, opened when frames need them."""
+"""Direct paths: UDP between peers that have no connection, opened on demand to avoid a relay."""

@@ -1,21 +1,23 @@
-"""One direct path: hole punching, the choice of an address, liveness and MTU. Sans-IO.
+"""The state machine of one direct path: hole punching, address choice, liveness and MTU. Sans-IO.
 
     probing ──both use an address──▶ up ──idle, or the peer closes it──▶ closed
        │ ▲                           │                                    ▲
        │ └─────────no response───────┘                                    │
        └──────────────────────────no address works────────────────────────┘
 
-Both ends send requests to all candidates. The offerer chooses among those that respond, and the
-answerer follows, as in ICE (RFC 8445). An end sends frames only after a response has said that they
-are accepted, and after the MTU is known. Until then they are relayed, so none is lost.
+The control processes of both peers have already exchanged an *offer* and an *answer*. These list
+the *candidates*, the addresses at which each peer may be reachable. Both ends now send requests to
+all candidates. The offerer chooses one of the addresses that respond, and the answerer follows that
+choice, as in ICE (RFC 8445). An end sends frames only when a response has confirmed that the peer
+accepts them, and when the MTU is known. Until then frames are relayed, so none is lost.
 
-Echoes (:mod:`weftnet.router.liveness`) decide whether a path that is up still works. Only for a
-peer that answers none do the requests take their place.
+Echoes (:mod:`weftnet.router.liveness`) decide whether a path that is up still works. If the peer
+does not support echoes, this module's requests are used for that instead.
 
-Callers pass in events with the time, send :meth:`Path.take_messages`, apply :attr:`Path.status`,
-and call :meth:`Path.timeout` at the deadline.
+The caller passes in each event with the current time, applies :attr:`Path.status`, sends what
+:meth:`Path.take_messages` returns, and calls :meth:`Path.timeout` at the deadline.
 
-Source of truth: docs/protocol/paths.md#messages, docs/protocol/paths.md.
+Ref: docs/protocol/paths.md#messages, docs/protocol/paths.md#life-of-a-path.
 """
 
 from __future__ import annotations
@@ -34,30 +36,37 @@ from weftnet.native import lib
 from weftnet.native.paths import Use
 from weftnet.router.connections.path_mtu import PathMtu
 
-#: The zeros of every special frame, then UID, kind, flags and value.
+#: A message: the 14 zeros of every special frame, then UID, kind, flags and value.
 _FRAME: Final = struct.Struct("!14xQBBH")
 FRAME_LEN: Final = _FRAME.size
 
-#: The first requests pass our own NAT and end behind it. If they reached the peer's NAT before its
-#: own datagrams have left, a NAT that accepts strangers would give these another port.
+#: The TTL of the first requests. They open a mapping in our own NAT, and expire just behind it.
+#: They must not reach the peer's NAT before the peer has sent. A NAT that accepts unsolicited
+#: datagrams would let them occupy the port, and would map the peer's datagrams to another port.
 PUNCH_TTL: Final = 2
-#: The time for which requests have that TTL. The answerer has to wait until its answer has arrived.
+#: The time for which requests have that TTL. The answerer needs longer, because the offerer begins
+#: only when the answer has reached it.
 OFFERER_PUNCH_S: Final = 0.05
 ANSWERER_PUNCH_S: Final = 1.0
-#: The interval of requests without a response, and the time after which probing fails.
+#: Interval at which a request without a response is repeated.
 RETRY_S: Final = 0.2
+#: Probing fails after this long.
 PROBING_S: Final = 5.0
-#: The same for a path that cannot be offered again: as long as a connection outlasts an outage.
+#: Probing fails after this long if the path is the only route to its peer, and so cannot be offered
+#: again. A mesh connection survives an outage of the same length.
 ONLY_ROUTE_PROBING_S: Final = 60.0
-#: The time for which a response from a better address is awaited.
+#: After the first response, the offerer waits this long for a response from a better address.
 CHOICE_S: Final = 0.25
-#: The least time between requests while frames go unanswered, and the most while they do not.
+#: Interval between requests on a path without echoes, while we send frames and receive none.
 REPROBE_S: Final = 1.0
+#: Interval between requests on a path that works.
 HEARTBEAT_S: Final = scaled(10.0)
-#: Without echoes: the time without a response after which frames are relayed again.
+#: Without echoes, frames are relayed again when a request has had no response for this long.
 SILENT_S: Final = 1.25
-#: The same while echoes return: the peer may have replaced the path, or only its kernel runs.
+#: With echoes, that time-out is longer, but still needed. Echoes may return although the peer has
+#: replaced the path, or although only the peer's kernel still runs.
 UNANSWERED_S: Final = 10.0
+#: A path closes after this long without frames.
 IDLE_S: Final = scaled(120.0)
 CANDIDATES_MAX: Final = 16
 
@@ -76,7 +85,7 @@ class Kind(enum.IntEnum):
 
 
 class Flag(enum.IntFlag):
-    """What the sender of a message says about its end of the path."""
+    """The flags by which the sender of a message describes its end of the path."""
 
     #: The sender accepts frames from the address to which it sends the message.
     USE = 1
@@ -89,7 +98,7 @@ class Flag(enum.IntFlag):
 
 
 class Message(NamedTuple):
-    """A message without its UID. Only an MTU test has another ``length``."""
+    """A message without its UID. Only an MTU test is longer than FRAME_LEN."""
 
     kind: int
     flags: int = 0
@@ -98,16 +107,16 @@ class Message(NamedTuple):
 
     @classmethod
     def of_body(cls, body: int, length: int) -> Message:
-        """Make the message of a frame from the four bytes after its UID."""
+        """Decode a message from ``body``, the four bytes that follow the UID in its frame."""
         return cls(body >> 24, body >> 16 & 0xFF, body & 0xFFFF, length)
 
     def encode(self, uid: int) -> bytes:
-        """Return the frame."""
+        """Return the special frame that contains this message."""
         return _FRAME.pack(uid, self.kind, self.flags, self.value).ljust(self.length, b"\0")
 
 
 class State(enum.Enum):
-    """The state of a path, as in the diagram above."""
+    """The state of a path. See the diagram at the top of this module."""
 
     PROBING = enum.auto()
     UP = enum.auto()
@@ -115,7 +124,7 @@ class State(enum.Enum):
 
 
 class Outgoing(NamedTuple):
-    """A message to send; with ``ttl`` 0 it has the socket's TTL."""
+    """A message to send. A ``ttl`` of 0 means the socket's default TTL."""
 
     message: Message
     to: Endpoint
@@ -123,7 +132,7 @@ class Outgoing(NamedTuple):
 
 
 class Status(NamedTuple):
-    """What the data path needs: the peer's address, the overlay MTU, and whether frames go."""
+    """The peer's address, the overlay MTU, and whether frames may use the path."""
 
     remote: Endpoint = NOWHERE
     mtu: int = 0
@@ -131,10 +140,10 @@ class Status(NamedTuple):
 
 
 class Path:
-    """One end of a path. ``outbound``: this end made the offer.
+    """One end of a direct path. ``outbound`` says that this end made the offer.
 
-    ``measure`` returns the kernel's path MTU to an address and the overhead of datagrams there.
-    A path that another router has handed over begins up, with its status as ``resumed``.
+    ``measure`` returns the kernel's path MTU to an address, and the overhead of a datagram to it.
+    In a handover, ``resumed`` is the path's status in the predecessor, and the path begins as up.
     """
 
     def __init__(
@@ -150,9 +159,9 @@ class Path:
         self.remote = NOWHERE
         self.mtu = PathMtu(0)
         self.rtt_s = 0.0
-        #: Why a closed path has failed; "" if it was only not needed any more.
+        #: Why a closed path has failed; "" if it was closed because it was no longer needed.
         self.failure = ""
-        #: True while no offer could reach the peer. The path then stays although it is idle.
+        #: True while no new offer could reach the peer. The path then stays open even when idle.
         self.is_only_route = False
         #: Our flags about VXLAN, and the peer's.
         self.flags = self.peer_flags = 0
@@ -175,7 +184,7 @@ class Path:
             self._select(resumed.remote, now)
             self.mtu.mtu, self._has_mtu = resumed.mtu, True
             self._confirm(now)
-            self._request_at = now  # the peer has to learn our flags
+            self._request_at = now  # Send a request at once, so that the peer learns our flags.
 
     # --- results ---------------------------------------------------------------------------------
 
@@ -189,12 +198,12 @@ class Path:
 
     @property
     def status(self) -> Status:
-        """The settings of the path's forwarder."""
+        """The settings that the path's forwarder in the data path must have."""
         return Status(self.remote, self.mtu.mtu, self.state is State.UP and self._has_mtu)
 
     @property
     def has_echoes(self) -> bool:
-        """True if the path is to be watched by echoes."""
+        """True if the path has been up and the peer supports echoes, so echoes should watch it."""
         return self._was_up and bool(self.peer_flags & Flag.ECHO)
 
     @property
@@ -204,14 +213,14 @@ class Path:
 
     @property
     def deadline(self) -> float:
-        """The time at which :meth:`timeout` has something to do."""
+        """The time at which :meth:`timeout` must be called next."""
         times = (self._request_at, self._give_up_at, self._choose_at, self._used_at + IDLE_S)
         return min(*times, math.inf if self.mtu.deadline is None else self.mtu.deadline)
 
     # --- events ----------------------------------------------------------------------------------
 
     def receive(self, message: Message, source: Endpoint, now: float) -> None:
-        """Handle a message that has the path's UID; ignore one of an unknown kind."""
+        """Handle a message that has the path's UID. Ignore a message of an unknown kind."""
         if self.state is State.CLOSED:
             return
         match message.kind:
@@ -229,7 +238,7 @@ class Path:
         self._note_mtu()
 
     def used(self, use: Use, now: float) -> None:
-        """Handle frames that the path has forwarded."""
+        """Record that frames were sent or received on the path."""
         self._used_at = now
         self._large |= use.large
         is_unproven = not use.received and self._echoes is LinkState.UNKNOWN
@@ -237,24 +246,24 @@ class Path:
             self._request_at = min(self._request_at, self._confirmed_at + REPROBE_S)
 
     def handle_echoes(self, state: LinkState, now: float) -> None:
-        """Follow the verdict of the echoes: a path that falls silent probes all addresses again."""
+        """Handle the link state from echoes. A silent path probes all addresses again."""
         before, self._echoes = self._echoes, state
         if state is LinkState.SILENT and before is not state and self.state is State.UP:
             self._give_up(now)
 
     def set_flags(self, flags: int, now: float) -> None:
-        """Change what our messages say about VXLAN, and notify the peer."""
+        """Set the VXLAN flags of our messages, and notify the peer if they have changed."""
         if flags != self.flags and self.state is State.UP:
             self._request_at = now
         self.flags = flags
 
     def announce(self, now: float) -> None:
-        """Send a request out of turn, by which the peer learns our new address."""
+        """Send an extra request now, from which the peer learns our new address."""
         self._request_at = now
         self.read_kernel_mtu(now)
 
     def read_kernel_mtu(self, now: float) -> None:
-        """Follow the kernel's path MTU, which may have changed."""
+        """Re-read the kernel's path MTU, and pass it to the path's MTU discovery."""
         if self.state is State.UP and (kernel_bytes := self._measure(self.remote)[0]):
             self.mtu.handle_kernel_mtu(kernel_bytes, now)
 
@@ -311,7 +320,7 @@ class Path:
                 self._choose_at = min(self._choose_at, now + CHOICE_S)
 
     def _rank(self, endpoint: Endpoint) -> tuple[bool, bool]:
-        """Return a sort key: private before public, and a host's address before a NAT's."""
+        """Return a sort key: private before public addresses, then a host's before a NAT's."""
         return ip_address(endpoint[0]).is_global, not self._is_own.get(endpoint)
 
     def _choose(self, now: float) -> None:

@@ -1,7 +1,10 @@
-"""The VXLAN side of a direct path: the fast path without short IDs, and without TCP.
+"""The fast path (VXLAN) for a direct path.
 
-What a connection acknowledges over TCP, a path says in the flags of its messages.
-Source of truth: docs/protocol/paths.md#the-fast-path.
+It differs from the fast path of a mesh connection in two ways. The two ends choose their VNIs
+instead of deriving them from short IDs. And since a direct path has no TCP connection, VXLAN
+heartbeats are acknowledged by a flag in the path's messages.
+
+Ref: docs/protocol/paths.md#the-fast-path.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from weftnet.router.liveness import LinkStatus, Liveness
 
 
 class PathVxlan:
-    """The kernel's part of the path that ``terms`` describe; ``peer`` is the peer's index."""
+    """The VXLAN side of the direct path that ``terms`` describe. ``peer`` is the peer's index."""
 
     def __init__(self, terms: OpenPath, peer: int, path: Path, liveness: Liveness) -> None:
         self._liveness = liveness
@@ -30,15 +33,16 @@ class PathVxlan:
         self._fast: FastPath | None = None
         self._link: FastLink | None = None
         self._refusal = ""
-        self._is_heard = False
+        self._receives_heartbeats = False
         self._before = FastCounts()
-        #: The kernel's verdict on the route, and what the kernel was last given.
-        self._verdict: tuple[Direction, str] | None = None
+        #: The cached result of ``route_refusal``, with the addresses for which it was found.
+        self._route_refusal: tuple[Direction, str] | None = None
+        #: The addresses and the MTU that were last written to the kernel's map.
         self._programmed: tuple[Direction, int] | None = None
 
     @property
     def deadline(self) -> float:
-        """The time at which :meth:`update` has something to do."""
+        """The time at which :meth:`update` must be called next."""
         return math.inf if self._link is None else self._link.deadline
 
     def not_fast(self, now: float) -> str:
@@ -60,7 +64,10 @@ class PathVxlan:
             self._link.heartbeat(uid, frame_len, now)
 
     def update(self, fast: FastPath | NoFastPath, source: str, now: float) -> None:
-        """Follow the path, whose datagrams leave from ``source``, and send what is due."""
+        """Start, update or stop VXLAN to match the path's state, and send a heartbeat if due.
+
+        ``source`` is the source address of the path's datagrams.
+        """
         path = self._path
         direction = Direction(source, path.remote[0])
         self._refusal = self._find_refusal(fast, direction)
@@ -71,16 +78,16 @@ class PathVxlan:
             self.close()
         else:
             self._run(fast, direction, now)
-        path.set_flags(offered | (Flag.HEARD if self._is_heard else 0), now)
+        path.set_flags(offered | (Flag.HEARD if self._receives_heartbeats else 0), now)
 
     def close(self) -> None:
-        """Leave the frames to the router."""
+        """Stop the kernel from forwarding the path's frames. The router forwards them again."""
         if self._fast is not None and self._programmed is not None:
             self._fast.kernel.maps.clear_peer(self._peer)
             self._fast.kernel.maps.set_echoes(self._terms.uid, None)
             self._liveness.watch(forwarder_of(self._peer), None, FAST)
             self._fast.set_clear_link(self._terms.peer, None)
-        self._link, self._programmed, self._is_heard = None, None, False
+        self._link, self._programmed, self._receives_heartbeats = None, None, False
 
     def _echoes(self) -> LinkStatus:
         return self._liveness.status(forwarder_of(self._peer), FAST)
@@ -97,10 +104,10 @@ class PathVxlan:
             return "the path leads through a NAT"
         if path.remote[1] != (port := fast.kernel.esp_manager.vxlan_port - VXLAN_PORT_STEP):
             return f"the peer uses UDP port {path.remote[1]}, not {port}"
-        if self._verdict is None or self._verdict[0] != direction:
+        if self._route_refusal is None or self._route_refusal[0] != direction:
             refusal = fast.kernel.route_refusal(direction, trusted=bool(terms.trusted))
-            self._verdict = direction, refusal
-        return self._verdict[1]
+            self._route_refusal = direction, refusal
+        return self._route_refusal[1]
 
     def _run(self, fast: FastPath, direction: Direction, now: float) -> None:
         terms, path, maps = self._terms, self._path, fast.kernel.maps
@@ -126,8 +133,9 @@ class PathVxlan:
             if not isinstance(action, SendMessage):
                 fast.send_heartbeat(self._peer, terms.uid, path.mtu.mtu)
                 if link.state is FastState.TRYING:
-                    self._verdict = None  # the route may be the reason
-            elif self._is_heard and action.kind == FAST_ACK:
-                path.set_flags(0, now)  # the peer has missed the flag, so it is sent again
+                    self._route_refusal = None  # Check the route again, since it may be at fault.
+            elif self._receives_heartbeats and action.kind == FAST_ACK:
+                # The peer has missed our flag. Clear it, so that update() sets and sends it again.
+                path.set_flags(0, now)
             else:
-                self._is_heard = action.kind == FAST_ACK
+                self._receives_heartbeats = action.kind == FAST_ACK

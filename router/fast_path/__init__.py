@@ -1,1 +1,1 @@
-"""The fast path: frames that the kernel forwards over VXLAN."""
+"""The fast path: the kernel forwards frames over VXLAN, without passing them to the router."""

@@ -1,18 +1,18 @@
-"""ESP around the VXLAN datagrams of one encrypted neighbour, as in Weave Net.
+"""Encrypts the fast path's VXLAN datagrams with the kernel's IPsec (ESP), as Weave Net does.
 
-Nothing may leave unencrypted, even if somebody removes associations or policies. Each of three
-measures alone would prevent that:
+No frame may leave unencrypted, even if another program removes security associations or policies.
+Three measures prevent that, and each would be enough alone:
 
-- the kernel forwards no frames before both ends have associations;
-- a policy makes the kernel drop datagrams that have no association;
-- a program on the underlay's interfaces drops unencrypted VXLAN to such a neighbour
-  (:mod:`weftnet.linux.guards`). It is attached before the others begin, and removed after them.
+- The kernel forwards no frames before both ends have security associations.
+- An IPsec policy makes the kernel drop datagrams for which there is no association.
+- A BPF program on the underlay's interfaces, the *guard*, drops unencrypted VXLAN to such a
+  neighbour (:mod:`weftnet.linux.guards`). It is attached first and removed last.
 
-Nothing is accepted unencrypted either: a second policy drops it, and so do the programs, which
-demand the mark that the incoming association sets.
+No frame is accepted unencrypted either. An inbound policy drops such a frame. So do the fast path's
+BPF programs, which require the mark that the inbound association sets.
 
-A removed association is not created again: its sequence numbers would start from zero under a key
-that was already used.
+An association that was removed is never created again. Its sequence numbers would restart from zero
+under a key that was already used.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ from weftnet.crypto.renewal import Key, Renewal
 from weftnet.linux.routes import route
 from weftnet.linux.xfrm import ANY_SPI, Association, Direction, Ipsec
 
-#: The time after a handover by which Weftnet neighbours have left the predecessor's associations.
+#: Within this time after a handover, Weftnet neighbours stop using the predecessor's associations.
 INHERITED_S: Final = scaled(120.0)
 
 
 class EspLink:
-    """The security associations with a neighbour. ``here`` and ``there`` are IPv4 addresses.
+    """The security associations with one neighbour.
 
-    Each key of the connection's datagrams has one association for each direction.
+    ``here`` is our IPv4 address, and ``there`` is the neighbour's. Each key of the connection has
+    one association for each direction.
     """
 
     def __init__(self, ipsec: Ipsec, here: str, there: str, names: tuple[bytes, bytes]) -> None:
@@ -48,13 +49,13 @@ class EspLink:
         self._in, self._out = Direction(there, here), Direction(here, there)
         self._ours, self._theirs = names
         self._chosen = Offer.fresh()
-        #: The SPIs in the kernel, by the number of their key.
+        #: The SPIs that are installed in the kernel, by key number.
         self._spis_in: dict[int, int] = {}
         self._spis_out: dict[int, int] = {}
 
     @property
     def offer(self) -> bytes:
-        """Message for the neighbour with the SPI and nonce for the handshake's key."""
+        """The message for the neighbour with our SPI and nonce for the first (handshake) key."""
         return self._chosen.encode()
 
     @property
@@ -63,7 +64,7 @@ class EspLink:
         return bool(self._spis_out)
 
     def update(self, keys: Renewal, their_offer: bytes) -> None:
-        """Make the associations match the keys; ``their_offer`` is b"" until it arrives.
+        """Make the associations match the keys. ``their_offer`` is b"" until the offer arrives.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -73,7 +74,7 @@ class EspLink:
         if accepted.keys() != self._spis_in.keys():
             for number in accepted.keys() - self._spis_in.keys():
                 self._add_incoming(accepted[number])
-            # a policy cannot name two SPIs
+            # A policy cannot name two SPIs, so it accepts any SPI while there are two keys.
             spi = self._spis_in[keys.current.number] if keys.spare is None else ANY_SPI
             self._ipsec.require(self._in, spi, inbound=True)
         if keys.current.number not in self._spis_out and (keys.current.number or their_offer):
@@ -87,7 +88,8 @@ class EspLink:
 
     def _add_outgoing(self, key: Key, message: bytes) -> None:
         offer = Offer.of_renewed(key.secret, self._theirs) if key.number else Offer.decode(message)
-        # The first policy precedes its association. A later one follows it, or frames would drop.
+        # For the first key, install the policy before the association, so that nothing leaves
+        # unencrypted. For a later key, install the association first, or frames would be dropped.
         if is_first := not self.ready:
             self._ipsec.require(self._out, offer.spi, inbound=False)
         self._ipsec.add(self._out, offer.spi, offer.key(key.secret, self._theirs), inbound=False)
@@ -118,24 +120,24 @@ class EspLink:
 
 
 class EspManager:
-    """The router's use of IPsec, with the neighbours for which the kernel does not encrypt."""
+    """The router's access to the kernel's IPsec. It also records where ESP cannot be used."""
 
     def __init__(self, vxlan_port: int) -> None:
         self.vxlan_port = vxlan_port
         self.ipsec: Ipsec | None = None
-        #: Why this kernel has no IPsec; "" before :meth:`open`.
+        #: Why this kernel's IPsec cannot be used; "" until :meth:`open` has failed.
         self.refused = ""
-        #: By neighbour: the connection whose frames the router has to encrypt, and the reason.
+        #: The connections that must not use ESP, as connection number and reason, by neighbour.
         self._given_up: dict[bytes, tuple[int, str]] = {}
-        #: The associations that the previous router has left in the kernel.
+        #: The associations that the predecessor has left in the kernel.
         self._inherited: list[Association] = []
         self._inherited_until = time.monotonic() + INHERITED_S
 
     def open(self, *, remove_old: bool) -> None:
-        """Open the kernel's IPsec; without it ``refused`` has the reason.
+        """Open the kernel's IPsec. If that fails, store the reason in ``refused``.
 
         ``remove_old`` removes the associations of an earlier router. After a handover they must
-        stay: neighbours use them until they notice that heartbeats have stopped.
+        stay, because neighbours use them until they notice that our heartbeats have stopped.
         """
         ipsec: Ipsec | None = None
         try:
@@ -157,9 +159,10 @@ class EspManager:
             self.ipsec.close()
 
     def remove_inherited(self, connections: Iterable[Connection], now: float) -> None:
-        """Remove the previous router's associations, whose keys open all that they have sealed.
+        """Remove the predecessor's associations, once INHERITED_S has passed.
 
-        Weave Net may use them for as long as the connection lasts that was handed over.
+        Their keys could decrypt all traffic that was sent with them, so they must not stay. But a
+        Weave Net neighbour may use them for as long as the handed-over connection lasts.
         """
         if self.ipsec is None or not self._inherited or now < self._inherited_until:
             return
@@ -171,7 +174,7 @@ class EspManager:
                 self._inherited.remove(each)
 
     def refusal(self, name: bytes, connection: Connection) -> str:
-        """Return the reason why the kernel does not encrypt for a neighbour; "" if it can."""
+        """Return why the kernel cannot encrypt for a neighbour; "" if it can."""
         if connection.cipher == Cipher.GCM.label:
             return f"it is encrypted with {connection.cipher}, which is faster in the router"
         if connection.family is Family.IPV6:
@@ -188,10 +191,11 @@ class EspManager:
         names: tuple[bytes, bytes],
         guard: Callable[[int], bool],
     ) -> EspLink:
-        """Create the incoming association of a neighbour. ``direction`` points to it.
+        """Create the inbound association for a neighbour, and return the new link.
 
-        Its source is "" for the kernel's choice. ``guard`` guards the interface with an index.
-        ``names`` are ours and the neighbour's.
+        ``direction`` leads from us to the neighbour; a source of "" lets the kernel choose.
+        ``names`` are our peer name and the neighbour's. ``guard`` attaches the guard to the
+        interface with an index, and returns whether that worked.
 
         Raises:
             NetlinkError: the interface towards the neighbour has no guard, or the kernel refused.
@@ -210,19 +214,19 @@ class EspManager:
         return link
 
     def admits_only_esp(self, addr: str) -> bool:
-        """Return whether a policy drops all VXLAN from an address that did not come by ESP."""
+        """Return whether a policy drops all VXLAN from this address that did not arrive in ESP."""
         if self.ipsec is None or Family.of(addr) is Family.IPV6:
             return False
         return self.ipsec.is_required(Direction(addr, ""), inbound=True)
 
     def give_up(self, name: bytes, conn: int, reason: str) -> None:
-        """Let the router encrypt for a neighbour as long as this connection lasts."""
+        """Stop using ESP for a neighbour. The router encrypts until this connection ends."""
         self._given_up[name] = conn, reason
 
     def take_over(self, connections: Iterable[Connection]) -> None:
-        """Let the router encrypt on all connections taken over from another router.
+        """Do not use ESP on the connections that were taken over in a handover.
 
-        New associations would get the same keys that the predecessor's may have used.
+        New associations would get the same keys that the predecessor's associations may have used.
         """
         for each in connections:
             if each.key:
@@ -238,8 +242,8 @@ class EspManager:
 
 
 def esp_mtu(mtu: int) -> int:
-    """Return the longest IP packet over ESP where an encrypted sleeve datagram holds ``mtu``.
+    """Return the overlay MTU over ESP, for a path on which the encrypted sleeve has ``mtu``.
 
-    Both add 86 bytes, but ESP also pads its content to a multiple of four.
+    Both encapsulations add 86 bytes, but ESP also pads its payload to a multiple of four bytes.
     """
     return min(mtu, (mtu + 2) & ~3)

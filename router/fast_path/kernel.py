@@ -1,13 +1,12 @@
-"""The host's side of the fast path: devices, BPF programs, IPsec, and VXLAN heartbeats.
+"""The kernel objects of the fast path: devices, BPF programs, IPsec, and the heartbeat socket.
 
-    frame    14 zeros | UID of the connection (8) | length of the frame (2) | zeros
+    heartbeat    14 zeros | UID of the connection (8) | length of the frame (2) | zeros
 
-A heartbeat leaves by the router's port like a frame from the bridge, and the same program sends it
-through the VXLAN device. So whatever stops the frames also stops the heartbeats.
+A VXLAN heartbeat is sent on the router's bridge port, like a frame from the bridge. The BPF program
+that forwards frames then sends the heartbeat through the VXLAN device too. So any fault that stops
+the frames also stops the heartbeats.
 
-Ref: native/bpf/fast.bpf.c.
-
-Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
+Ref: native/bpf/fast.bpf.c; docs/protocol/sleeve.md#vxlan-heartbeats.
 """
 
 from __future__ import annotations
@@ -35,10 +34,10 @@ log = logging.getLogger(__name__)
 
 
 class HeartbeatSender:
-    """A packet socket that sends on the router's port and receives nothing.
+    """A packet socket that sends on the router's bridge port and receives nothing.
 
     Raises:
-        PlatformError: this process may not open one.
+        PlatformError: this process may not open a packet socket.
     """
 
     def __init__(self, interface: str) -> None:
@@ -50,7 +49,7 @@ class HeartbeatSender:
             raise PlatformError("send", "VXLAN heartbeats", reason, err.errno or 0) from err
 
     def send(self, peer: int, uid: int, mtu: int) -> None:
-        """Send a heartbeat as long as the longest packet, ``mtu``, to the peer with this index.
+        """Send a heartbeat with a payload of ``mtu`` bytes to the peer with the index ``peer``.
 
         Raises:
             OSError: the kernel refused.
@@ -61,7 +60,7 @@ class HeartbeatSender:
         self._socket.sendto(frame.ljust(length, b"\0"), (self._interface, 0))
 
     def fileno(self) -> int:
-        """Return the descriptor, by which echo requests leave too."""
+        """Return the socket's descriptor. VXLAN echo requests are sent through it too."""
         return self._socket.fileno()
 
     def close(self) -> None:
@@ -70,9 +69,9 @@ class HeartbeatSender:
 
 
 def remove_inherited_path(vxlan_port: int, interface: str) -> None:
-    """Remove the fast path of a predecessor, for a router that has none. Blocking.
+    """Remove the predecessor's fast path, when this router has no fast path itself. Blocking.
 
-    Its programs would go on forwarding by tables that nobody updates.
+    The predecessor's BPF programs would otherwise keep forwarding by maps that nobody updates.
     """
     try:
         remove_fast_devices(vxlan_port, interface)
@@ -84,7 +83,7 @@ def remove_inherited_path(vxlan_port: int, interface: str) -> None:
 class KernelPath:
     """The devices, programs and maps by which the kernel forwards frames over VXLAN.
 
-    ``port_mtu`` is the longest packet that the router's port takes; ``host`` is ``--host``.
+    ``port_mtu`` is the MTU of the router's bridge port. ``host`` is the value of ``--host``.
     """
 
     def __init__(
@@ -105,7 +104,7 @@ class KernelPath:
         self.port_mtu = port_mtu
         self._host = host
         self._guards = Guards(esp_manager.vxlan_port)
-        #: The third-party tc filter that may keep frames from the programs; "" if there is none.
+        #: Describes another program's tc filter that may take frames before ours; "" if none does.
         self.conflict = ""
 
     @classmethod
@@ -120,7 +119,8 @@ class KernelPath:
     ) -> Self:
         """Load the programs and create the devices. Blocking.
 
-        ``interface`` is the router's port on the bridge. ``upcalls``: see :class:`FastDevices`.
+        ``interface`` is the router's port on the bridge. ``upcalls`` is the predecessor's upcall
+        TAP in a handover; see :class:`FastDevices`.
 
         Raises:
             PlatformError: this host cannot have a fast path.
@@ -128,7 +128,10 @@ class KernelPath:
         maps, heartbeats = FastMaps(), HeartbeatSender(interface)
 
         def pass_up(vxlan: int, port: int, upcall: int) -> None:
-            """Have frames wait in the TAP; a hook without its program would drop them."""
+            """Start the programs so that they queue all frames in the TAP, and forward none.
+
+            This must precede the hooks, since a hook without its program would drop frames.
+            """
             maps.start(lib.WN_PEER_NONE, vxlan, port, upcall, port_mtu, host)
 
         try:
@@ -144,7 +147,7 @@ class KernelPath:
         self.maps.start(ourself, *self._devices.indices, self.port_mtu, self._host)
 
     def repair(self) -> list[str]:
-        """Restore devices and programs removed from the host; return the repairs. Blocking."""
+        """Restore devices and programs that were removed; return what was repaired. Blocking."""
         if self._devices.intact():
             return []
         self._devices.ensure()
@@ -152,9 +155,10 @@ class KernelPath:
         return ["fast path's devices and programs restored"]
 
     def check_hooks(self, *, guarded: bool) -> bool:
-        """Restore removed tc filters; return whether a new filter conflicts with them.
+        """Restore our tc filters if they were removed; return whether there is a new conflict.
 
-        ``guarded``: a neighbour uses ESP, so that the underlay needs its guards.
+        ``guarded`` says that a neighbour uses ESP. The underlay's interfaces then need the guards,
+        the BPF programs that drop unencrypted VXLAN to such neighbours.
         """
         before = self.conflict
         try:
@@ -170,7 +174,7 @@ class KernelPath:
         return self.conflict not in ("", before)
 
     def guard(self, interface: int) -> bool:
-        """Return whether an interface is guarded, after attaching the guards if it was not.
+        """Attach the guards if this interface has none; return whether the interface now has one.
 
         Raises:
             NetlinkError: the kernel refused.
@@ -192,10 +196,12 @@ class KernelPath:
     ) -> str:
         """Return why VXLAN must not take the route between two addresses; "" if it may.
 
-        ``trusted``: it is unencrypted only because of these addresses.
+        ``trusted`` says that the connection is unencrypted only because both addresses are in
+        trusted subnets. VXLAN must then never leave from another source address.
         """
         source, addr = direction.source, direction.target
-        if source and not is_local(source):  # the kernel would use it all the same, on any link
+        # The kernel would still send VXLAN from a lost address, and through any interface.
+        if source and not is_local(source):
             return f"this host has lost the connection's address {source}"
         try:
             path = route(addr, source)
@@ -205,15 +211,15 @@ class KernelPath:
                 link = find_link_of(netlink, path.interface)
             if link is not None and esp and not self._guards.can_guard(link.index):
                 return f"{link.name} has an ingress qdisc or no IPv4 address, so ESP has no guard"
-        except PlatformError:  # without a route no frame leaves, on either path
+        except PlatformError:  # Without a route, the sleeve cannot send frames either.
             return ""
-        # The kernel segments VXLAN for the program behind a TUN device, but passes the sleeve's
-        # GSO batches whole. Weave Net's sleeve has none.
+        # The program behind a TUN device gets VXLAN in single segments, but gets the sleeve's GSO
+        # batches whole. So the sleeve is faster there, except for Weave Net's, which has no GSO.
         if link is not None and link.kind == "tun" and not weave_net:
             return f"the path leads through the TUN device {link.name}, where the sleeve is faster"
         return ""
 
     @property
     def upcall_fd(self) -> int:
-        """Descriptor of the TAP on which upcalls arrive."""
+        """The descriptor of the upcall TAP, where the BPF programs pass frames to the router."""
         return self._devices.upcall_fd

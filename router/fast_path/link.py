@@ -1,27 +1,27 @@
-"""The VXLAN side of one mesh connection: heartbeats and their acknowledgements. Sans-IO.
+"""The state machine for the VXLAN side of one connection or direct path. Sans-IO.
 
     trying ──heartbeats both ways──▶ up ──silence──▶ on hold ──a heartbeat──▶ up
 
-A link runs next to the connection's sleeve side (:mod:`weftnet.router.connections.forwarder`) and
-only decides whether the kernel may forward frames. While the link is not up, all frames go over the
-sleeve.
+This *link* runs beside the connection's sleeve side (:mod:`weftnet.router.connections.forwarder`).
+It only decides whether the kernel may forward frames. While the link is not up, all frames go over
+the sleeve.
 
-A heartbeat is as long as the longest packet, so a path with too low an MTU never comes up. Each end
-acknowledges over TCP the first heartbeat that arrives. An end without any heartbeat yet sends two a
-second and gets a reply at once, so that a restarted router is back within a second. An end whose
-neighbour falls silent notifies the neighbour, since the path may be blocked in one direction only.
-Weave Net routers ignore that message.
+A VXLAN heartbeat is as long as the longest packet, so a path whose MTU is too low never comes up.
+Each end acknowledges the first heartbeat over TCP. While a link is trying, it sends *fast*
+heartbeats, two per second. The neighbour replies to them at once, so the links of a restarted
+router are up again within a second. When heartbeats stop arriving, we notify the neighbour, because
+the path may be blocked in one direction only. Weave Net routers ignore that message.
 
-Lost heartbeats alone prove no narrow path. So an end that has missed two asks for more, by fast
-ones of its own. Weave Net does not reply to these, and may miss three (MAX_PROBES of RFC 8899).
-While both ends have no frames, a link that is up needs no heartbeats, and its time-out stands
-still.
+A few lost heartbeats do not prove that the path drops long packets. So after missing two, we probe
+the neighbour with fast heartbeats, which request a reply. Weave Net does not reply to them, so we
+wait until a third heartbeat is missing instead (MAX_PROBES of RFC 8899). While neither end has
+frames to send, a link that is up needs no heartbeats, and its time-out is paused.
 
-These timers notice the silence of a peer without echoes, and the loss of long packets. Any other
-fault is found much sooner by echoes (:mod:`weftnet.router.liveness`), which watch a link once it
-has been up.
+These timers detect only two faults: the silence of a peer that does not support echoes, and the
+loss of long packets. Once a link has been up, echoes (:mod:`weftnet.router.liveness`) detect every
+other fault much sooner.
 
-Source of truth: docs/protocol/sleeve.md#vxlan-heartbeats.
+Ref: docs/protocol/sleeve.md#vxlan-heartbeats.
 """
 
 from __future__ import annotations
@@ -40,25 +40,26 @@ from weftnet.router.liveness import LinkStatus
 
 FAST_HEARTBEAT_S: Final = 0.5
 SLOW_HEARTBEAT_S: Final = scaled(10.0)
-#: After this long without a reply heartbeats slow down: a firewall may block the port.
+#: Heartbeats become slow after this long without a reply, since a firewall may block the port.
 SLOW_DOWN_AFTER_S: Final = scaled(60.0)
-#: Silence after which the link is on hold: two and a half slow heartbeats.
+#: The link goes on hold after this long without a heartbeat: 2.5 intervals of slow heartbeats.
 SILENT_S: Final = scaled(25.0)
-#: For this last part of the silence the neighbour is probed.
+#: We begin to probe the neighbour this long before the link would go on hold.
 OVERDUE_S: Final = scaled(4.0)
 #: The interval of heartbeats on an idle link that has been down for SLOW_DOWN_AFTER_S.
 IDLE_HEARTBEAT_S: Final = scaled(120.0)
 
-#: A neighbour still sending fast heartbeats has missed the acknowledgement: repeat it after this.
+#: Minimum interval before we repeat our acknowledgement. A neighbour that still sends fast
+#: heartbeats after this time has missed it.
 ACK_AGAIN_S: Final = 3.0
-#: Time for a probed neighbour's reply: it comes with the second of our fast heartbeats.
+#: Time that a probed neighbour has for its reply. It replies to the second of our fast heartbeats.
 PROBE_S: Final = 3.0
 
 _ETH_LEN: Final = 14
 
 
 class FastState(enum.Enum):
-    """State of a VXLAN link, as in the diagram above."""
+    """The state of a VXLAN link. See the diagram at the top of this module."""
 
     TRYING = "trying"
     UP = "up"
@@ -79,9 +80,10 @@ FastAction = SendHeartbeat | SendMessage
 
 
 class FastLink:
-    """VXLAN side of one connection. ``heard_us``: the neighbour has acknowledged a heartbeat.
+    """The VXLAN side of one connection.
 
-    ``replies``: it replies to fast heartbeats, as Weave Net does not.
+    ``heard_us`` says that the neighbour has acknowledged one of our heartbeats. ``replies`` says
+    that the neighbour replies to fast heartbeats, which Weave Net does not.
     """
 
     def __init__(
@@ -89,16 +91,16 @@ class FastLink:
     ) -> None:
         self.uid = uid
         self.state = FastState.TRYING
-        #: Longest IP packet that the neighbour's end takes; 0 before its first heartbeat.
+        #: The neighbour's MTU, taken from the length of its last heartbeat; 0 before the first.
         self.mtu = 0
         self._heard_us = heard_us
         self._replies = replies
         self._silent_s = SILENT_S if replies else SILENT_S + SLOW_HEARTBEAT_S
         self._down_since = self._sent_at = now
         self._is_idle = False
-        #: The time left to the silence while the link is up and idle.
+        #: While the time-out is paused, this is the time that was left of it.
         self._remaining_s = 0.0
-        self._heard_at: float | None = None
+        self._received_at: float | None = None
         self._silent_at = now
         self._probing = False
         self._acked_at: float | None = None
@@ -106,10 +108,10 @@ class FastLink:
         self._actions: list[FastAction] = []
 
     def reason(self, now: float, *, echoes: LinkStatus | None = None, cause: str = "") -> str:
-        """Return why frames must not take the link; "" if they may.
+        """Return why frames must not use the link; "" if they may.
 
-        ``echoes`` has their verdict. ``cause`` is a known fault of this host, which follows
-        whichever symptom has shown first.
+        ``echoes`` is the link's status according to echoes. ``cause`` is a known fault of this
+        host, which is appended to the symptom.
         """
         if self.state is not FastState.UP:
             symptom = self._symptom(now)
@@ -124,13 +126,13 @@ class FastLink:
             return "VXLAN heartbeats have stopped"
         if self.state is FastState.TRYING and now - self._down_since < SLOW_HEARTBEAT_S:
             return "waiting for the first VXLAN heartbeats"
-        if self._heard_at is None:
+        if self._received_at is None:
             return "no VXLAN heartbeat received"
         return "the peer receives no VXLAN heartbeats"
 
     @property
     def deadline(self) -> float:
-        """Time at which :meth:`timeout` has something to do."""
+        """The time at which :meth:`timeout` must be called next."""
         if self.state is FastState.UP:
             return min(self._heartbeat_at, self._silent_at, self._probe_at)
         return self._heartbeat_at
@@ -140,7 +142,7 @@ class FastLink:
         return self._silent_at - OVERDUE_S if self._replies and not self._probing else math.inf
 
     def take_actions(self) -> list[FastAction]:
-        """Return the actions since the last call, in order."""
+        """Return the actions that were requested since the last call, in order."""
         actions, self._actions = self._actions, []
         return actions
 
@@ -148,8 +150,8 @@ class FastLink:
         """Handle a received heartbeat; return False if it belongs to another connection."""
         if uid != self.uid:
             return False
-        fast = self._heard_at is not None and now - self._heard_at < 2 * FAST_HEARTBEAT_S
-        self._heard_at, self._silent_at, self._probing = now, now + self._silent_s, False
+        fast = self._received_at is not None and now - self._received_at < 2 * FAST_HEARTBEAT_S
+        self._received_at, self._silent_at, self._probing = now, now + self._silent_s, False
         self.mtu = frame_len - _ETH_LEN
         again = self.state is FastState.ON_HOLD or (
             fast and self._acked_at is not None and now - self._acked_at >= ACK_AGAIN_S
@@ -158,23 +160,29 @@ class FastLink:
             self._acked_at = now
             self._actions.append(SendMessage(FAST_ACK))
         if fast and self.state is not FastState.TRYING and now >= self._reply_from:
-            # a reply looks like a fast heartbeat, so two ends would reply to each other for ever
+            # Limit the rate of replies. A reply looks like a fast heartbeat, so the two ends would
+            # otherwise reply to each other forever.
             self._reply_from = now + 2 * FAST_HEARTBEAT_S
-            self._send_heartbeat(now)  # the neighbour has restarted and waits for a heartbeat
+            self._send_heartbeat(now)  # The neighbour has restarted or probes, and awaits a reply.
         elif self._is_idle and now >= self._sent_at + SLOW_HEARTBEAT_S / 2:
-            self._send_heartbeat(now)  # the neighbour's end may be down, and get no other
+            # We are idle and send no heartbeats by ourselves, but the neighbour's end may be down
+            # and need one.
+            self._send_heartbeat(now)
         self._update_state(now)
         return True
 
     def set_idle(self, is_idle: bool, now: float) -> None:
-        """Record whether both ends have said that they have no frames."""
+        """Record whether both ends have announced that they have no frames for each other."""
         self._is_idle = is_idle
         self._update_state(now)
 
     def probe(self, now: float) -> None:
-        """Demand a heartbeat soon, since the path may be blocked; not for Weave Net."""
+        """Request a heartbeat from the neighbour now, because the path may have been blocked.
+
+        The link goes on hold without a reply. So do not call this for a Weave Net router.
+        """
         if self.state is FastState.UP:
-            self._run_clock(now, runs=True)
+            self._run_timeout(now, runs=True)
             self._silent_at = min(self._silent_at, now + PROBE_S)
             self._probing = True
             self._send_heartbeat(now)
@@ -199,26 +207,26 @@ class FastLink:
     def _needs_heartbeat(self, now: float) -> bool:
         if self.state is FastState.UP:
             return self._silent_at < math.inf
-        is_hopeless = self._is_idle and now >= self._down_since + SLOW_DOWN_AFTER_S
-        return not is_hopeless or now >= self._sent_at + IDLE_HEARTBEAT_S
+        is_backed_off = self._is_idle and now >= self._down_since + SLOW_DOWN_AFTER_S
+        return not is_backed_off or now >= self._sent_at + IDLE_HEARTBEAT_S
 
-    def _run_clock(self, now: float, *, runs: bool) -> None:
-        """Stop the time to the silence, or let it go on."""
+    def _run_timeout(self, now: float, *, runs: bool) -> None:
+        """Resume (``runs``) or pause the heartbeat time-out."""
         if runs and self._silent_at == math.inf:
             self._silent_at = now + self._remaining_s
         elif not runs and self._silent_at < math.inf:
             self._remaining_s, self._silent_at = self._silent_at - now, math.inf
 
     def _update_state(self, now: float) -> None:
-        silent = self._heard_at is None or now >= self._silent_at
+        silent = self._received_at is None or now >= self._silent_at
         if self._heard_us and not silent:
             self.state = FastState.UP
         elif self.state is FastState.UP:
             self.state, self._probing, self._down_since = FastState.ON_HOLD, False, now
             if silent:
                 self._actions.append(SendMessage(FAST_SILENCE))
-        rests = self.state is FastState.UP and self._is_idle and not self._probing
-        self._run_clock(now, runs=not rests)
+        is_paused = self.state is FastState.UP and self._is_idle and not self._probing
+        self._run_timeout(now, runs=not is_paused)
 
     def _send_heartbeat(self, now: float) -> None:
         fast = self.state is FastState.TRYING and now < self._down_since + SLOW_DOWN_AFTER_S

@@ -1,1 +1,1 @@
-"""The flow cache: established flows skip bridge, packet filter and VXLAN device."""
+"""The flow cache: BPF programs forward established flows past bridge, packet filter and VXLAN."""

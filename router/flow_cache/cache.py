@@ -206,7 +206,7 @@ class _Active:
         self._stop()
         self._conntrack.close()
         try:
-            self.devices.leave(to_successor=to_successor)
+            self.devices.detach_all(to_successor=to_successor)
         except PlatformError as err:
             log.warning("tc filters not removed", extra=kv(err=str(err)))
 

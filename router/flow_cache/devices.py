@@ -1,18 +1,22 @@
-"""The ports and uplinks that have the flow cache's programs, and why others do not.
+"""Attaches the flow cache's BPF programs to containers' ports and to uplinks.
 
-A new port gets the programs once its container has sent something, or after half a minute. So
-containers that end sooner cost nothing.
+Cached packets bypass the qdiscs and filters of other programs. So a device that has any is left
+out, and this module records the reason for status.
 
-A device drops what it should send while the kernel adds or deletes a qdisc. So a port gets filters
-only if it has a clsact qdisc already, which it keeps, and tcx links otherwise. Filters come first
-there, since closing a link waits for an RCU grace period. An uplink gets tcx links where the kernel
-has them: a clsact qdisc excludes the ingress qdisc that traffic shaping begins with.
+A new port gets the programs once its container has sent some data, or after half a minute.
+Containers that end sooner thus cost nothing.
 
-An update reads only the devices that have changed, and the counters of new ports. What changes
-without a notification, tcx links and the containers' ends, is left to a poll of all devices.
+The programs are attached as tc filters or as tcx links. A device drops outgoing packets while the
+kernel adds or deletes a qdisc, so this module never changes the qdiscs of a port. A port that
+already has a clsact qdisc gets filters, and any other port gets tcx links. Filters are preferred
+because closing a tcx link waits for an RCU grace period. An uplink gets tcx links if the kernel
+supports them, because a clsact qdisc would exclude the ingress qdisc that traffic shaping needs.
 
-All functions block, and raise PlatformError if the kernel refuses. One worker thread at a time
-calls them.
+An update reads only the devices that have changed, and the counters of new ports. The kernel sends
+no notification for tcx links or for the containers' ends of the veth pairs, so these are polled.
+
+All functions block, and raise PlatformError if the kernel refuses a request. Call them from one
+worker thread at a time.
 """
 
 from __future__ import annotations
@@ -35,25 +39,26 @@ from weftnet.linux.xfrm import Direction
 from weftnet.native.flows import FlowMaps, count_tcx, link_tcx
 from weftnet.router.flow_cache.changes import Changes
 
-SETTLED_S: Final = 30.0
+#: A new port gets the programs after this long, even if its container has sent nothing.
+NEW_PORT_WAIT_S: Final = 30.0
 _ETHERNET_ADDRESS_LEN: Final = len("00:00:00:00:00:00")
 
 
 class Bypass:
-    """A device whose ingress side cached packets skip; if ``is_whole``, its egress side too."""
+    """A device whose ingress side cached packets skip, or both sides if ``skips_egress``."""
 
-    def __init__(self, index: int, name: str, *, is_whole: bool) -> None:
+    def __init__(self, index: int, name: str, *, skips_egress: bool) -> None:
         self.index = index
         self.name = name
-        self._is_whole = is_whole
-        self._sides = list(tc.Side) if is_whole else [tc.Side.INGRESS]
+        self._skips_egress = skips_egress
+        self._sides = list(tc.Side) if skips_egress else [tc.Side.INGRESS]
         self._links: list[int] = []
         self._had_other_programs = False
 
     def skipped(self, netlink: RouteSocket, link: Link | None) -> str:
-        """Return what cached packets would skip; "" for nothing."""
+        """Describe a foreign qdisc or filter that cached packets would skip; return "" if none."""
         self._had_other_programs = self._has_other_programs()
-        if self._is_whole and link is not None and link.qdisc not in tc.NO_QUEUE:
+        if self._skips_egress and link is not None and link.qdisc not in tc.NO_QUEUE:
             return f"{self.name} has the qdisc {link.qdisc}"
         for side in self._sides:
             if (other := tc.Hook(self.index, self.name, side).other(netlink)) is not None:
@@ -61,7 +66,7 @@ class Bypass:
         return f"{self.name} has a tcx link of another program" if self._had_other_programs else ""
 
     def has_tcx_changed(self) -> bool:
-        """Return whether :meth:`skipped` is outdated by tcx, which sends no notification."""
+        """Return whether foreign tcx links have come or gone since :meth:`skipped` was called."""
         return self._has_other_programs() != self._had_other_programs
 
     def _has_other_programs(self) -> bool:
@@ -70,10 +75,10 @@ class Bypass:
 
 
 class Hooks(Bypass):
-    """Both programs on a port or an uplink."""
+    """The attachments of our ingress and egress programs to one port or uplink."""
 
     def __init__(self, index: int, name: str, udp_port: int, *, is_port: bool) -> None:
-        super().__init__(index, name, is_whole=is_port)
+        super().__init__(index, name, skips_egress=is_port)
         self._is_port = is_port
         self._filters = filters_of(index, name, udp_port)
         self._has_tcx = count_tcx(index, egress=False) is not None
@@ -85,9 +90,9 @@ class Hooks(Bypass):
         return all(each.is_attached(netlink) for each in self._filters)
 
     def obstacle(self, netlink: RouteSocket, link: Link | None, ingress: str | None) -> str:
-        """Return what cached packets would skip, or what keeps the programs out; "" for nothing.
+        """Return why the device must not or cannot have the programs; "" if it can have them.
 
-        ``ingress`` is the kind of the device's clsact or ingress qdisc.
+        ``ingress`` is the kind of the device's clsact or ingress qdisc, or None if it has neither.
         """
         skipped = self.skipped(netlink, link)
         if skipped or self._has_tcx or ingress == tc.CLSACT:
@@ -97,7 +102,7 @@ class Hooks(Bypass):
         return f"{self.name} has no clsact qdisc, and the kernel no tcx" if self._is_port else ""
 
     def attach(self, netlink: RouteSocket, ingress: str | None, programs: tuple[int, int]) -> None:
-        """Attach the programs for ingress and egress, unless they are there."""
+        """Attach the ingress and egress programs, unless they are already attached."""
         has_clsact = ingress == tc.CLSACT
         is_prepared = self._is_port and has_clsact
         if self._links or (self._has_tcx and not is_prepared):
@@ -111,13 +116,13 @@ class Hooks(Bypass):
         self.is_attached = True
 
     def detach(self, netlink: RouteSocket) -> None:
-        """Remove the programs, also the filters that an earlier router has left."""
+        """Detach the programs, including the filters that an earlier router has left."""
         self.close_links()
         for each in self._filters:
             each.detach(netlink, keep_qdisc=self._keeps_qdisc)
 
     def close_links(self) -> None:
-        """Remove the tcx links; filters stay."""
+        """Remove the tcx links, and leave the tc filters in place."""
         self.is_attached = False
         while self._links:
             os.close(self._links.pop())
@@ -125,17 +130,20 @@ class Hooks(Bypass):
 
 @dataclass(slots=True, eq=False)
 class _Device:
-    """A device, with the reason why it does not have the programs, which may be a failure.
+    """A port or an uplink.
 
-    The rest is for ports. ``end`` is the container's end of ``link``, as it was when the cache had
-    ``delivered`` so many bytes to it.
+    ``refusal`` is the reason why the device does not have the programs. ``has_failed`` says that
+    this reason is an error.
+
+    The other fields are for ports only. ``container_end`` is the veth peer of ``link`` as it was
+    last read. ``delivered`` is the cache's count of bytes delivered to the port at that time.
     """
 
     hooks: Hooks
     refusal: str = ""
     has_failed: bool = False
     link: Link | None = None
-    end: Link | None = None
+    container_end: Link | None = None
     delivered: int = 0
 
 
@@ -146,22 +154,23 @@ class Devices:
         self._maps = maps
         self._bridge = bridge
         self._vxlan_port = vxlan_port
-        #: The devices in the middle of the ordinary path, and whether it passes their egress side.
+        #: The devices between port and uplink on the ordinary path, by name. The value says whether
+        #: ordinary packets also pass the device's egress side.
         self._between = {bridge: True, router_port: False, VXLAN.format(vxlan_port): True}
         self._bypassed: list[Bypass] = []
-        #: What all cached packets would skip on those devices; "" for nothing.
+        #: A foreign qdisc or filter on those devices, which turns the whole cache off; "" if none.
         self.obstacle = ""
         self._bridge_index = 0
         #: The kind of each clsact or ingress qdisc of the host, by the index of its device.
         self._ingress: dict[int, str] = {}
         self._ports: dict[int, _Device] = {}
-        #: The new ports, each with the end of its wait.
+        #: The new ports, each with the time at which it gets the programs even without traffic.
         self._new: dict[_Device, float] = {}
         self._uplinks: dict[int, _Device] = {}
-        #: Peer index → its uplink, or why it has none.
+        #: The uplink towards each neighbour, or the reason why there is none, by peer index.
         self._routes: dict[int, _Device | str] = {}
-        #: Why ports and the flows of peers are left out. These mappings are replaced, never changed
-        #: in place, so that any thread may read them.
+        #: Why a port (by name) or a neighbour (by peer index) is left out of the cache. These
+        #: mappings are replaced, never changed in place, so that any thread may read them.
         self.refused_ports: Mapping[str, str] = {}
         self.refused_peers: Mapping[int, str] = {}
         #: The index of each port that has the programs, by its name. Any thread may read it.
@@ -169,21 +178,22 @@ class Devices:
 
     @property
     def has_new_ports(self) -> bool:
-        """True while a port waits for its container's first packets."""
+        """True while a new port is waiting for its container's first packets."""
         return bool(self._new)
 
     @property
     def has_refusals(self) -> bool:
-        """True while a device is left out."""
+        """True while any device is left out of the cache."""
         uplinks = self._uplinks.values()
         return bool(self.obstacle or self.refused_ports) or any(each.refusal for each in uplinks)
 
     def update(
         self, changes: Changes, neighbours: Mapping[int, Direction] | None, *, polls: bool
     ) -> None:
-        """Attach and detach programs. The first call, and one after an error, has to be for all.
+        """Attach and detach programs to follow ``changes``. With ``polls``, also poll all devices.
 
-        ``neighbours`` are by peer index, None if neither they nor the routes have changed.
+        The first call, and the first call after an error, must have ``changes.everything`` set.
+        ``neighbours`` are by peer index. Pass None if neither neighbours nor routes have changed.
 
         Raises:
             NetlinkError: the kernel does not list the devices.
@@ -193,7 +203,7 @@ class Devices:
             if neighbours is not None:
                 due |= self._update_uplinks(netlink, neighbours)
             self._update_qdiscs(netlink, changes)
-            due |= self._with_indexes(changes.filters) | self._settle(netlink)
+            due |= self._with_indexes(changes.filters) | self._take_ready_ports(netlink)
             is_stale = polls and any(each.has_tcx_changed() for each in self._bypassed)
             is_stale |= changes.everything or bool(changes.links or changes.filters)
             if (is_stale and self._update_obstacle(netlink)) or changes.everything:
@@ -211,8 +221,8 @@ class Devices:
         if neighbours is not None or not due.isdisjoint(self._uplinks.values()):
             self._update_peers()
 
-    def leave(self, *, to_successor: bool) -> None:
-        """Detach the programs. A successor replaces the filters, so they stay for it."""
+    def detach_all(self, *, to_successor: bool) -> None:
+        """Detach the programs. In a handover, leave the tc filters for the successor to replace."""
         with RouteSocket() as netlink:
             for each in self._all():
                 if to_successor:
@@ -224,11 +234,17 @@ class Devices:
         return [*self._uplinks.values(), *self._ports.values()]
 
     def _with_indexes(self, indexes: Iterable[int]) -> set[_Device]:
-        return {each[at] for at in indexes for each in (self._ports, self._uplinks) if at in each}
+        return {
+            table[index]
+            for index in indexes
+            for table in (self._ports, self._uplinks)
+            if index in table
+        }
 
     def _read_ports(self, netlink: RouteSocket, changes: Changes) -> dict[int, Link | None]:
-        """Read the links that may have changed; None stands for one that is no container's port."""
-        indexes = changes.links | changes.filters  # a link names its root qdisc
+        """Read the links that may have changed. None means: not a container's port."""
+        # Read a link after a tc event too, since the link's attributes name its root qdisc.
+        indexes = changes.links | changes.filters
         if not indexes and not changes.everything:
             return {}
         before, bridge = self._bridge_index, find_link(netlink, self._bridge)
@@ -241,7 +257,7 @@ class Devices:
     def _update_ports(
         self, netlink: RouteSocket, links: Mapping[int, Link | None]
     ) -> tuple[list[str], set[_Device]]:
-        """Return the names that ports no longer have, and the ports that are new or changed."""
+        """Update the known ports; return their obsolete names, and the new or changed ports."""
         gone, changed = [], set()
         for index, link in links.items():
             port = self._ports.get(index)
@@ -256,7 +272,7 @@ class Devices:
                 is_new = not hooks.has_filters(netlink)
                 changed.add(port := self._ports.setdefault(index, _Device(hooks, link=link)))
                 if is_new:
-                    self._new[port] = time.monotonic() + SETTLED_S
+                    self._new[port] = time.monotonic() + NEW_PORT_WAIT_S
             elif port.link != link:
                 gone.append(port.hooks.name)
                 port.hooks.name, port.link = link.name, link
@@ -270,15 +286,15 @@ class Devices:
         for each in changes.qdiscs:
             if each.exists:
                 self._ingress[each.index] = each.kind
-            elif self._ingress.get(each.index) == each.kind:  # else it has been replaced
+            elif self._ingress.get(each.index) == each.kind:  # Else it was already replaced.
                 del self._ingress[each.index]
 
     def _update_obstacle(self, netlink: RouteSocket) -> bool:
-        """Check the devices in the middle of the ordinary path; return whether that changed."""
+        """Recompute :attr:`obstacle`, and return whether it has changed."""
         found = filter(None, (find_link(netlink, name) for name in self._between))
         links = [each for each in found if each.up]
         self._bypassed = [
-            Bypass(each.index, each.name, is_whole=self._between.get(each.name, False))
+            Bypass(each.index, each.name, skips_egress=self._between.get(each.name, False))
             for each in links
         ]
         pairs = zip(self._bypassed, links, strict=True)
@@ -287,35 +303,35 @@ class Devices:
         return self.obstacle != before
 
     def _poll(self, netlink: RouteSocket, device: _Device) -> bool:
-        """Return whether a device needs a check for a reason that sends no notification."""
-        link, end = device.link, device.end
+        """Return whether a device needs a check because of a change that has no notification."""
+        link, end = device.link, device.container_end
         if link is not None:
             is_idle = self._maps.delivered_bytes(link.index) == device.delivered
             if not (is_idle and end and _is_plain(link, end)):
                 self._read_end(netlink, device)
-        return device.end != end or device.has_failed or device.hooks.has_tcx_changed()
+        return device.container_end != end or device.has_failed or device.hooks.has_tcx_changed()
 
     def _read_end(self, netlink: RouteSocket, device: _Device) -> None:
-        """Read the container's end of a port; only its own namespace gets notifications."""
+        """Read the container's end of a port. Its notifications reach only the container."""
         if (link := device.link) is None:
             return
         device.delivered = self._maps.delivered_bytes(link.index)
         try:
-            device.end = find_link_of(netlink, link.peer_index, netnsid=link.peer_nsid)
-        except PlatformError:  # the namespace is ending
-            device.end = None
+            device.container_end = find_link_of(netlink, link.peer_index, netnsid=link.peer_nsid)
+        except PlatformError:  # The container's network namespace is being deleted.
+            device.container_end = None
 
-    def _settle(self, netlink: RouteSocket) -> set[_Device]:
-        """End the wait of the new ports that are busy or old enough, and return them."""
+    def _take_ready_ports(self, netlink: RouteSocket) -> set[_Device]:
+        """Return the new ports that are busy or old enough, and stop treating them as new."""
         now = time.monotonic()
-        settled = {
+        ready = {
             port
             for port, due_at in self._new.items()
             if now >= due_at or traffic.received_bytes(netlink, port.hooks.index) >= BUSY_BYTES
         }
-        for port in settled:
+        for port in ready:
             del self._new[port]
-        return settled
+        return ready
 
     def _publish(self, gone: Iterable[str], checked: Iterable[_Device], *, anew: bool) -> None:
         refused = {} if anew else dict(self.refused_ports)
@@ -331,7 +347,7 @@ class Devices:
     def _update_uplinks(
         self, netlink: RouteSocket, neighbours: Mapping[int, Direction]
     ) -> set[_Device]:
-        """Follow the routes to the neighbours; return the uplinks that are new."""
+        """Look up the uplink towards each neighbour; return the uplinks that are new."""
         before = set(self._uplinks.values())
         for peer in self._routes.keys() - neighbours.keys():
             self._maps.set_uplink(peer, hooked=False)
@@ -357,7 +373,7 @@ class Devices:
         return self._uplinks.setdefault(link.index, _Device(hooks))
 
     def _check(self, netlink: RouteSocket, device: _Device) -> None:
-        hooks, link, end = device.hooks, device.link, device.end
+        hooks, link, end = device.hooks, device.link, device.container_end
         programs = self._maps.uplink_programs if link is None else self._maps.port_programs
         ingress, device.has_failed = self._ingress.get(hooks.index), False
         try:
@@ -366,7 +382,7 @@ class Devices:
                 hooks.detach(netlink)
             else:
                 hooks.attach(netlink, ingress, programs)
-        except PlatformError as err:  # usually the device is gone
+        except PlatformError as err:  # Usually the device has been deleted.
             device.refusal, device.has_failed = str(err), True
         if link and end and link.peer_nsid is not None and not (device.refusal or self.obstacle):
             self._maps.set_port(link.index, link.bridge, link.peer_nsid, end.mtu)
@@ -384,7 +400,7 @@ class Devices:
 
 
 def remove_leftovers(bridge: str, vxlan_port: int) -> None:
-    """Remove the filters of an earlier router."""
+    """Remove the flow cache's tc filters that an earlier router has left."""
     with RouteSocket() as netlink:
         ports = _list_ports(netlink, bridge)
     remove_filters(lambda _, udp_port: udp_port == vxlan_port, keep_qdisc_of=ports)
@@ -405,15 +421,18 @@ def _is_port(link: Link | None, bridge: Link | None) -> bool:
 
 
 def _is_plain(link: Link, end: Link) -> bool:
-    """Return whether the container's end of a port keeps no packet out of the cache."""
+    """Return whether a port's container end has no XDP program, and no lower MTU than the port."""
     return not end.has_xdp and end.mtu >= link.mtu
 
 
 def _obstacle_inside(device: _Device) -> str:
-    """Return what cached packets would skip in the container, whose driver they do not pass."""
+    """Return why the container's end of a port rules out caching; "" if it does not.
+
+    Cached packets bypass the container's veth driver, so they would skip an XDP program there.
+    """
     if device.link is None:
         return ""
     where = f"the container's end of {device.link.name}"
-    if device.end is None:
+    if device.container_end is None:
         return f"{where} is not found"
-    return f"{where} has an XDP program" if device.end.has_xdp else ""
+    return f"{where} has an XDP program" if device.container_end.has_xdp else ""

@@ -1,8 +1,12 @@
-"""The flows in the cache: which of the reported ones enter it, and when they leave.
+"""Decides which flows enter the flow cache and when they leave, and keeps conntrack correct.
 
-conntrack never finds a TCP window again once it has missed packets. So an idle connection stays in
-the kernel's map as a dormant one: none of its packets is cached, but the programs track it until
-it ends, and its entry in conntrack is corrected from that.
+The BPF programs report busy flows, and this module adds them to the kernel's map. Cached packets
+bypass conntrack, and conntrack never finds a TCP window again once it has missed packets. So an
+idle TCP connection stays in the map as *dormant*. Its packets take the ordinary path, but the
+programs still track the connection until it ends. This module corrects the connection's conntrack
+entry from the state that the programs have tracked.
+
+Ref: docs/design/flow-cache.md#conntrack.
 """
 
 from __future__ import annotations
@@ -32,22 +36,25 @@ from weftnet.native.flows import FLOWS_MAX, FlowMaps, FlowState
 
 log = logging.getLogger(__name__)
 
-#: Most cached flows for one container, so that it leaves room for the others.
+#: Maximum number of cached flows of one container, so that other containers have room too.
 PER_PORT_MAX: Final = FLOWS_MAX // 4
-#: A flow is no longer cached after so long without a packet.
+#: A flow is no longer cached after this long without a packet.
 IDLE_S: Final = 1.0
-#: So many dormant connections are checked in a round; all of them well within conntrack's 300 s.
+#: Number of dormant connections that one round checks. Even with a full map, each connection is
+#: checked well within conntrack's time-out of 300 s.
 _DORMANT_PER_ROUND: Final = 256
-#: Network policy reads the responses of DNS servers.
+#: DNS flows are never cached, because network policy must read the responses.
 _DNS: Final = (53).to_bytes(2, "big")
-#: How much older than a flow's last packet the timeout of its entry may be.
+#: Tolerance for comparing time-outs. conntrack may have refreshed an entry this long before the
+#: flow's last packet.
 _LAG_S: Final = 5
 
 
 class _Flow(msgspec.Struct):
-    """The key of a flow's replies, and the port that has reported it.
+    """A flow in the map: the key of its reply direction, and the bridge port that reported it.
 
-    The entry in conntrack was last corrected for ``state``, and then lasted until ``expires_at``.
+    ``state`` is the flow's state when its conntrack entry was last corrected. ``expires_at`` is the
+    time at which the entry expires after that correction.
     """
 
     reply: bytes
@@ -59,7 +66,7 @@ class _Flow(msgspec.Struct):
 class Flows:
     """The flows in the kernel's map, by the key of their original direction.
 
-    The length and :attr:`per_family` count those that are cached.
+    ``len()`` and :attr:`per_family` count only the cached flows, not the dormant connections.
     """
 
     def __init__(self, maps: FlowMaps, conntrack: EstablishedFlows) -> None:
@@ -69,7 +76,7 @@ class Flows:
         self._dormant = OrderedDict[bytes, _Flow]()
         self._per_port = Counter[int]()
         self.per_family = Counter[Family]()
-        #: Why conntrack did not know the last flow that was reported; "" if it did.
+        #: Why conntrack did not know the last reported flow; "" if it knew the flow.
         self.untracked = ""
 
     def __len__(self) -> int:
@@ -77,11 +84,11 @@ class Flows:
 
     @property
     def has_dormant(self) -> bool:
-        """True while a connection is tracked that is no longer cached."""
+        """True while the map has any dormant connection."""
         return bool(self._dormant)
 
     def snapshot(self) -> list[bytes]:
-        """Return the keys of all flows."""
+        """Return the keys of all flows, cached and dormant."""
         return [*self._cached, *self._dormant]
 
     def list_due(self) -> list[bytes]:
@@ -89,7 +96,7 @@ class Flows:
         return [*self._cached, *islice(self._dormant, _DORMANT_PER_ROUND)]
 
     def admit(self, key: bytes, port: int) -> None:
-        """Add a reported flow if conntrack calls it established; refresh one that is there."""
+        """Add a reported flow if conntrack has it as established. Replace an outdated entry."""
         if _DNS in ports_of(key):
             return
         try:
@@ -107,7 +114,8 @@ class Flows:
         known = self._cached.get(key)
         if known is not None and known.reply == entry.reply and self._maps.read(key) is not None:
             return
-        for each in (key, entry.reply):  # after a flush, conntrack may have reversed the flow
+        # Remove both directions. After a flush, conntrack may see the flow with its ends swapped.
+        for each in (key, entry.reply):
             self._remove(each)
         if len(self._cached) + len(self._dormant) >= FLOWS_MAX:
             self.release(next(iter(self._dormant)))
@@ -123,13 +131,13 @@ class Flows:
         if _DNS in (ports_of(key)[1], ports_of(entry.reply)[0]):
             return False
         if (state := self._maps.read(key)) is not None and state.has_reset:
-            return False  # the report is older than the RST
+            return False  # The flow was reported before its RST arrived.
         return key in self._cached or (
             len(self) < FLOWS_MAX and self._per_port[port] < PER_PORT_MAX
         )
 
     def check(self, keys: Iterable[bytes]) -> None:
-        """Stop caching those of these flows that have ended or are idle, and correct conntrack."""
+        """Check these flows: stop caching the ended and idle ones, and correct conntrack."""
         for key in keys:
             if (flow := self._find(key)) is None:
                 continue
@@ -146,7 +154,7 @@ class Flows:
                 self._correct(key, flow)
 
     def release(self, key: bytes) -> None:
-        """Leave a flow to the ordinary path, with an entry in conntrack that is fit for it."""
+        """Correct a flow's conntrack entry, and return the flow to the ordinary path."""
         flow = self._find(key)
         if flow and is_tcp(key) and (flow.state is None or flow.state != self._maps.read(key)):
             self._correct(key, flow)
@@ -166,15 +174,16 @@ class Flows:
         self._correct(key, flow)
 
     def _correct(self, key: bytes, flow: _Flow) -> None:
-        """Correct a connection's entry in conntrack; remove the flow if that entry is gone."""
+        """Correct a connection's conntrack entry. Remove the flow if the entry is gone."""
         try:
             entry = self._conntrack.find(key)
-            # the entry of the next connection between these ports is not liberal
+            # An entry that is not liberal belongs to a later connection between the same ports.
             if entry is not None and entry.is_liberal and entry.reply == flow.reply:
-                # read last, so that a SYN has the least time to come between
+                # Read the state last, to leave a new SYN the least time to arrive in between.
                 state = flow.state = self._maps.read(key)
                 if state is not None and key in self._cached:
-                    # the acknowledgement may yet be cached, and then not restore the timeout
+                    # Do not shorten the time-out for unacknowledged data. The ACK may bypass
+                    # conntrack through the cache, and would then not restore the long time-out.
                     state = msgspec.structs.replace(state, is_unacknowledged=False)
                 wanted = entry if state is None else _corrected(entry, state)
                 self._conntrack.loosen(entry, wanted)
@@ -214,7 +223,8 @@ def _corrected(entry: Entry, flow: FlowState) -> Entry:
 
     is_alive = flow.has_stray_reset and not flow.has_reset
     if is_alive and entry.state in (TcpState.ESTABLISHED, TcpState.CLOSE):
-        entry = with_timeout("established")  # without the window, conntrack believes any RST
+        # Undo a stray RST. conntrack believes any RST, because it no longer knows the window.
+        entry = with_timeout("established")
     if entry.state != TcpState.ESTABLISHED:
         return entry
     if flow.has_reset:
@@ -222,7 +232,8 @@ def _corrected(entry: Entry, flow: FlowState) -> Entry:
     if flow.is_unacknowledged or flow.is_probing:
         stalled = with_timeout("unacknowledged" if flow.is_unacknowledged else "max_retrans")
         return stalled if stalled.timeout_s < entry.timeout_s else entry
-    # any other timeout than these two is right, or is that of an operator's timeout policy
+    # Only these two time-outs can be stale. Any other value is correct, or comes from an operator's
+    # time-out policy.
     for stale in map(with_timeout, ("unacknowledged", "max_retrans")):
         if abs(stale.timeout_s - entry.timeout_s) <= _LAG_S:
             return with_timeout("established")

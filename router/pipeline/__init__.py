@@ -1,1 +1,1 @@
-"""The path of frames through the router, from one socket to the other."""
+"""The router's own forwarding: how frames get from the bridge to the UDP sockets, and back."""

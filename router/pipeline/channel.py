@@ -1,11 +1,11 @@
-"""Channels between stages: a direct call when the next stage is idle, a queue when it is not.
+"""The channels that connect the stages of a pipeline, and the pool of batches.
 
-A channel hands over whole batches. If its stage is idle, ``send`` runs it at once: a queue and a
-task per stage would cost much throughput and latency. If the stage is busy further up the stack, or
-blocked on the kernel, the batch waits in order. The pool of batches bounds every queue, so none
-needs a limit of its own: no free batch, no capture.
+A channel passes whole batches to a stage. If the stage is idle, ``send`` calls it directly, because
+a queue and a task for each stage would cost much throughput and latency. The batch is queued only
+if the stage is already running further up the call stack, or is blocked on the kernel. No queue
+needs a limit of its own, since the pool bounds them all: without a free batch, nothing is read.
 
-One channel belongs to one event loop.
+A channel must be used from one event loop only.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Channel:
 
 
 class Pool:
-    """The free batches of one direction, last used first, whose memory is still in the cache."""
+    """The free batches of a pipeline. It is a LIFO, so that a batch is still in the CPU cache."""
 
     def __init__(self, size: int) -> None:
         self._free = [Batch() for _ in range(size)]
@@ -100,7 +100,7 @@ class Pool:
             call()
 
     def when_free(self, call: Callable[[], object]) -> None:
-        """Call ``call`` once, when the next batch is given back, in place of any earlier waiter."""
+        """Call ``call`` once, when the next batch is given back. Replace any earlier waiter."""
         self._waiter = call
 
     @property

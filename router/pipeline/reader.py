@@ -1,10 +1,10 @@
-"""Reads sources on the event loop.
+"""Polls the sources of the pipelines from the event loop, when their descriptors are readable.
 
-The sources stay registered with the loop, which is much cheaper than a new wait for each batch.
-Without traffic nothing runs.
+The descriptors stay registered with the event loop, which is much cheaper than a new wait for each
+batch. Without traffic, nothing runs.
 
-After an error on its descriptor a source pauses. The code that repairs the descriptor calls
-:meth:`Reader.rewatch`.
+A source pauses after an error on its descriptor. The code that repairs the descriptor calls
+:meth:`Reader.rewatch` to end the pause.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from typing import Final
 from weftnet.base.readiness import Readiness
 from weftnet.router.pipeline.sources import Poll, Source
 
-#: Polls in a row before the event loop does its other work.
+#: Maximum number of polls in a row, before the event loop gets to do its other work.
 POLLS_MAX: Final = 64
 #: A source that is readable again within this time is busy and reads whole batches.
 BUSY_S: Final = 100e-6
 #: Pause of a source after an error, unless its descriptor is repaired earlier.
-REST_S: Final = 1.0
+ERROR_PAUSE_S: Final = 1.0
 
 
 class Reader:
-    """Reads sources, as long as their pools have a free batch."""
+    """Reads a set of sources. Each source is read only while its pool has a free batch."""
 
     def __init__(self, sources: Sequence[Source]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -37,7 +37,7 @@ class Reader:
         self._last_s = 0.0
 
     def add(self, source: Source) -> None:
-        """Read one more source."""
+        """Add a source to the set."""
         self._sources.append(source)
         self._watch(source)
 
@@ -47,12 +47,12 @@ class Reader:
         self.rewatch()
 
     def stop(self) -> None:
-        """Read no more; frames then queue in the kernel."""
+        """Stop reading. Frames then queue in the kernel."""
         self._is_running = False
         self.rewatch()
 
     def rewatch(self) -> None:
-        """Watch the sources' current descriptors, after some were replaced or repaired."""
+        """Register the sources' descriptors again, after some were replaced or repaired."""
         for source in self._sources:
             self._unwatch(source)
             self._watch(source)
@@ -60,7 +60,7 @@ class Reader:
     def _watch(self, source: Source) -> None:
         if not self._is_running or source in self._watched:
             return
-        if not source.pool.free:  # back-pressure: frames queue in the kernel meanwhile
+        if not source.pool.free:  # Back-pressure: frames queue in the kernel meanwhile.
             source.pool.when_free(partial(self._watch, source))
         elif (fd := source.fileno()) >= 0:
             readiness = self._watched[source] = Readiness(fd)
@@ -74,9 +74,9 @@ class Reader:
     def _on_readable(self, source: Source) -> None:
         """Poll a readable source.
 
-        A single frame is passed on before any further system call, which would delay the next hop
-        if it shares this core. A source that is readable again at once is busy, and then reads
-        whole batches.
+        When traffic is light, one frame is read and forwarded before any further system call. Such
+        a call would delay the frame's receiver if that runs on the same CPU. A source that is
+        readable again within BUSY_S counts as busy, and reads whole batches.
         """
         burst = time.monotonic() - self._last_s < BUSY_S
         poll = Poll.EMPTY
@@ -87,7 +87,7 @@ class Reader:
         self._last_s = time.monotonic()
         if poll is Poll.FAILED:
             self._unwatch(source)
-            self._loop.call_later(REST_S, self._watch, source)
+            self._loop.call_later(ERROR_PAUSE_S, self._watch, source)
         elif not source.pool.free:
             self._unwatch(source)
-            self._watch(source)  # waits for a free batch
+            self._watch(source)  # This waits for a free batch.

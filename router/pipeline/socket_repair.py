@@ -1,10 +1,10 @@
-"""Repair of the sleeve sockets after an error.
+"""Reopens the sleeve's UDP sockets after an error.
 
-The sockets of a family form a group in which the first one receives (``native/src/io/udp.c``). An
-error caused from outside (``ss -K``, a sockmap, a security module) takes a socket out of the group.
-Then datagrams arrive at a socket that nothing reads. So all sockets are opened again if a socket
-that only sends becomes readable, or if a receiving one reports an error. That takes less than a
-millisecond, and only datagrams that were waiting are lost.
+The sockets of one IP family form an SO_REUSEPORT group, in which only the first socket receives
+(``native/src/io/udp.c``). An error that is caused from outside, by ``ss -K``, a sockmap or a
+security module, can remove a socket from the group. Datagrams then arrive at a socket that nothing
+reads. So all sockets are reopened when a send-only socket becomes readable, or when a receiving
+socket reports an error. That takes less than a millisecond, and loses only the queued datagrams.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from weftnet.router.pipeline.udp import SleeveSocket
 
 log = logging.getLogger(__name__)
 
-#: Shortest time between two repairs.
+#: Minimum interval between two repairs.
 PAUSE_S: Final = 1.0
 _COUNTER: Final = COUNTER_NAMES.index(Counter.SOCKET_ERRORS)
 

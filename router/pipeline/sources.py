@@ -1,7 +1,7 @@
-"""Sources that fill batches: the bridge's port, the sleeve sockets, and the fast path's upcalls.
+"""The sources that feed the pipelines: the bridge port, the sleeve sockets, and the upcall TAP.
 
-A source takes a free batch, fills it from its source without blocking and sends it into the first
-channel of its pipeline.
+A source takes a free batch from the pool, fills it from its descriptor without blocking, and sends
+it into the first channel of its pipeline.
 """
 
 from __future__ import annotations
@@ -19,11 +19,9 @@ from weftnet.router.pipeline.channel import Pool
 from weftnet.router.pipeline.pipeline import Pipeline
 from weftnet.router.pipeline.stages import DatagramReceiver, PortRef
 
-#: A call that returns fewer datagrams than this has emptied the socket (io/udp.c asks for 16 or
-#: 64).
+#: io/udp.c asks for 16 or 64 datagrams at a time, so a shorter read means the socket is drained.
 BULK_VLEN: Final = 16
-#: A read of fewer frames than this has emptied the port: a batch has room for as many of the
-#: longest.
+#: A batch holds 16 frames of maximum size, so a shorter read means that the port is drained.
 FULL_FRAMES: Final = 16
 _BATCHES: Final = COUNTER_NAMES.index(Counter.PIPELINE_BATCHES)
 
@@ -46,13 +44,13 @@ class Source(Protocol):
         """Return the descriptor to poll."""
 
     def poll(self, *, burst: bool) -> Poll:
-        """Fill a batch and send it into the pipeline; without ``burst`` only the first item."""
+        """Fill a batch and send it into the pipeline. Without ``burst``, one item is enough."""
 
 
 def _enter(datapath: Datapath, pipeline: Pipeline, batch: Batch) -> None:
     """Send a filled batch into the first channel, and count it."""
     pipeline.entry.send(batch)
-    datapath.count(_BATCHES, 1)  # afterwards, so that it does not delay the frames
+    datapath.count(_BATCHES, 1)  # Count afterwards, so that counting does not delay the frames.
 
 
 class CaptureSource:
@@ -72,11 +70,11 @@ class CaptureSource:
         self._on_error = on_error
 
     def fileno(self) -> int:
-        """Return the descriptor of the present port."""
+        """Return the descriptor of the current bridge port."""
         return self._port_ref.port.fileno()
 
     def poll(self, *, burst: bool) -> Poll:
-        """Read a batch of captured frames, without ``burst`` one frame, and pass it on."""
+        """Read captured frames and send them into the pipeline. Without ``burst``, read one."""
         batch = self.pool.take()
         if batch is None:
             return Poll.EMPTY
@@ -94,7 +92,10 @@ class CaptureSource:
 
 
 class DatagramSource:
-    """The datagrams of one family, or of all streams. ``on_error`` gets the socket's errno."""
+    """The source of the datagrams of one IP family, or of all TCP streams.
+
+    ``on_error`` is called with the errno of a failed read.
+    """
 
     def __init__(
         self,
@@ -132,7 +133,7 @@ class DatagramSource:
 
 
 class UpcallSource:
-    """The source of VXLAN frames and heartbeats that the BPF programs pass up."""
+    """The source of *upcalls*: VXLAN frames and heartbeats that BPF passes up to the router."""
 
     def __init__(
         self,
@@ -154,7 +155,7 @@ class UpcallSource:
         return self._fd
 
     def poll(self, *, burst: bool) -> Poll:  # noqa: ARG002
-        """Read a batch; pass frames on and report heartbeats."""
+        """Read a batch. Send its frames into the pipeline, and its heartbeats to the callback."""
         batch = self.pool.take()
         if batch is None:
             return Poll.EMPTY

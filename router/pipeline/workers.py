@@ -21,7 +21,7 @@ from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.native.sockets import FAMILIES
 from weftnet.router.pipeline.pipeline import EventHandler
-from weftnet.router.pipeline.reader import REST_S
+from weftnet.router.pipeline.reader import ERROR_PAUSE_S
 from weftnet.router.pipeline.stages import PortRef
 from weftnet.router.pipeline.udp import SleeveSocket
 
@@ -76,7 +76,7 @@ class Workers:
         self._events = Batch()
         self._c: Any = None
         #: The sources that have failed, by number, with the time of their next try.
-        self._resting: dict[int, asyncio.TimerHandle] = {}
+        self._paused: dict[int, asyncio.TimerHandle] = {}
 
     def start(self) -> None:
         """Start on the present descriptors of port and sockets.
@@ -111,8 +111,8 @@ class Workers:
             return
         stopped, self._c = self._c, None
         self._loop.remove_reader(lib.wn_workers_fd(stopped))
-        while self._resting:
-            self._resting.popitem()[1].cancel()
+        while self._paused:
+            self._paused.popitem()[1].cancel()
         self._tap_queues.divert(on=False)
         try:
             lib.wn_workers_stop(stopped)
@@ -149,7 +149,7 @@ class Workers:
         if self._tap_fds and not self._tap_queues.fds:
             self._request_check()  # it closes the queues, and may open new ones
         is_replaced = self._port is not self._port_ref.port or self._tap_fds != self._tap_queues.fds
-        if is_replaced or lib.WN_SOURCE_PORT in self._resting:
+        if is_replaced or lib.WN_SOURCE_PORT in self._paused:
             self.restart()
 
     def restart(self) -> None:
@@ -169,15 +169,15 @@ class Workers:
         os.eventfd_read(lib.wn_workers_fd(self._c))
         for source in range(lib.WN_SOURCE_TAP_QUEUES + len(self._tap_fds)):
             if code := lib.wn_workers_take_error(self._c, source):
-                self._rest(source, code)
+                self._pause(source, code)
         if not self._needs_tap_queues and lib.wn_workers_started(self._c) > _WORKERS_PER_QUEUE:
             self._needs_tap_queues = True
             self._request_check()
         if lib.wn_workers_take_events(self._c, self._events.c):
             self._on_events(self._events)
 
-    def _rest(self, source: int, code: int) -> None:
-        self._resting[source] = self._loop.call_later(REST_S, self._resume, source)
+    def _pause(self, source: int, code: int) -> None:
+        self._paused[source] = self._loop.call_later(ERROR_PAUSE_S, self._resume, source)
         if source in (*FAMILIES.values(), lib.WN_SOURCE_STREAMS):
             self._on_socket_error(code)
         else:
@@ -185,5 +185,5 @@ class Workers:
             self._on_port_error(CaptureError("read from", name, os.strerror(code), code))
 
     def _resume(self, source: int) -> None:
-        del self._resting[source]
+        del self._paused[source]
         lib.wn_workers_resume(self._c, source)

@@ -73,12 +73,12 @@ class Host:
 
 @contextmanager
 def host_with_cache(monkeypatch: pytest.MonkeyPatch) -> Iterator[Host]:
-    monkeypatch.setattr(devices, "SETTLED_S", 0.0)
+    monkeypatch.setattr(devices, "NEW_PORT_WAIT_S", 0.0)
     make_bridge()
     with EventSocket(socket.NETLINK_ROUTE, GROUPS) as events, new_netns() as inside:
         host = Host(events, inside)
         yield host
-        host.devices.leave(to_successor=True)
+        host.devices.detach_all(to_successor=True)
 
 
 @pytest.mark.parametrize("seed", range(2))

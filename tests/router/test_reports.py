@@ -65,7 +65,7 @@ class Node:
         peers, routes = (Peer(P1, ""), Peer(P2, "")), (UnicastRoute(P1, via), UnicastRoute(P2, P2))
         floods = (BroadcastRoute(US, (P1,)),)
         apply(self.table, Snapshot(1, US, "", peers, connections, routes, floods), self.now)
-        self.connections.update(whole=True)
+        self.connections.update(is_snapshot=True)
 
     def heartbeat(self, addr: str) -> None:
         kinds = lib.WN_EVENT_SPECIAL, lib.WN_SPECIAL_HEARTBEAT

@@ -53,7 +53,7 @@ class Node:
 
     def connect(self, connection: Connection) -> None:
         apply(self.table, Snapshot(1, US, "us", (Peer(P1, "one"),), (connection,)), 0.0)
-        self.connections.update(whole=True)
+        self.connections.update(is_snapshot=True)
 
     def heartbeat(self, addr: str) -> None:
         event = Event(lib.WN_EVENT_SPECIAL, lib.WN_SPECIAL_HEARTBEAT, False, 0, addr, 1, 22, 0, UID)

@@ -92,9 +92,9 @@ def test_the_first_heartbeat_shows_the_address_is_answered_and_acknowledged() ->
 def test_a_heartbeat_of_another_connection_is_ignored(make: object) -> None:
     assert callable(make)
     forwarder: Forwarder = make()
-    before = (forwarder.state, forwarder.addr, forwarder.heard_at)
+    before = (forwarder.state, forwarder.addr, forwarder.received_at)
     assert not forwarder.heartbeat(UID ^ 1, "198.51.100.1", 9, 5.0)
-    assert (forwarder.state, forwarder.addr, forwarder.heard_at) == before
+    assert (forwarder.state, forwarder.addr, forwarder.received_at) == before
     assert forwarder.take_actions() == []
 
 

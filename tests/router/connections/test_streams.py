@@ -66,7 +66,7 @@ class Node:
 
     def connect(self, connection: Connection) -> None:
         apply(self.table, Snapshot(1, US, "us", (Peer(P1, "one"),), (connection,)), 0.0)
-        self.connections.update(whole=False)
+        self.connections.update(is_snapshot=False)
 
     def wait(self, seconds: float) -> None:
         self.now += seconds
